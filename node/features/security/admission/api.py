@@ -9,12 +9,13 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model import globs
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import RepositoryName
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.config.unit_fields import convert_with_units
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
+from node.features.security.admission import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
 from node.features.security.scanning.api import ImageSelector
@@ -29,11 +30,6 @@ from node.schemas.base import Schema
 
 PAGE_SECONDS = 1.0
 MAX_LISTED = 100
-
-_TAGS = (
-    "SELECT r.name, t.name, c.digest FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
-    " CROSS JOIN contents c ON c.id = t.content WHERE r.name = ? AND t.name > ? ORDER BY t.name LIMIT ?"
-)
 
 
 class VerifiedClaim(Schema, frozen=True):
@@ -103,14 +99,15 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
     """Get the verdict of the admission policies on an image, with its verified signatures and provenance."""
 
     def read(txn: ReadTxn) -> AdmissionStatus:
-        (repository, digest) = query.resolve(txn)
+        repository, digest = query.resolve(txn)
         settings = ScanSettings(txn)
         now_ms = clock.cluster_ms()
         policies = admission_policies(txn).of(repository.value)
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
+
         found = read_claims(ManifestReader(txn, repository), digest, settings.trust.fingerprint, now_ms)
-        claims = (each for each in found.claims if settings.trust.ids.intersection(each.signers))
-        verified = dict.fromkeys(msgspec.convert(each, VerifiedClaim, from_attributes=True) for each in claims)
+        trusted = [claim for claim in found.claims if settings.trust.ids.intersection(claim.signers)]
+        verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
         return AdmissionStatus(
             repository=repository.value,
             digest=str(digest),
@@ -143,35 +140,44 @@ async def preview_admission_draft(services: Services, request: AdmissionDraft) -
 def _preview(
     services: Services, request: AdmissionPreviewQuery, draft: AdmissionPolicy | None, txn: ReadTxn
 ) -> AdmissionPreview:
-    stored = admission_policies(txn).all
+    policies = {request.name or "draft": draft} if draft else _stored_policies(txn, request.name)
     settings = ScanSettings(txn)
+    warnings = _draft_warnings(draft, settings) if draft else ()
     deadline = clock.monotonic() + PAGE_SECONDS
-    policies = (
-        {request.name or "draft": draft} if draft else {n: p for n, p in stored.items() if request.name in ("", n)}
-    )
-    if request.name and not policies:
-        raise NotFound(f"AdmissionPolicy {request.name} not found")
-    (first, _, after) = request.after.partition(":")
+
     checked = 0
-    items = list[ViolatingImage]()
-    for (name,) in txn.query("SELECT name FROM repositories WHERE name >= ? AND tags > 0 ORDER BY name", first):
-        selected = {key: each for key, each in policies.items() if globs.matches(each.repositories, name)}
-        if not selected or not services.caller.allows(Action.LIST, name):
+    images = []
+    last_repository, _, last_tag = request.after.partition(":")
+    for repository in queries.tagged_repositories(txn, last_repository):
+        selected = {name: policy for name, policy in policies.items() if globs.matches(policy.repositories, repository)}
+        if not selected or not services.caller.allows(Action.LIST, repository):
             continue
+
         criteria = Criteria(selected, settings, clock.cluster_ms())
-        for _, tag, packed in txn.query(_TAGS, name, after if name == first else "", request.limit):
-            digest = Digest.from_bytes(packed)
-            checked = checked + 1
-            if violations := decide(criteria, RepositoryName(name), digest, txn).violations:
-                items.append(ViolatingImage(name, tag, str(digest), violations))
+        after = last_tag if repository == last_repository else ""
+        for tag in queries.tags_after(txn, repository, after, request.limit):
+            verdict = decide(criteria, RepositoryName(repository), tag.digest, txn)
+            if verdict.violations:
+                images.append(ViolatingImage(repository, tag.name, str(tag.digest), verdict.violations))
+
+            checked += 1
             if checked == request.limit or clock.monotonic() > deadline:
-                return AdmissionPreview(checked, tuple(items), _warnings(draft, settings), f"{name}:{tag}")
-    return AdmissionPreview(checked, tuple(items), _warnings(draft, settings), None)
+                return AdmissionPreview(checked, tuple(images), warnings, next=f"{repository}:{tag.name}")
+    return AdmissionPreview(checked, tuple(images), warnings, next=None)
 
 
-def _warnings(draft: AdmissionPolicy | None, settings: ScanSettings) -> tuple[str, ...]:
-    groups = filter(None, (draft.require_signature, draft.require_provenance) if draft else ())
-    if all(signer_ids(each) <= settings.trust.ids for each in groups):
+def _stored_policies(txn: ReadTxn, name: str) -> dict[str, AdmissionPolicy]:
+    """Return the named policy, or all policies if `name` is empty."""
+    policies = admission_policies(txn).all
+    if not name:
+        return dict(policies)
+    if name not in policies:
+        raise NotFound(f"AdmissionPolicy {name} not found")
+    return {name: policies[name]}
+
+
+def _draft_warnings(draft: AdmissionPolicy, settings: ScanSettings) -> tuple[str, ...]:
+    if all(signer_ids(signers) <= settings.trust.ids for signers in draft.signer_groups):
         return ()
     return (
         "no signature has been verified against some of the draft's signers, so their images appear to be unsigned. "

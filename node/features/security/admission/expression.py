@@ -13,11 +13,9 @@ from node.features.security.scanning.vulnerability_exceptions import PackageName
 VARIABLES = ("image", "scan", "signatures")
 SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")
 
-_FIELDS = {
-    *("repository", "digest", "type", "media_type", "annotations", "pushed_by", "age_seconds"),
-    *("os", "packages", "findings", "not_covered"),
-    *(*SIGNATURE_FIELDS, *PackageName._fields, *ScanFinding.__struct_fields__),
-}
+_IMAGE_FIELDS = ("repository", "digest", "type", "media_type", "annotations", "pushed_by", "age_seconds")
+_SCAN_FIELDS = ("os", "packages", "findings", "not_covered")
+_FIELDS = {*_IMAGE_FIELDS, *_SCAN_FIELDS, *SIGNATURE_FIELDS, *PackageName._fields, *ScanFinding.__struct_fields__}
 _STRING = re.compile(r""""(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'""")
 _SELECTION = re.compile(r"(?<!annotations)\.([A-Za-z_]\w*)\b(?!\s*\()")
 
@@ -42,7 +40,9 @@ def compile_expression(text: str) -> Any:
 
 def unknown_fields(text: str) -> list[str]:
     """Return the names that an expression selects although no variable has them. The compiler cannot check this."""
-    return sorted({*_SELECTION.findall(_STRING.sub("", text))} - _FIELDS)
+    without_strings = _STRING.sub("", text)
+    selected = set(_SELECTION.findall(without_strings))
+    return sorted(selected - _FIELDS)
 
 
 def evaluate(text: str, variables: Mapping[str, object]) -> bool:
@@ -60,11 +60,13 @@ def evaluate(text: str, variables: Mapping[str, object]) -> bool:
 def _without_nul(value: object) -> object:
     """The library cuts strings at a NUL character, which would hide the rest of an annotation from the expression."""
     if isinstance(value, Mapping):
-        return {_without_nul(key): _without_nul(each) for key, each in value.items()}
+        return {_without_nul(key): _without_nul(nested) for key, nested in value.items()}
     if isinstance(value, list):
-        return [*map(_without_nul, value)]
+        return [_without_nul(nested) for nested in value]
     return value.replace("\0", "\N{REPLACEMENT CHARACTER}") if isinstance(value, str) else value
 
 
 def _reason(error: object) -> str:
-    return str(error).partition("\n")[0].partition(": ")[2].removeprefix("ERROR: <input>:")[:200]
+    first_line = str(error).partition("\n")[0]
+    _status, _, message = first_line.partition(": ")
+    return message.removeprefix("ERROR: <input>:")[:200]

@@ -11,6 +11,7 @@ from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.admission.expression import compile_expression, unknown_fields
+from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import ResourceKind, Review
@@ -40,6 +41,12 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
         int, Meta(ge=0, le=10**9, description="How long to ignore a finding that became known after the image's push.")
     ] = 0
 
+    def denies(self, severity: Severity) -> bool:
+        """Return whether a finding of this severity can block an image."""
+        if severity == "unknown":
+            return self.unknown_severity == "deny"
+        return SEVERITIES.index(severity) >= SEVERITIES.index(self.deny_severity)
+
 
 class AdmissionPolicy(ScopedSpec, frozen=True):
     """Conditions for pulling an image from some repositories, or promoting it into them. All policies must be met."""
@@ -64,11 +71,18 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
             raise ValueError(
                 "require_signature, require_provenance, vulnerabilities, blocked_digests or expression is required"
             )
-        for field in ("require_signature", "require_provenance"):
-            if signers := getattr(self, field):
-                signers.check(field)
+
+        if self.require_signature:
+            self.require_signature.check("require_signature")
+        if self.require_provenance:
+            self.require_provenance.check("require_provenance")
         if self.expression:
             compile_expression(self.expression)
+
+    @property
+    def signer_groups(self) -> list[Signers]:
+        """The signers of `require_signature` and of `require_provenance`, as far as those are set."""
+        return [signers for signers in (self.require_signature, self.require_provenance) if signers]
 
 
 def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
@@ -81,7 +95,8 @@ def _index(rows: ResourceRows) -> RuleIndex[AdmissionPolicy]:
 
 
 async def _review(review: Review) -> None:
-    for name, policy in _index([*{*review.after} - {*review.before}]).all.items():
+    changed = set(review.after) - set(review.before)
+    for name, policy in _index(list(changed)).all.items():
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import cache, cached_property
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,7 @@ from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
-from node.features.security.inspection.model import SEVERITIES, Claim
+from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import content_problem, verification_job
@@ -57,7 +57,7 @@ class Verdict(NamedTuple):
     @property
     def enforced(self) -> list[PolicyViolation]:
         """The violations that refuse the image."""
-        return [each for each in self.violations if each.mode == "enforce"]
+        return [violation for violation in self.violations if violation.mode == "enforce"]
 
 
 class Criteria(NamedTuple):
@@ -68,6 +68,10 @@ class Criteria(NamedTuple):
     now_ms: int
     target: str = ""
 
+    def is_promotion_from(self, repository: RepositoryName) -> bool:
+        """Return whether the image is being copied from this repository into another one."""
+        return self.target not in ("", repository.value)
+
 
 def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> Verdict:
     """Check a manifest of a repository against the policies, whether or not they select that repository."""
@@ -75,17 +79,23 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
     violations = []
     for name, policy in criteria.policies.items():
         try:
-            broken = [*decision.check(policy)]
+            broken = list(decision.check(policy))
         except TooLarge as error:
             broken = [_BrokenRule("error", str(error))]
+
         note = f" ({policy.message})" if policy.message else ""
-        violations += [PolicyViolation(name, policy.mode, rule, why + note, waits) for rule, why, waits in broken]
+        for rule, reason, pending in broken:
+            violations.append(PolicyViolation(name, policy.mode, rule, reason + note, pending))
     return Verdict(tuple(violations), tuple(decision.dependencies.missing), decision.dependencies.expires_ms)
 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
     """Return whether the policy's verdicts depend on scans."""
-    return bool(policy.vulnerabilities or re.search(r"\bscan\b", policy.expression))
+    return bool(policy.vulnerabilities) or _mentions_scan(policy.expression)
+
+
+def _mentions_scan(expression: str) -> bool:
+    return re.search(r"\bscan\b", expression) is not None
 
 
 class _BrokenRule(NamedTuple):
@@ -119,7 +129,7 @@ class _Decision:
         if not parts:
             yield _BrokenRule("error", "it has just been deleted")
             return
-        if self._criteria.target not in ("", reader.repository.value):
+        if self._criteria.is_promotion_from(reader.repository):
             reader.limit_to(self._digest)
 
         if policy.blocked_digests:
@@ -130,9 +140,10 @@ class _Decision:
 
         manifest, *entries = parts
         if reader.is_referrers_list(self._digest):
-            yield from self._check_unless_documents(manifest, entries, policy) or self._check_entries(entries, policy)
+            broken = self._check_unless_documents(manifest, entries, policy)
         else:
-            yield from self._check_part(manifest, policy) or self._check_entries(entries, policy)
+            broken = self._check_part(manifest, policy)
+        yield from broken or self._check_entries(entries, policy)
 
     def _check_entries(self, entries: list[ManifestInfo], policy: AdmissionPolicy) -> list[_BrokenRule]:
         """Return the broken rules of one entry, and prefer an entry that no pending job can admit."""
@@ -148,7 +159,7 @@ class _Decision:
     def _check_part(self, part: ManifestInfo, policy: AdmissionPolicy) -> list[_BrokenRule]:
         if part.kind == "attachment":
             return self._check_unless_documents(part, [part], policy)
-        return [*self._facts_of(part.digest).check(policy)]
+        return list(self._facts_of(part.digest).check(policy))
 
     def _check_unless_documents(
         self, manifest: ManifestInfo, attachments: list[ManifestInfo], policy: AdmissionPolicy
@@ -158,7 +169,7 @@ class _Decision:
         if all(problem == "" for problem in problems):
             return []
 
-        broken = [*self._facts_of(manifest.digest).check(policy)]
+        broken = list(self._facts_of(manifest.digest).check(policy))
         if not broken:
             return []
         problem = next(filter(None, problems), "")
@@ -189,12 +200,8 @@ class _Facts:
         if policy.require_signature and (reason := self._check_signature(policy.require_signature)):
             yield _BrokenRule("require_signature", reason, bool(self._claims.pending))
 
-        if (rule := policy.require_provenance) and (reason := self._check_provenance(rule, self._claims)):
-            platforms = [self._claims_of(leaf.digest) for leaf in self._reader.leaves(self._digest)]
-            has_all_platforms = bool(platforms) and not self._reader.absent_entries(self._digest)
-            if not has_all_platforms or any(self._check_provenance(rule, claims) for claims in platforms):
-                is_pending = any(claims.pending for claims in (self._claims, *platforms))
-                yield _BrokenRule("require_provenance", reason, is_pending)
+        if policy.require_provenance:
+            yield from self._check_provenance(policy.require_provenance)
 
         if policy.vulnerabilities:
             for reason in self._check_vulnerabilities(policy.vulnerabilities):
@@ -237,24 +244,32 @@ class _Facts:
         self._dependencies.expires_ms = min(self._dependencies.expires_ms, time_ms or NEVER_MS)
 
     def _check_signature(self, signers: Signers) -> str:
-        found = self._claims
-        if any(each.type == "signature" for each in found.by(signers)):
+        """Return why the manifest lacks a signature by one of the signers, or ""."""
+        trusted = self._claims.by(signers)
+        if any(claim.type == "signature" for claim in trusted):
             return ""
-        if found.pending:
+
+        if self._claims.pending:
             return "its signatures are still being verified"
-        if found.by(signers):
+        if trusted:
             return "it has an attestation from a trusted signer, but no signature"
-        if found.claims or found.rejected:
-            return "it has no valid signature from a trusted signer" + "".join(f": {e}" for e in found.rejected[:1])
+        if self._claims.rejected:
+            return f"it has no valid signature from a trusted signer: {self._claims.rejected[0]}"
+        if self._claims.claims:
+            return "it has no valid signature from a trusted signer"
         return "it is not signed"
 
-    def _check_provenance(self, rule: ProvenanceRule, found: ImageClaims) -> str:
-        reasons = [_mismatch(rule, each) for each in found.by(rule) if each.type == "provenance"]
-        if "" in reasons:
-            return ""
-        if found.pending:
-            return "its attestations are still being verified"
-        return reasons[0] if reasons else "it has no SLSA provenance from a trusted signer"
+    def _check_provenance(self, rule: ProvenanceRule) -> Iterator[_BrokenRule]:
+        """Require acceptable provenance for the manifest itself, or else for every one of its platforms."""
+        reason = _provenance_problem(rule, self._claims)
+        if not reason:
+            return
+
+        platforms = [self._claims_of(leaf.digest) for leaf in self._reader.leaves(self._digest)]
+        has_all_platforms = bool(platforms) and not self._reader.absent_entries(self._digest)
+        if not has_all_platforms or any(_provenance_problem(rule, claims) for claims in platforms):
+            is_pending = any(claims.pending for claims in (self._claims, *platforms))
+            yield _BrokenRule("require_provenance", reason, is_pending)
 
     def _check_vulnerabilities(self, rule: VulnerabilityRule) -> Iterator[str]:
         report = self._report
@@ -262,26 +277,37 @@ class _Facts:
             yield f"its scan failed: {report.reason}"
         elif report.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
-        if blocking := [each for each in report.findings if self._blocks(rule, each)]:
+
+        blocking = [finding for finding in report.findings if self._blocks(rule, finding)]
+        if blocking:
             named = ", ".join(map(_describe, blocking[:MAX_NAMED]))
             more = f" and {len(blocking) - MAX_NAMED} more" if len(blocking) > MAX_NAMED else ""
             yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
+
         if report.not_covered and rule.not_covered == "deny":
             yield f"the scan does not cover all of it: {report.not_covered[0]}"
 
     def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
-        is_severe = SEVERITIES.index(finding.severity) >= SEVERITIES.index(rule.deny_severity)
-        if not (rule.unknown_severity == "deny" if finding.severity == "unknown" else is_severe):
+        if not rule.denies(finding.severity):
             return False
         if rule.only_fixable and not finding.fixed_in:
             return False
-        if finding.found and rule.grace_period_seconds and self._criteria.target in ("", self._reader.repository.value):
-            found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp())
-            ends_ms = found_ms + 1000 * rule.grace_period_seconds
-            if self._criteria.now_ms < ends_ms and not clock.is_future(found_ms, self._criteria.now_ms):
-                self._expire_at(ends_ms)
-                return False
-        return True
+
+        grace_ends_ms = self._grace_period_end_ms(rule, finding)
+        self._expire_at(grace_ends_ms)
+        return grace_ends_ms is None
+
+    def _grace_period_end_ms(self, rule: VulnerabilityRule, finding: ScanFinding) -> int | None:
+        """Return when the finding's grace period ends, or None if it is not in one. A promotion has none."""
+        is_promotion = self._criteria.is_promotion_from(self._reader.repository)
+        if is_promotion or not finding.found or not rule.grace_period_seconds:
+            return None
+
+        now_ms = self._criteria.now_ms
+        found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp())
+        ends_ms = found_ms + 1000 * rule.grace_period_seconds
+        is_running = now_ms < ends_ms and not clock.is_future(found_ms, now_ms)
+        return ends_ms if is_running else None
 
     def _check_expression(self, policy: AdmissionPolicy) -> str:
         manifest = self._reader.get(self._digest)
@@ -295,17 +321,18 @@ class _Facts:
             reason = f"its entry {absent[0][:19]} is not a manifest in this repository"
             return f"the policy's expression cannot be evaluated: {reason}"
 
-        variables = {"image": self._image_variable(manifest, policy)}
+        variables: dict[str, object] = {"image": self._image_variable(manifest, policy)}
         if "signatures" in policy.expression:
-            groups = filter(None, (policy.require_signature, policy.require_provenance))
-            claims = dict.fromkeys(each for group in groups for each in self._claims.by(group))
-            variables["signatures"] = [{name: getattr(each, name) for name in SIGNATURE_FIELDS} for each in claims]
-        if not re.search(r"\bscan\b", policy.expression):
+            variables["signatures"] = self._signatures_variable(policy)
+        if not _mentions_scan(policy.expression):
             return _why_false(policy.expression, variables)
 
         report = self._report
+        if report.status == "pending":
+            return "it has not been scanned yet"
         if report.status != "completed":
-            return "it has not been scanned yet" if report.status == "pending" else f"its scan failed: {report.reason}"
+            return f"its scan failed: {report.reason}"
+
         variables["scan"] = self._scan_variable(self._builder.packages, report.findings)
         reason = _why_false(policy.expression, variables)
         if reason or self._builder.packages == self._builder.scanned_packages:
@@ -316,7 +343,7 @@ class _Facts:
         variables["scan"] = self._scan_variable(self._builder.scanned_packages, findings)
         return _why_false(policy.expression, variables)
 
-    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> Any:
+    def _image_variable(self, manifest: ManifestInfo, policy: AdmissionPolicy) -> dict[str, object]:
         now_ms = self._criteria.now_ms
         if "age_seconds" in policy.expression:
             self._expire_at(now_ms + AGE_STEP_MS)
@@ -330,15 +357,34 @@ class _Facts:
             "age_seconds": max(0, now_ms - manifest.pushed_ms) // 1000,
         }
 
-    def _scan_variable(self, package_urls: set[str], found: Iterable[ScanFinding]) -> Any:
-        report = self._report
-        findings = [msgspec.structs.asdict(e) | {"score": e.score or 0.0, "epss": e.epss or 0.0} for e in found]
+    def _signatures_variable(self, policy: AdmissionPolicy) -> list[dict[str, str]]:
+        claims: list[Claim] = []
+        for signers in policy.signer_groups:
+            claims += self._claims.by(signers)
+        return [_claim_variable(claim) for claim in dict.fromkeys(claims)]
+
+    def _scan_variable(self, package_urls: set[str], findings: Iterable[ScanFinding]) -> dict[str, object]:
+        packages = {parse_package(url) for url in package_urls}
         return {
-            "os": report.os,
-            "packages": [each._asdict() for each in sorted({*map(parse_package, package_urls)})],
-            "findings": [each | {key: [*each[key]] for key in ("aliases", "scanners")} for each in findings],
-            "not_covered": [*report.not_covered],
+            "os": self._report.os,
+            "packages": [package._asdict() for package in sorted(packages)],
+            "findings": [_finding_variable(finding) for finding in findings],
+            "not_covered": list(self._report.not_covered),
         }
+
+
+def _claim_variable(claim: Claim) -> dict[str, str]:
+    return {name: getattr(claim, name) for name in SIGNATURE_FIELDS}
+
+
+def _finding_variable(finding: ScanFinding) -> dict[str, object]:
+    return {
+        **msgspec.structs.asdict(finding),
+        "score": finding.score or 0.0,
+        "epss": finding.epss or 0.0,
+        "aliases": list(finding.aliases),
+        "scanners": list(finding.scanners),
+    }
 
 
 def _why_false(expression: str, variables: Mapping[str, object]) -> str:
@@ -346,6 +392,16 @@ def _why_false(expression: str, variables: Mapping[str, object]) -> str:
         return "" if evaluate(expression, variables) else "the policy's expression is false"
     except ExpressionFailed as error:
         return f"the policy's expression cannot be evaluated: {error}"
+
+
+def _provenance_problem(rule: ProvenanceRule, found: ImageClaims) -> str:
+    """Return why none of the claims is provenance that the rule accepts, or ""."""
+    mismatches = [_mismatch(rule, claim) for claim in found.by(rule) if claim.type == "provenance"]
+    if "" in mismatches:
+        return ""
+    if found.pending:
+        return "its attestations are still being verified"
+    return mismatches[0] if mismatches else "it has no SLSA provenance from a trusted signer"
 
 
 def _mismatch(rule: ProvenanceRule, claim: Claim) -> str:

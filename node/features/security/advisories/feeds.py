@@ -66,13 +66,14 @@ def has_feeds(txn: ReadTxn) -> bool:
 
 def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
     """Return the feeds by name, oldest first."""
-    stored = sorted(list_resources(txn, FEED_KIND), key=lambda each: each.version)
-    return {each.name: msgspec.json.decode(each.spec, type=Feed) for each in stored}
+    resources = sorted(list_resources(txn, FEED_KIND), key=lambda resource: resource.version)
+    return {resource.name: msgspec.json.decode(resource.spec, type=Feed) for resource in resources}
 
 
 def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:
     """Return whether the feed's tag still points to its manifest."""
-    return bool((view := txn.resolve(REPOSITORY, Tag(name))) and str(view.digest) == feed.manifest)
+    tagged = txn.resolve(REPOSITORY, Tag(name))
+    return tagged is not None and str(tagged.digest) == feed.manifest
 
 
 def read_task(name: str, txn: ReadTxn) -> AdvisoryTask:
@@ -83,22 +84,26 @@ def read_task(name: str, txn: ReadTxn) -> AdvisoryTask:
 
 def write_task(name: str, task: AdvisoryTask | None) -> WriteResources:
     """Return the command that stores or deletes the state of a task."""
-    return WriteResources((ResourceWrite(TASK_KIND, name, msgspec.json.encode(task) if task else None),))
+    spec = msgspec.json.encode(task) if task else None
+    return WriteResources((ResourceWrite(TASK_KIND, name, spec),))
 
 
 def part_files(directory: str) -> list[Path]:
     """Return the parts that CONVERT_FEED has written, in order."""
-    return sorted(Path(directory).iterdir(), key=lambda each: int(each.name))
+    return sorted(Path(directory).iterdir(), key=lambda file: int(file.name))
 
 
 async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, content: FeedContent) -> Feed:
     """Push and tag the manifest of a feed whose parts have been stored."""
+    digests = [Digest.parse(part) for part in content.parts]
+    blobs = await read(lambda txn: [txn.blob(REPOSITORY, digest) for digest in digests])
+
     layers = []
-    digests = [*map(Digest.parse, content.parts)]
-    for digest, blob in await read(lambda txn: [(each, txn.blob(REPOSITORY, each)) for each in digests]):
+    for digest, blob in zip(digests, blobs, strict=True):
         if not blob:
             raise InvalidRequest(f"{REPOSITORY} does not have the part {digest}. Upload it first.")
         layers.append(descriptor(f"{MEDIA_TYPE}.part", digest, blob.size_bytes))
+
     title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
     manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
     return Feed(content, str(manifest), clock.cluster_ms())
@@ -106,9 +111,18 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
 
 async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
     """Store and remove feeds atomically, and delete their old manifests. A feed with the same parts stays as it is."""
-    old = await read(read_feeds)
-    changed = {k: new for k, new in changes.items() if not (new and k in old and old[k].manifest == new.manifest)}
-    if writes := tuple(ResourceWrite(FEED_KIND, k, msgspec.json.encode(f) if f else None) for k, f in changed.items()):
-        await propose(proposer, WriteResources(writes))
-    for name in changed.keys() & old.keys():  # A rule may refuse this, which only leaves an unused manifest.
-        await proposer.propose(DeleteManifest(REPOSITORY, Digest.parse(old[name].manifest)))
+    stored = await read(read_feeds)
+    writes = []
+    old_manifests = []
+    for name, new in changes.items():
+        old = stored.get(name)
+        if old and new and old.manifest == new.manifest:
+            continue
+        writes.append(ResourceWrite(FEED_KIND, name, msgspec.json.encode(new) if new else None))
+        if old:
+            old_manifests.append(old.manifest)
+
+    if writes:
+        await propose(proposer, WriteResources(tuple(writes)))
+    for manifest in old_manifests:  # A rule may refuse this, which only leaves an unused manifest.
+        await proposer.propose(DeleteManifest(REPOSITORY, Digest.parse(manifest)))

@@ -30,9 +30,10 @@ MAX_REPORT_BYTES = 32 * 1024**2
 MAX_REPORT_OBJECTS = 300_000  # Decoding a small JSON object takes far more memory than its text.
 MIN_POLL_SECONDS = 1.0
 MAX_POLL_SECONDS = 30.0
+MAX_TEXT_CHARACTERS = 200
 
 T = TypeVar("T")
-_SEVERITIES: dict[str, Severity] = {"negligible": "low", **{each: each for each in SEVERITIES}}
+_SEVERITIES: dict[str, Severity] = {"negligible": "low", **{severity: severity for severity in SEVERITIES}}
 
 
 class _Identity(Struct):
@@ -96,39 +97,62 @@ class _AdapterClient:
         self._outbound = Outbound(config)
         self._scanner = scanner
         self._login = base64.b64encode(f"{scanner.registry_username}:{scanner.registry_password}".encode()).decode()
-        password = scanner.registry_password
-        self._secrets = [*filter(None, (password and self._login, password, scanner.authorization.split(" ", 1)[-1]))]
+
+        self._secrets: list[str] = []
+        if scanner.registry_password:
+            self._secrets += [self._login, scanner.registry_password]
+        token = scanner.authorization.split(" ", 1)[-1]  # Without a scheme such as Bearer.
+        if token:
+            self._secrets.append(token)
 
     async def scan(self, repository: str, digest: str, media_type: str) -> ExternalReport:
         response = await self._send("metadata", "application/vnd.scanner.adapter.metadata+json; version=1.0")
         metadata = self._decode(response, 200, _Metadata, "metadata")
-        usable = (each for each in metadata.capabilities if media_type in each.consumes_mime_types)
-        offered = {name.replace(" ", "") for each in usable for name in each.produces_mime_types}
-        if not (accept := next((each for each in REPORT_TYPES if each.replace(" ", "") in offered), "")):
-            raise InspectionFailed(f"the scanner offers no vulnerability report for manifests of type {media_type}")
+        report_type = _choose_report_type(metadata, media_type)
+
+        scan_id = await self._request_scan(repository, digest, media_type)
+        response = await self._wait_for_report(scan_id, report_type)
+
+        findings = await asyncio.to_thread(self._read_findings, response, digest)
+        engine = self._redact(f"{metadata.scanner.name} {metadata.scanner.version}")
+        return ExternalReport(engine, findings)
+
+    async def _request_scan(self, repository: str, digest: str, media_type: str) -> str:
         registry = {"url": self._scanner.registry_url.rstrip("/")}
         if self._scanner.registry_username:
             registry["authorization"] = f"Basic {self._login}"
         artifact = {"repository": repository, "digest": digest, "mime_type": media_type}
         body = msgspec.json.encode({"registry": registry, "artifact": artifact})
+
         response = await self._send("scan", "application/vnd.scanner.adapter.scan.response+json; version=1.0", body)
-        path = f"scan/{quote(self._decode(response, 202, _Accepted, 'scan').id, safe='')}/report"
-        while (response := await self._send(path, accept)).status == 302:
-            delay = response.headers.get("Refresh-After", "")[:9]
-            await asyncio.sleep(min(max(int(delay) if delay.isdecimal() else 0, MIN_POLL_SECONDS), MAX_POLL_SECONDS))
-        findings = await asyncio.to_thread(self._read_findings, response, digest)
-        return ExternalReport(self._redact(f"{metadata.scanner.name} {metadata.scanner.version}"), findings)
+        return self._decode(response, 202, _Accepted, "scan").id
+
+    async def _wait_for_report(self, scan_id: str, report_type: str) -> OutboundResponse:
+        path = f"scan/{quote(scan_id, safe='')}/report"
+        while True:
+            response = await self._send(path, report_type)
+            if response.status != 302:  # The adapter API uses this status for a report that is not ready.
+                return response
+
+            refresh_after = response.headers.get("Refresh-After", "")[:9]
+            requested_seconds = int(refresh_after) if refresh_after.isdecimal() else 0
+            await asyncio.sleep(min(max(requested_seconds, MIN_POLL_SECONDS), MAX_POLL_SECONDS))
 
     async def _send(self, path: str, accept: str, body: bytes | None = None) -> OutboundResponse:
-        scanner = self._scanner
-        method = "POST" if body else "GET"
-        headers = {"Accept": accept, **({"Authorization": scanner.authorization} if scanner.authorization else {})}
+        headers = {"Accept": accept}
+        if self._scanner.authorization:
+            headers["Authorization"] = self._scanner.authorization
         if body:
             headers["Content-Type"] = "application/vnd.scanner.adapter.scan.request+json; version=1.0"
-        url = f"{scanner.url.rstrip('/')}/api/v1/{path}"
-        seconds = scanner.timeout_seconds
-        limit = MAX_REPORT_BYTES if accept in REPORT_TYPES else MAX_RESPONSE_BYTES
-        return await self._outbound.request(method, url, seconds=seconds, headers=headers, body=body, max_bytes=limit)
+
+        return await self._outbound.request(
+            "POST" if body else "GET",
+            f"{self._scanner.url.rstrip('/')}/api/v1/{path}",
+            seconds=self._scanner.timeout_seconds,
+            headers=headers,
+            body=body,
+            max_bytes=MAX_REPORT_BYTES if accept in REPORT_TYPES else MAX_RESPONSE_BYTES,
+        )
 
     def _decode(self, response: OutboundResponse, status: int, kind: type[T], request: str) -> T:
         if response.status != status:
@@ -146,12 +170,15 @@ class _AdapterClient:
         too_large = InspectionFailed("the scanner's report has too many findings to store")
         if response.body.count(b"{") > MAX_REPORT_OBJECTS:
             raise too_large
+
         report = self._decode(response, 200, _Report, "report")
-        if (other := report.artifact.digest) != digest:
+        other = report.artifact.digest
+        if other != digest:
             raise InspectionFailed(f"the scanner's report is about {self._redact(other)!r}, not {digest}")
+
         findings = tuple(dict.fromkeys(map(_to_finding, report.vulnerabilities or ())))
         # The caller adds times, and drops the summaries if necessary. Dropping findings could admit a bad image.
-        sizes = (len(msgspec.msgpack.encode(each)) - len(each.summary.encode()) + 20 for each in findings)
+        sizes = (len(msgspec.msgpack.encode(finding)) - len(finding.summary.encode()) + 20 for finding in findings)
         if sum(sizes) > MAX_BODY_BYTES:
             raise too_large
         return findings
@@ -159,13 +186,34 @@ class _AdapterClient:
     def _redact(self, text: str) -> str:
         for secret in self._secrets:
             text = text.replace(secret, "[secret]")
-        return printable(text, 200)
+        return _shorten(text)
 
 
-def _to_finding(item: _Vulnerability) -> ExternalFinding:
-    texts = (item.id, item.package, item.version, item.fix_version, item.description)
-    name, package, version, fixed_in, summary = (printable(each or "", 200) for each in texts)
-    severity = _SEVERITIES.get((item.severity or "").lower(), "unknown")
-    scores = item.preferred_cvss or _Score()
-    score = next((each for each in (scores.score_v3, scores.score_v2) if each and 0 < each <= 10), None)
-    return ExternalFinding(name, package, version, severity, fixed_in, summary, score)
+def _choose_report_type(metadata: _Metadata, media_type: str) -> str:
+    offered: set[str] = set()
+    for capability in metadata.capabilities:
+        if media_type in capability.consumes_mime_types:
+            offered.update(name.replace(" ", "") for name in capability.produces_mime_types)
+
+    for report_type in REPORT_TYPES:
+        if report_type.replace(" ", "") in offered:
+            return report_type
+    raise InspectionFailed(f"the scanner offers no vulnerability report for manifests of type {media_type}")
+
+
+def _to_finding(vulnerability: _Vulnerability) -> ExternalFinding:
+    cvss = vulnerability.preferred_cvss or _Score()
+    valid_scores = [score for score in (cvss.score_v3, cvss.score_v2) if score and 0 < score <= 10]
+    return ExternalFinding(
+        id=_shorten(vulnerability.id),
+        package=_shorten(vulnerability.package),
+        version=_shorten(vulnerability.version),
+        severity=_SEVERITIES.get((vulnerability.severity or "").lower(), "unknown"),
+        fixed_in=_shorten(vulnerability.fix_version),
+        summary=_shorten(vulnerability.description),
+        score=valid_scores[0] if valid_scores else None,
+    )
+
+
+def _shorten(text: str | None) -> str:
+    return printable(text or "", MAX_TEXT_CHARACTERS)

@@ -6,8 +6,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
-from itertools import islice
-from typing import Annotated, Literal
+from itertools import chain, islice
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -19,7 +19,9 @@ from consensus.system import clock
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge
 from node.features.security.inspection.model import Severity
+from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import Assignments, assign, plan_jobs
+from node.features.security.scanning.queries import ManifestPlace, PackageRow
 from node.features.security.scanning.report import ReportBuilder, ScanReport, decode_matches
 from node.features.security.scanning.results import ExternalReport
 from node.features.security.scanning.settings import ScanSettings
@@ -33,16 +35,6 @@ from node.schemas.base import Schema
 
 MAX_LISTED = 10  # Tags or matches per image.
 
-_PACKAGES = (
-    "SELECT id, url, matches FROM packages WHERE instr(lower(url), ?1) AND (?2 = x'' OR instr(matches, ?2))"
-    " AND (?3 = x'' OR instr(matches, ?3))"
-)
-_EXTERNAL = "SELECT content, scanner, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
-_PLACES = (
-    "SELECT r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
-    " CROSS JOIN contents c ON c.id = m.content WHERE m.content = ?"
-)
-
 
 class ImageSelector(ApiRequest, frozen=True):
     """A request about one image or index."""
@@ -54,7 +46,8 @@ class ImageSelector(ApiRequest, frozen=True):
         """Return the repository and the digest, or raise NotFound."""
         repository = RepositoryName.parse(self.repository)
         reference = parse_reference(self.reference)
-        if (view := txn.resolve(repository, reference)) is None:
+        view = txn.resolve(repository, reference)
+        if view is None:
             raise NotFound(str(ManifestUnknown(repository, reference)))
         return repository, view.digest
 
@@ -106,8 +99,9 @@ async def request_scan(services: Services, request: ScanRequest) -> ScanReport:
 
     def plan(txn: ReadTxn) -> tuple[Digest, Assignments]:
         builder = _builder(request, txn)
-        jobs = [*(builder.jobs if request.rescan else builder.missing)]
-        return request.resolve(txn)[1], plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.this_member.member)
+        jobs = list(builder.jobs if request.rescan else builder.missing)
+        _, digest = request.resolve(txn)
+        return digest, plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.this_member.member)
 
     digest, jobs = await read_in_background(services, plan)
     await assign(services.proposer, jobs, JobPriority.REQUEST)
@@ -127,26 +121,66 @@ def _builder(query: ImageSelector, txn: ReadTxn) -> ReportBuilder:
     return ReportBuilder(ManifestReader(txn, repository), digest, ScanSettings(txn), clock.cluster_ms())
 
 
+class _Conditions(NamedTuple):
+    """The normalized conditions of a `ContentQuery`. An empty one matches everything."""
+
+    name: str
+    version: str
+    vulnerability: str
+    severity: str
+
+    @classmethod
+    def parse(cls, query: ContentQuery) -> _Conditions:
+        package = query.package.strip()
+        name, _, version = package.replace("==", "@").rpartition("@")
+        if not name:  # There is no version. A leading @ belongs to an npm scope.
+            name = package
+            version = ""
+        return cls(normalize_name(name), version, query.vulnerability.strip().upper(), query.severity)
+
+    @property
+    def needs_finding(self) -> bool:
+        return bool(self.vulnerability or self.severity)
+
+    def accepts_package(self, name: str, version: str) -> bool:
+        full_name = normalize_name(name)
+        without_maven_group = full_name.rpartition(":")[2]
+        return self.name in ("", full_name, without_maven_group) and self.version in ("", version)
+
+    def accepts_finding(self, ids: tuple[str, ...], severity: str) -> bool:
+        has_id = not self.vulnerability or self.vulnerability in map(str.upper, ids)
+        return has_id and self.severity in ("", severity)
+
+
 def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingImage]:
-    by_content = defaultdict[int, list[ContentMatch]](list)
-    images = dict[tuple[str, bytes], list[ContentMatch]]()
-    for content, matches in _matches(query, txn):
-        if matches:
-            by_content[content] += matches[: MAX_LISTED - len(by_content[content])]
+    by_content: dict[int, list[ContentMatch]] = defaultdict(list)
+    for content, matches in _matches(_Conditions.parse(query), txn):
+        room = MAX_LISTED - len(by_content[content])
+        by_content[content] += matches[:room]
+
+    by_image: dict[ManifestPlace, list[ContentMatch]] = defaultdict(list)
     for content, matches in by_content.items():
-        for name, packed in txn.query(_PLACES, content):
-            if caller.allows(Action.PULL, name):
-                image = _described_image(txn, RepositoryName(name), Digest.from_bytes(packed))
-                images.setdefault((name, image.packed), []).extend(matches)
+        for place in queries.places_of(txn, content):
+            if caller.allows(Action.PULL, place.repository):
+                image = _described_image(txn, RepositoryName(place.repository), Digest.from_bytes(place.packed_digest))
+                by_image[ManifestPlace(place.repository, image.packed)] += matches
+
     start = int(query.after or 0)
-    items = []
-    for name, packed in sorted(images)[start : start + query.limit]:
-        repository = RepositoryName(name)
-        digest = Digest.from_bytes(packed)
-        tags = (tag for each in txn.related_manifests(repository, digest, MAX_LISTED) for tag in each.tags)
-        listed = tuple(dict.fromkeys(images[name, packed]))[:MAX_LISTED]
-        items.append(MatchingImage(name, str(digest), tuple(islice(tags, MAX_LISTED)), listed))
-    return Page(items=tuple(items), next=str(start + query.limit) if len(images) > start + query.limit else None)
+    end = start + query.limit
+    images = tuple(_matching_image(txn, place, by_image[place]) for place in sorted(by_image)[start:end])
+    return Page(items=images, next=str(end) if len(by_image) > end else None)
+
+
+def _matching_image(txn: ReadTxn, place: ManifestPlace, matches: list[ContentMatch]) -> MatchingImage:
+    digest = Digest.from_bytes(place.packed_digest)
+    related = txn.related_manifests(RepositoryName(place.repository), digest, MAX_LISTED)
+    tags = chain.from_iterable(manifest.tags for manifest in related)
+    return MatchingImage(
+        repository=place.repository,
+        digest=str(digest),
+        tags=tuple(islice(tags, MAX_LISTED)),
+        matches=tuple(dict.fromkeys(matches))[:MAX_LISTED],
+    )
 
 
 def _described_image(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Digest:
@@ -154,44 +188,51 @@ def _described_image(txn: ReadTxn, repository: RepositoryName, digest: Digest) -
     manifest = ManifestReader(txn, repository).get(digest)
     if manifest is None or manifest.kind != "attachment":
         return digest
-    query = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? LIMIT 1"
-    tags = txn.query(query, txn.repository_id(repository), manifest.content)
-    tagged = re.match(r"sha256-([0-9a-f]{64})", tags[0][0]) if tags else None
-    return manifest.subject or (Digest.parse(f"sha256:{tagged[1]}") if tagged else digest)
+    if manifest.subject:
+        return manifest.subject
+
+    tag = queries.first_tag(txn, repository, manifest.content)
+    named = re.match(r"sha256-([0-9a-f]{64})", tag)
+    return Digest.parse(f"sha256:{named[1]}") if named else digest
 
 
-def _matches(query: ContentQuery, txn: ReadTxn) -> Iterator[tuple[int, list[ContentMatch]]]:
+def _matches(conditions: _Conditions, txn: ReadTxn) -> Iterator[tuple[int, list[ContentMatch]]]:
     """Yield the ids of contents with their matches. SQLite first narrows the rows by searching their encoded form."""
-    wanted_id = query.vulnerability.strip().upper()
-    severity = query.severity.encode()
-    name, _, version = query.package.strip().replace("==", "@").rpartition("@")
-    name, version = (normalize_name(name), version) if name else (normalize_name(query.package.strip()), "")
-    digits = max(re.findall("[0-9]+", wanted_id), key=len, default="").encode()  # They do not depend on case.
+    # These parts are the same in every spelling of the name and of the id.
+    longest_word = max(re.split("[^a-z0-9]", conditions.name), key=len)
+    longest_number = max(re.findall("[0-9]+", conditions.vulnerability), key=len, default="")
 
-    def is_package(package: str, package_version: str) -> bool:
-        package = normalize_name(package)
-        return name in ("", package, package.rpartition(":")[2]) and version in ("", package_version)
+    for package in queries.search_packages(txn, longest_word, longest_number, conditions.severity):
+        if matches := _package_matches(conditions, package):
+            for content in queries.contents_with_package(txn, package.id):
+                yield content, matches
 
-    def is_finding(ids: tuple[str, ...], found_severity: str) -> bool:
-        return wanted_id in ("", *map(str.upper, ids)) and query.severity in ("", found_severity)
+    if conditions.needs_finding:
+        for result in queries.search_external_results(txn, longest_number or conditions.severity):
+            report = msgspec.msgpack.decode(result.body, type=ExternalReport)
+            if matches := _external_matches(conditions, report):
+                yield result.content, matches
 
-    for package_id, url, packed in txn.query(_PACKAGES, max(re.split("[^a-z0-9]", name), key=len), digits, severity):
-        if is_package(*(package := parse_package(url)[1:])):
-            found = [ContentMatch(*package)]
-            if wanted_id or severity:
-                advisories = decode_matches(packed).advisories if packed else ()
-                advisories = tuple(each for each in advisories if is_finding((each.id, *each.aliases), each.severity))
-                found = [ContentMatch(*package, each.id, each.severity, each.fixed_in) for each in advisories]
-            for (content,) in (
-                txn.query("SELECT content FROM image_packages WHERE package = ?", package_id) if found else ()
-            ):
-                yield content, found
-    for content, _, body in txn.query(_EXTERNAL, digits or severity) if wanted_id or severity else ():
-        yield (
-            content,
-            [
-                ContentMatch(each.package, each.version, each.id, each.severity, each.fixed_in)
-                for each in msgspec.msgpack.decode(body, type=ExternalReport).findings
-                if is_package(each.package, each.version) and is_finding((each.id,), each.severity)
-            ],
-        )
+
+def _package_matches(conditions: _Conditions, row: PackageRow) -> list[ContentMatch]:
+    package = parse_package(row.url)
+    if not conditions.accepts_package(package.name, package.version):
+        return []
+    if not conditions.needs_finding:
+        return [ContentMatch(package.name, package.version)]
+
+    advisories = decode_matches(row.matches).advisories if row.matches else ()
+    return [
+        ContentMatch(package.name, package.version, advisory.id, advisory.severity, advisory.fixed_in)
+        for advisory in advisories
+        if conditions.accepts_finding((advisory.id, *advisory.aliases), advisory.severity)
+    ]
+
+
+def _external_matches(conditions: _Conditions, report: ExternalReport) -> list[ContentMatch]:
+    return [
+        ContentMatch(finding.package, finding.version, finding.id, finding.severity, finding.fixed_in)
+        for finding in report.findings
+        if conditions.accepts_package(finding.package, finding.version)
+        and conditions.accepts_finding((finding.id,), finding.severity)
+    ]

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Sequence
 from hashlib import sha256
+from typing import NamedTuple
 
 from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
 from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
-from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 from node.cluster.stores import member_stores
+from node.features.security.scanning import queries
 from replication.placement.rules import denied_regions
 
 BATCH_SIZE = 200  # Jobs per command.
@@ -20,12 +20,14 @@ CONTENT_CHECK_VERSION = 11  # From this cluster version on, every member checks 
 
 Assignments = list[tuple[Job, str]]
 
-_STORED_BYTES = (
-    "SELECT s.name, sum(b.size_bytes) FROM contents c CROSS JOIN manifest_blobs m ON m.content = c.id"
-    " CROSS JOIN blobs b ON b.id = m.blob CROSS JOIN blob_locations l ON l.blob = b.id CROSS JOIN stores s"
-    " ON s.id = l.store WHERE c.digest = ? AND m.repository = ? GROUP BY s.name"
-)
-_PRIORITY = "SELECT priority FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
+
+class _Candidate(NamedTuple):
+    """A member that may run a job. The fields are in order of importance, and the greatest candidate is chosen."""
+
+    is_staying: bool
+    stored_bytes: int
+    tie_breaker: bytes
+    name: str
 
 
 def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> str:
@@ -35,14 +37,17 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
     """
     membership = get_membership(txn)
     denied = denied_regions(txn.policy().policy, job.repository.value)
-    by_store = Counter(dict(txn.query(_STORED_BYTES, job.digest.packed, txn.repository_id(job.repository))))
-    stored = {each.member_id: by_store[each.store] for each in member_stores(txn)}
-    candidates = [
-        (not each.leaving, stored.get(each.id, 0), sha256(f"{each.name} {job.repository}".encode()).digest(), each.name)
-        for each in (membership.members if membership else ())
-        if each.name not in unreachable and each.region not in denied and (each.region or not denied)
-    ]
-    return max(candidates)[-1] if candidates else NO_MEMBER
+    bytes_by_store = queries.bytes_by_store(txn, job.repository, job.digest)
+    bytes_by_member = {holder.member_id: bytes_by_store.get(holder.store, 0) for holder in member_stores(txn)}
+
+    candidates = []
+    for member in membership.members if membership else ():
+        may_be_denied = member.region in denied if member.region else bool(denied)
+        if may_be_denied or member.name in unreachable:
+            continue
+        tie_breaker = sha256(f"{member.name} {job.repository}".encode()).digest()
+        candidates.append(_Candidate(not member.leaving, bytes_by_member.get(member.id, 0), tie_breaker, member.name))
+    return max(candidates).name if candidates else NO_MEMBER
 
 
 def plan_jobs(
@@ -53,16 +58,16 @@ def plan_jobs(
     During an upgrade, verifications go to this member, `own_name`, because others may not check the content yet.
     """
     is_upgrading = txn.cluster_version < CONTENT_CHECK_VERSION and bool(get_membership(txn))
-    return [
-        (job, own_name if is_upgrading and job.kind is JobKind.SIGNATURE else choose_member(txn, job, unreachable))
-        for job in jobs
-        if (queued := queued_priority(job, txn)) is None or queued > priority
-    ]
 
-
-def queued_priority(job: Job, txn: ReadTxn) -> JobPriority | None:
-    """Return the priority of a job, or None if it is not queued."""
-    return next((JobPriority(each) for (each,) in txn.query(_PRIORITY, *job_key(job))), None)
+    assignments = []
+    for job in jobs:
+        queued = queries.queued_priority(txn, job)
+        if queued is not None and queued <= priority:  # A lower value is more urgent.
+            continue
+        must_run_here = is_upgrading and job.kind is JobKind.SIGNATURE
+        member = own_name if must_run_here else choose_member(txn, job, unreachable)
+        assignments.append((job, member))
+    return assignments
 
 
 async def assign(proposer: Proposer, jobs: Assignments, priority: JobPriority, replaces: str | None = None) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -24,11 +24,13 @@ from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
 from node.features.security.inspection.packages.package import within_limits
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
+from node.features.security.scanning import queries
 from node.features.security.scanning.adapter import scan_externally
-from node.features.security.scanning.assignment import assign, choose_member, queued_priority
+from node.features.security.scanning.assignment import assign, choose_member
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import (
+    ALWAYS_RETRY,
     ExternalReport,
     ScanResult,
     SignatureResult,
@@ -52,13 +54,20 @@ MAX_SIGNATURES_BYTES = 32 * 1024 * 1024  # In one attachment.
 MAX_DOCUMENTS_BYTES = 128 * 1024 * 1024  # In one attachment.
 VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 
-_LAYER = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
+
+R = TypeVar("R")
+
+
+class _Inputs(NamedTuple):
+    manifest: ManifestInfo | None
+    settings: ScanSettings
+    successor: str | None  # The member that must take over, if this region may no longer read the repository.
 
 
 class _Outcome(NamedTuple):
     result: ScanResult | SignatureResult | ExternalReport
-    event: NoticeType | None
-    detail: str
+    event: NoticeType | None = None
+    detail: str = ""
     packages: tuple[str, ...] = ()
 
 
@@ -79,57 +88,78 @@ class JobRun:
             StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
             ConsensusError, RegistryError: the log failed.
         """
-        context = self._context
-        job = self._job
-        if await context.read(partial(queued_priority, job)) is None:
+        priority = await self._context.read(lambda txn: queries.queued_priority(txn, self._job))
+        if priority is None:
             return
-        manifest, self._settings, successor = await context.read(self._load)
-        if successor is not None:
-            await assign(context.proposer, [(job, successor)], JobPriority.BACKLOG, context.config.node.name)
+
+        inputs = await self._context.read(self._load)
+        self._settings = inputs.settings
+        if inputs.successor is not None:
+            own_name = self._context.config.node.name
+            await assign(
+                self._context.proposer, [(self._job, inputs.successor)], JobPriority.BACKLOG, replaces=own_name
+            )
             return
+
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
         try:
-            await self._finish(await work[job.kind](manifest) if manifest else None)
+            outcome = await work[self._job.kind](inputs.manifest) if inputs.manifest else None
+            await self._finish(outcome)
         except (InspectionFailed, InvalidName, BlobUnknown) as error:
-            await self._finish(await self._failure(str(error), is_temporary=False))
+            await self._fail(str(error), is_temporary=False)
         except InvalidCommand:
-            await self._finish(await self._failure("the result is too large to store", is_temporary=False))
+            await self._fail("the result is too large to store", is_temporary=False)
         except (StoreError, OSError, RegionDenied) as error:
             if not is_last_attempt:
                 raise
-            await self._finish(await self._failure(str(error), is_temporary=True))
+            await self._fail(str(error), is_temporary=True)
 
-    def _load(self, txn: ReadTxn) -> tuple[ManifestInfo | None, ScanSettings, str | None]:
-        job = self._job
-        manifest = ManifestReader(txn, job.repository).get(job.digest)
-        is_denied = self._this_member.region in denied_regions(txn.policy().policy, job.repository.value)
-        return manifest, ScanSettings(txn), choose_member(txn, job) if manifest and is_denied else None
+    def _load(self, txn: ReadTxn) -> _Inputs:
+        manifest = ManifestReader(txn, self._job.repository).get(self._job.digest)
+        is_denied = self._this_member.region in denied_regions(txn.policy().policy, self._job.repository.value)
+        successor = choose_member(txn, self._job) if manifest and is_denied else None
+        return _Inputs(manifest, ScanSettings(txn), successor)
+
+    def _earlier_result(self, txn: ReadTxn, result_type: type[R]) -> R | None:
+        """Return the stored result of this job, or None if there is none or the manifest has been deleted."""
+        reader = ManifestReader(txn, self._job.repository)
+        manifest = reader.get(self._job.digest)
+        if manifest is None:
+            return None
+        stored = stored_result(reader, manifest, self._job.kind, result_type, self._job.scanner)
+        return stored.result if stored else None
 
     async def _finish(self, outcome: _Outcome | None) -> None:
         job = self._job
         if outcome is None:
             await self._context.propose(FinishJob(job, None))
             return
-        detail = "".join(each if each.isprintable() else "?" for each in outcome.detail[:1000])
+
+        detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
         resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.scanner else ""
         notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
         await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
+
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
         FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()
 
-    async def _failure(self, reason: str, *, is_temporary: bool) -> _Outcome:
+    async def _fail(self, reason: str, *, is_temporary: bool) -> None:
         if self._job.kind is JobKind.SIGNATURE:
             # Earlier claims are still true. Without a fingerprint, the job is queued again.
             earlier = await self._context.read(self._earlier_verification)
-            verification = Verification(earlier.verification.claims, (reason,))
+            verification = Verification(earlier.verification.claims, rejected=(reason,))
             signers = "" if is_temporary else self._settings.trust.fingerprint
-            return _Outcome(replace(earlier, signers=signers, verification=verification), "signature.rejected", reason)
-        if self._job.kind is JobKind.SCAN:
-            version = -1 if is_temporary else self._settings.policy_version
-            return _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
-        previous = await self._previous_report()  # A scanner's outage must not block the images that it has passed.
-        report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
-        return _Outcome(report, "scan.failed", reason)
+            result = replace(earlier, signers=signers, verification=verification)
+            outcome = _Outcome(result, "signature.rejected", reason)
+        elif self._job.kind is JobKind.SCAN:
+            version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
+            outcome = _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
+        else:
+            # A scanner's outage must not block the images that it has passed.
+            previous = await self._context.read(self._last_successful_report)
+            report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
+            outcome = _Outcome(report, "scan.failed", reason)
+        await self._finish(outcome)
 
     async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
         policy = self._settings.policy
@@ -138,48 +168,56 @@ class JobRun:
             return await self._read_sboms(manifest, limits)
         if manifest.kind != "image":
             return None
-        previous, stored_layers = await self._context.read(partial(self._earlier_results, manifest))
+
+        previous, stored_layers = await self._context.read(partial(self._earlier_scan, manifest))
         inventory = await self._catalog(manifest, stored_layers, limits)
+
         sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
-        sbom = sbom or (previous.sbom if previous else "")  # Other repositories share the result and keep their SBOM.
+        if previous and not sbom:  # Other repositories share the result and keep their SBOM.
+            sbom = previous.sbom
+
         result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 
     async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
         layers = manifest.sbom_layers
-        packages = set[str]()
-        notes = list[str]()
+        packages: set[str] = set()
+        notes: list[str] = []
         grants = await self._fetch([Digest.parse(layer.digest) for layer in layers[:MAX_SBOMS]])
         for layer, grant in zip(layers, grants, strict=False):
             async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 inventory = await model.READ_SBOM.run(layer.media_type or "", self._scratch, limits, stream)
             packages.update(inventory.packages)
             notes += inventory.not_covered
-        notes += [f"Only its first {MAX_SBOMS} documents are read."] * (len(layers) > MAX_SBOMS)
-        urls, not_covered = within_limits(packages, notes)
-        return _Outcome(ScanResult(not_covered=not_covered), None, "", urls)
 
-    def _earlier_results(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
+        if len(layers) > MAX_SBOMS:
+            notes.append(f"Only its first {MAX_SBOMS} documents are read.")
+        urls, not_covered = within_limits(packages, notes)
+        return _Outcome(ScanResult(not_covered=not_covered), packages=urls)
+
+    def _earlier_scan(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
         """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
-        previous, _ = stored_result(ManifestReader(txn, self._job.repository), image, JobKind.SCAN, ScanResult) or (
-            None,
-            0,
-        )
-        if previous and not previous.error and queued_priority(self._job, txn) is JobPriority.REQUEST:
+        stored = stored_result(ManifestReader(txn, self._job.repository), image, JobKind.SCAN, ScanResult)
+        previous = stored.result if stored else None
+        if previous and not previous.error and queries.queued_priority(txn, self._job) is JobPriority.REQUEST:
             return previous, {}
-        digests = (Digest.parse(each.digest) for each in image.layers[:MAX_LAYERS] if not each.is_foreign)
-        return previous, {each: body for each in digests for (body,) in txn.query(_LAYER, each.packed)}
+
+        layers = [Digest.parse(layer.digest) for layer in image.layers[:MAX_LAYERS] if not layer.is_foreign]
+        return previous, queries.layer_results(txn, layers)
 
     async def _catalog(self, image: ManifestInfo, results: dict[Digest, bytes], limits: ProcessLimits) -> PackageList:
         """List an image's packages, reading only the layers that `results` lacks."""
         if len(image.layers) > MAX_LAYERS:
             raise InspectionFailed(f"the image has {len(image.layers)} layers, and the limit is {MAX_LAYERS}")
-        layers = [(Digest.parse(each.digest), each.size) for each in image.layers if not each.is_foreign]
+
+        layers = [(Digest.parse(layer.digest), layer.size) for layer in image.layers if not layer.is_foreign]
         unscanned = {digest: size_bytes for digest, size_bytes in layers if digest not in results}
+
         for digest in results:  # The stored result of a layer reveals as much as reading it again.
             requester = self._context.requester(Purpose.SCAN)
             await self._context.checks.authorize_read(requester, self._job.repository, blob=digest)
-        grants = await self._fetch([*unscanned])
+
+        grants = await self._fetch(list(unscanned))
         try:
             async with asyncio.timeout(limits.seconds):
                 for grant in grants:
@@ -188,7 +226,9 @@ class JobRun:
                 inventory = await model.CATALOG_IMAGE.run(request, self._scratch, limits)
         except TimeoutError:
             raise InspectionFailed(f"the time limit of {limits.seconds:g} s was exceeded") from None
-        notes = [f"layer {e.digest[:19]} is a foreign layer, which is not read" for e in image.layers if e.is_foreign]
+
+        foreign = [layer for layer in image.layers if layer.is_foreign]
+        notes = [f"layer {layer.digest[:19]} is a foreign layer, which is not read" for layer in foreign]
         return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
 
     async def _catalog_layer(self, grant: ReadGrant, size_bytes: int, limits: ProcessLimits) -> bytes:
@@ -210,7 +250,8 @@ class JobRun:
         writer = self._context.artifacts
         assert writer
         try:
-            layer = descriptor(CYCLONEDX_TYPE, await writer.put_blob(repository, inventory.sbom), len(inventory.sbom))
+            blob = await writer.put_blob(repository, inventory.sbom)
+            layer = descriptor(CYCLONEDX_TYPE, blob, len(inventory.sbom))
             digest = await writer.put_artifact(
                 repository,
                 CYCLONEDX_TYPE,
@@ -220,6 +261,7 @@ class JobRun:
             )
         except RuleViolated:
             return ""
+
         for old in await self._context.read(partial(self._obsolete_sboms, digest)):
             await self._context.proposer.propose(DeleteManifest(repository, old))
         return str(digest)
@@ -229,8 +271,9 @@ class JobRun:
         image = self._job.digest
         if not txn.resolve(repository, image):  # It was deleted during the scan.
             return [current]
-        found = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
-        return [each.digest for each in found if each.digest != current and OWN_SBOM_ANNOTATION in each.annotations]
+
+        sboms = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
+        return [sbom.digest for sbom in sboms if sbom.digest != current and OWN_SBOM_ANNOTATION in sbom.annotations]
 
     async def _verify(self, manifest: ManifestInfo) -> _Outcome | None:
         """Check an attachment's content and verify its signatures, as far as its earlier result lacks either."""
@@ -242,10 +285,9 @@ class JobRun:
             result = replace(result, content_problem=await self._check_content(manifest))
 
         fingerprint = self._settings.trust.fingerprint
-        is_current = result.signers == fingerprint and result.verification.applies_at(clock.cluster_ms())
-        is_verified = is_current and bool(result.verification.claims)
+        is_verified = result.is_current(fingerprint, clock.cluster_ms()) and bool(result.verification.claims)
         if is_verified or not fingerprint or not manifest.has_signatures:
-            return _Outcome(result, None, "")
+            return _Outcome(result)
 
         try:
             found = await self._verify_signatures(manifest)
@@ -257,10 +299,7 @@ class JobRun:
         return _Outcome(result, event, "; ".join(claims or found.rejected))
 
     def _earlier_verification(self, txn: ReadTxn) -> SignatureResult:
-        reader = ManifestReader(txn, self._job.repository)
-        manifest = reader.get(self._job.digest)
-        stored = stored_result(reader, manifest, JobKind.SIGNATURE, SignatureResult) if manifest else None
-        return stored[0] if stored else SignatureResult("", Verification())
+        return self._earlier_result(txn, SignatureResult) or SignatureResult(signers="", verification=Verification())
 
     async def _check_content(self, attachment: ManifestInfo) -> str:
         """Return why an attachment has content other than documents, or ""."""
@@ -288,21 +327,19 @@ class JobRun:
                     yield chunk
 
     async def _verify_signatures(self, manifest: ManifestInfo) -> Verification:
-        layers = [each for each in manifest.layers if each.has_type(SIGNATURE_TYPE)]
-        trust = self._settings.trust
-        digests = [Digest.parse(each.digest) for each in layers]
-        if sum(each.size for each in layers) > MAX_SIGNATURES_BYTES:
+        layers = [layer for layer in manifest.layers if layer.has_type(SIGNATURE_TYPE)]
+        digests = [Digest.parse(layer.digest) for layer in layers]
+        if sum(layer.size for layer in layers) > MAX_SIGNATURES_BYTES:
             raise InspectionFailed(f"the signatures are larger than {MAX_SIGNATURES_BYTES // 1024**2} MiB")
+
         grants = await self._fetch(digests)
-        evidence = [
-            model.Evidence(
-                each.media_type or "",
-                {name: value or "" for name, value in (each.annotations or {}).items()},
-                await self._this_member.read_blob(grant, each.size),
-            )
-            for each, grant in zip(layers, grants, strict=True)
-        ]
-        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), trust.signers)
+        evidence = []
+        for layer, grant in zip(layers, grants, strict=True):
+            annotations = {name: layer.annotation(name) for name in layer.annotations or ()}
+            content = await self._this_member.read_blob(grant, layer.size)
+            evidence.append(model.Evidence(layer.media_type or "", annotations, content))
+
+        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), self._settings.trust.signers)
         return await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
 
     async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:
@@ -310,6 +347,7 @@ class JobRun:
         scanner = (await self._context.resources(EXTERNAL_SCANNER)).get(job.scanner)
         if scanner is None or manifest.kind != "image":
             return None
+
         requester = self._context.requester(Purpose.EXTERNAL_SCAN)
         target = ContentDestination(scanner.region or "", name=job.scanner)
         try:
@@ -318,24 +356,31 @@ class JobRun:
             )
         except RegionDenied:
             return None
-        config = self._context.config
-        previous = await self._previous_report()
-        report = await scan_externally(config, scanner, job.repository.value, str(job.digest), manifest.media_type)
+
+        previous = await self._context.read(self._last_successful_report)
+        report = await scan_externally(
+            self._context.config, scanner, job.repository.value, str(job.digest), manifest.media_type
+        )
         if previous:
-            now_ms = clock.cluster_ms()
-            times = {(each.id, each.package, each.severity): each.found_ms for each in previous.findings}
-            dated = (replace(e, found_ms=times.get((e.id, e.package, e.severity), now_ms)) for e in report.findings)
-            report = replace(report, findings=tuple(dated))
+            report = _with_found_times(report, previous, clock.cluster_ms())
         if len(msgspec.msgpack.encode(report)) > commands.MAX_BODY_BYTES:
-            report = replace(report, findings=tuple(replace(each, summary="") for each in report.findings))
-        worst = max((each.severity for each in report.findings), key=SEVERITIES.index, default="none")
+            without_summaries = tuple(replace(finding, summary="") for finding in report.findings)
+            report = replace(report, findings=without_summaries)
+
+        worst = max((finding.severity for finding in report.findings), key=SEVERITIES.index, default="none")
         return _Outcome(report, "scan.completed", f"{len(report.findings)} findings; the highest severity is {worst}")
 
-    async def _previous_report(self) -> ExternalReport | None:
-        def read(txn: ReadTxn) -> ExternalReport | None:
-            reader = ManifestReader(txn, self._job.repository)
-            manifest = reader.get(self._job.digest)
-            stored = manifest and stored_result(reader, manifest, JobKind.EXTERNAL, ExternalReport, self._job.scanner)
-            return stored[0] if stored and not stored[0].error else None
+    def _last_successful_report(self, txn: ReadTxn) -> ExternalReport | None:
+        report = self._earlier_result(txn, ExternalReport)
+        return report if report and not report.error else None
 
-        return await self._context.read(read)
+
+def _with_found_times(report: ExternalReport, previous: ExternalReport, now_ms: int) -> ExternalReport:
+    """Give each finding its time from the previous report, or `now_ms` if it is new or has another severity."""
+    known_since = {(finding.id, finding.package, finding.severity): finding.found_ms for finding in previous.findings}
+
+    findings = []
+    for finding in report.findings:
+        found_ms = known_since.get((finding.id, finding.package, finding.severity), now_ms)
+        findings.append(replace(finding, found_ms=found_ms))
+    return replace(report, findings=tuple(findings))

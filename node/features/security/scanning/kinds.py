@@ -113,10 +113,11 @@ class Signers(ResourceSpec, frozen=True):
         try:
             for key in self.public_keys:
                 check_public_key(key)
-            for root in filter(None, (each.trusted_root for each in self.keyless)):
-                check_trusted_root(root)
-            for each in self.notation:
-                check_notation_signer(each)
+            for identity in self.keyless:
+                if identity.trusted_root:
+                    check_trusted_root(identity.trusted_root)
+            for authority in self.notation:
+                check_notation_signer(authority)
         except ValueError as error:
             raise ValueError(f"{field} has an unusable signer: {error}") from error
 
@@ -134,7 +135,7 @@ class VexSource(ScopedSpec, frozen=True):
             raise ValueError("document or signers is required")
         if self.signers:
             self.signers.check("signers")
-        self.statements()
+        self.statements()  # This validates the document.
 
     def statements(self) -> tuple[VexStatement, ...]:
         """Return the statements of the document."""
@@ -145,8 +146,10 @@ class VexSource(ScopedSpec, frozen=True):
 
 
 async def _review_exceptions(review: Review) -> None:
-    for kind, name, spec in sorted({*review.after} - {*review.before}):
-        if 1000 * msgspec.json.decode(spec, type=VulnerabilityException).expires.timestamp() <= clock.cluster_ms():
+    changed = set(review.after) - set(review.before)
+    for kind, name, spec in sorted(changed):
+        exception = msgspec.json.decode(spec, type=VulnerabilityException)
+        if 1000 * exception.expires.timestamp() <= clock.cluster_ms():
             review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.state.scans.commands import JobKind
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.scans.commands import Job, JobKind, JobPriority
+from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 
 
@@ -15,8 +17,119 @@ class ResultRow(NamedTuple):
     time_ms: int
 
 
+class ExternalResultRow(NamedTuple):
+    """The content id of a manifest, and an `ExternalReport` on it in msgpack."""
+
+    content: int
+    body: bytes
+
+
+class PackageRow(NamedTuple):
+    """A package URL with its `PackageMatches` in msgpack, or None until it has been matched."""
+
+    id: int
+    url: str
+    matches: bytes | None
+
+
+class ManifestPlace(NamedTuple):
+    """The name of a repository, and the packed digest of a manifest in it."""
+
+    repository: str
+    packed_digest: bytes
+
+
+def has_resources(txn: ReadTxn, kind: str) -> bool:
+    """Return whether any resource of a kind exists. This does not `observe` an index."""
+    return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
+
+
+def queued_priority(txn: ReadTxn, job: Job) -> JobPriority | None:
+    """Return the priority of a job, or None if it is not queued."""
+    query = "SELECT priority FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
+    rows = txn.query(query, *job_key(job))
+    return JobPriority(rows[0][0]) if rows else None
+
+
+def is_queued_in_any_repository(txn: ReadTxn, job: Job) -> bool:
+    """Return whether the job is queued for its own or another repository. Repositories share the result."""
+    query = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ?"
+    return bool(txn.query(query, job.digest.packed, job.kind.value, job.scanner))
+
+
+def bytes_by_store(txn: ReadTxn, repository: RepositoryName, manifest: Digest) -> dict[str, int]:
+    """Return how many bytes of a manifest's blobs each store has, leaving out the stores that have none."""
+    query = (
+        "SELECT s.name, sum(b.size_bytes) FROM contents c CROSS JOIN manifest_blobs m ON m.content = c.id"
+        " CROSS JOIN blobs b ON b.id = m.blob CROSS JOIN blob_locations l ON l.blob = b.id CROSS JOIN stores s"
+        " ON s.id = l.store WHERE c.digest = ? AND m.repository = ? GROUP BY s.name"
+    )
+    return dict(txn.query(query, manifest.packed, txn.repository_id(repository)))
+
+
 def job_result(txn: ReadTxn, content: int, kind: JobKind, scanner: str) -> ResultRow | None:
     """Return the result of a job for the manifest with this content id, or None if there is none."""
     query = "SELECT body, time_ms FROM job_results WHERE content = ? AND kind = ? AND scanner = ?"
     rows = txn.query(query, content, kind.value, scanner)
     return ResultRow(*rows[0]) if rows else None
+
+
+def layer_results(txn: ReadTxn, layers: list[Digest]) -> dict[Digest, bytes]:
+    """Return the results of CATALOG_LAYER for those of the layers that have one."""
+    query = "SELECT body FROM blobs CROSS JOIN layer_results ON blob = id WHERE digest = ?"
+    results = {}
+    for layer in layers:
+        if rows := txn.query(query, layer.packed):
+            results[layer] = rows[0][0]
+    return results
+
+
+def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:
+    """Return the packages of the image or SBOM with this content id."""
+    query = "SELECT id, url, matches FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
+    return [PackageRow(*row) for row in txn.query(query, content)]
+
+
+def matched_feeds_digest(txn: ReadTxn) -> str:
+    """Return the digest of the advisories against which the packages were matched, or ""."""
+    digest: str = txn.query("SELECT feeds_digest FROM matching")[0][0]
+    return digest
+
+
+def search_packages(txn: ReadTxn, url_part: str, id_part: str, severity: str) -> list[PackageRow]:
+    """Return the packages with `url_part` in their lowercase URL, and the other texts in their encoded matches.
+
+    An empty text matches everything. This scans all packages.
+    """
+    query = (
+        "SELECT id, url, matches FROM packages WHERE instr(lower(url), ?1) AND (?2 = x'' OR instr(matches, ?2))"
+        " AND (?3 = x'' OR instr(matches, ?3))"
+    )
+    return [PackageRow(*row) for row in txn.query(query, url_part, id_part.encode(), severity.encode())]
+
+
+def search_external_results(txn: ReadTxn, text: str) -> list[ExternalResultRow]:
+    """Return the reports of external scanners whose encoded form contains the text. This scans all results."""
+    query = "SELECT content, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
+    return [ExternalResultRow(*row) for row in txn.query(query, text.encode())]
+
+
+def contents_with_package(txn: ReadTxn, package_id: int) -> list[int]:
+    """Return the content ids of the images and SBOMs that have a package."""
+    return [content for (content,) in txn.query("SELECT content FROM image_packages WHERE package = ?", package_id)]
+
+
+def places_of(txn: ReadTxn, content: int) -> list[ManifestPlace]:
+    """Return each repository that has the manifest with this content id."""
+    query = (
+        "SELECT r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
+        " CROSS JOIN contents c ON c.id = m.content WHERE m.content = ?"
+    )
+    return [ManifestPlace(*row) for row in txn.query(query, content)]
+
+
+def first_tag(txn: ReadTxn, repository: RepositoryName, content: int) -> str:
+    """Return one tag of the manifest with this content id, or "" if it has none."""
+    query = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? LIMIT 1"
+    rows = txn.query(query, txn.repository_id(repository), content)
+    return rows[0][0] if rows else ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import Literal, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -13,9 +13,11 @@ from consensus.model.names import Digest
 from consensus.state.scans.commands import Job, JobKind
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
+from node.features.security.scanning import queries
 from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
+    StoredResult,
     content_problem,
     stored_result,
     verification_job,
@@ -32,12 +34,12 @@ BUILT_IN = "meridian"
 ATTACHED_SBOM = "sbom"
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
+MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
 
 R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed"]
 
-_PACKAGES = "SELECT url, matches FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
-_IS_QUEUED = "SELECT 1 FROM jobs WHERE digest = ? AND kind = ? AND scanner = ?"
+decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
 
 
 class ScanFinding(Schema, frozen=True):
@@ -104,6 +106,18 @@ class ScanReport(Schema, frozen=True):
     needs_request: bool = False
 
 
+class _Package(NamedTuple):
+    name: str
+    version: str
+    url: str = ""  # External scanners report none.
+
+
+class _FindingKey(NamedTuple):
+    package: str  # The normalized name.
+    version: str
+    id: str
+
+
 class ReportBuilder:
     """The report on one manifest. The constructor raises TooLarge if the image is too complex.
 
@@ -124,55 +138,68 @@ class ReportBuilder:
         self._settings = settings
         self._now_ms = now_ms
         self._scope = target or reader.repository.value
-        self.jobs = dict[Job, None]()
-        self.missing = dict[Job, None]()
-        self.packages = set[str]()
-        self.scanned_packages = set[str]()
+
+        self.jobs: dict[Job, None] = {}
+        self.missing: dict[Job, None] = {}
+        self.packages: set[str] = set()
+        self.scanned_packages: set[str] = set()
         self.expires_ms: int | None = None
         self.awaits_statements = False
-        self._findings: dict[tuple[str, str, str], ScanFinding] = {}
+
+        self._findings: dict[_FindingKey, ScanFinding] = {}
         self._not_covered: dict[str, set[str]] = {}  # Each reason, with the packages to which it applies.
-        self._results = list[tuple[ScanResult, int]]()
-        self._errors = list[str]()
-        self._warnings = list[str]()
-        self._is_pending = self._is_matching = False
+        self._scans: list[StoredResult[ScanResult]] = []
+        self._errors: list[str] = []
+        self._warnings: list[str] = []
+        self._is_pending = False
+        self._is_matching = False
         self._rows = 0
+
         leaves = reader.leaves(digest)
         for leaf in leaves:
             self._add_leaf(leaf)
         for part in reader.with_descendants(digest):
             self._check_content(part)
-        if absent := reader.absent_entries(digest):
-            self._not_covered["the index lists content that is not a manifest here"] = {e[:19] for e in absent}
-        if not (leaves or absent) or any(each.kind == "artifact" for each in leaves):
+
+        absent = reader.absent_entries(digest)
+        if absent:
+            self._not_covered["the index lists content that is not a manifest here"] = {entry[:19] for entry in absent}
+        is_empty = not leaves and not absent
+        if is_empty or any(leaf.kind == "artifact" for leaf in leaves):
             self._not_covered["the artifact is not a container image"] = set()
 
     def build(self) -> ScanReport:
         """Return the report."""
         ranked = sorted(self._findings.values(), key=rank)
-        txn = self._reader.txn
-        findings = tuple(each for each in ranked if not each.suppressed_by)
-        counts = Counter(each.severity for each in findings)
-        status: ScanStatus = "failed" if self._errors else "pending" if self._is_pending else "completed"
-        queued = {job for job in self.jobs if txn.query(_IS_QUEUED, job.digest.packed, job.kind.value, job.scanner)}
+        findings = tuple(finding for finding in ranked if not finding.suppressed_by)
+        counts = Counter(finding.severity for finding in findings)
+        not_covered = sorted(self._not_covered.items())[:MAX_NOT_COVERED]
+        systems = {scan.result.os for scan in self._scans if scan.result.os}
+        queued = {job for job in self.jobs if queries.is_queued_in_any_repository(self._reader.txn, job)}
+
         return ScanReport(
             repository=self._reader.repository.value,
             digest=str(self._digest),
-            status=status,
+            status=self._status(),
             reason=self._errors[0] if self._errors else "",
             in_progress=bool(queued) or self._is_matching,
             needs_request=not queued.issuperset(self.missing),
-            scanned=timestamp(max(time_ms for _, time_ms in self._results)) if self._results else None,
-            advisories=txn.query("SELECT feeds_digest FROM matching")[0][0],
-            os=", ".join(sorted({each.os for each, _ in self._results if each.os})),
+            scanned=timestamp(max(scan.time_ms for scan in self._scans)) if self._scans else None,
+            advisories=queries.matched_feeds_digest(self._reader.txn),
+            os=", ".join(sorted(systems)),
             packages=len(self.packages),
-            counts={each: counts[each] for each in reversed(SEVERITIES)},
+            counts={severity: counts[severity] for severity in reversed(SEVERITIES)},
             findings=findings,
-            suppressed=tuple(each for each in ranked if each.suppressed_by),
-            not_covered=tuple(_describe(*each) for each in sorted(self._not_covered.items())[:MAX_NOT_COVERED]),
+            suppressed=tuple(finding for finding in ranked if finding.suppressed_by),
+            not_covered=tuple(_describe(reason, packages) for reason, packages in not_covered),
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
-            sboms=tuple(each.sbom for each, _ in self._results if has_sbom(self._reader, each)),
+            sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
+
+    def _status(self) -> ScanStatus:
+        if self._errors:
+            return "failed"
+        return "pending" if self._is_pending else "completed"
 
     def _check_content(self, part: ManifestInfo) -> None:
         """A manifest is left out of the scan because of its media types, so the scan fails if those are false."""
@@ -187,81 +214,141 @@ class ReportBuilder:
             self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {problem}")
 
     def _add_leaf(self, leaf: ManifestInfo) -> None:
-        reader = self._reader
-        suppressions = Suppressions(reader, leaf.digest, self._settings, self._now_ms, self._scope)
-        found = [*self._image_findings(leaf)] if leaf.kind == "image" else []
-        for sbom in reader.attached_sboms(leaf.digest):
-            if stored := self._result(sbom, JobKind.SCAN, ScanResult):
-                if stored[0].error:  # An attached SBOM can only add findings.
-                    self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {stored[0].error}")
-                self._warnings += (f"attached SBOM {sbom.digest}: {each}" for each in stored[0].not_covered)
-                found += self._package_findings(sbom, leaf, ATTACHED_SBOM)
-        named = [((normalize_name(each.package), each.version), each) for each in found]
-        known_as = {(*package, alias): each.id for package, each in named for alias in each.aliases}
-        for package, each in named:
-            key = (*package, each.id if each.package_url else known_as.get((*package, each.id), each.id))
-            self._findings[key] = _merge(self._findings.get(key), each, suppressions)
-        self.jobs |= (pending := dict.fromkeys(suppressions.pending))
-        self.missing |= pending
-        self.awaits_statements |= bool(pending)
-        self.expires_ms = min(filter(None, (self.expires_ms, suppressions.expires_ms)), default=None)
+        suppressions = Suppressions(self._reader, leaf.digest, self._settings, self._now_ms, self._scope)
 
-    def _image_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
-        stored = self._result(image, JobKind.SCAN, ScanResult)
-        if stored and not (stored[0].engine or stored[0].error):  # Release 0.10 read this image as an SBOM.
+        findings: list[ScanFinding] = []
+        if leaf.kind == "image":
+            findings += self._built_in_findings(leaf)
+            for name, scanner in self._settings.scanners(self._scope).items():
+                if self._settings.may_read(scanner, self._reader.repository.value):
+                    findings += self._external_findings(leaf, name)
+        for sbom in self._reader.attached_sboms(leaf.digest):
+            findings += self._sbom_findings(sbom, leaf)
+        self._add_findings(findings, suppressions)
+
+        for job in suppressions.pending:
+            self.jobs[job] = None
+            self.missing[job] = None
+            self.awaits_statements = True
+        if ends_ms := suppressions.expires_ms:
+            self.expires_ms = min(ends_ms, self.expires_ms or ends_ms)
+
+    def _add_findings(self, findings: list[ScanFinding], suppressions: Suppressions) -> None:
+        """Merge the findings of one image into the report. An external scanner may report one under an alias."""
+        keys = [_FindingKey(normalize_name(finding.package), finding.version, finding.id) for finding in findings]
+        primary_keys = {}
+        for key, finding in zip(keys, findings, strict=True):
+            for alias in finding.aliases:
+                primary_keys[_FindingKey(key.package, key.version, alias)] = key
+
+        for key, finding in zip(keys, findings, strict=True):
+            is_external = not finding.package_url
+            primary_key = primary_keys.get(key, key) if is_external else key
+            self._findings[primary_key] = _merge(self._findings.get(primary_key), finding, suppressions)
+
+    def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
+        scan = self._result(image, JobKind.SCAN, ScanResult)
+        if scan and not (scan.result.engine or scan.result.error):  # Release 0.10 read this image as an SBOM.
             self.missing[Job(JobKind.SCAN, self._reader.repository, image.digest)] = None
-            stored = None
-        if stored:
-            self._results.append(stored)
-            self._errors += filter(None, [stored[0].error])
-            self._not_covered |= {each: set() for each in stored[0].not_covered}
-            yield from self._package_findings(image, image, BUILT_IN)
-        self._is_pending |= not stored
-        for name, scanner in self._settings.scanners(self._scope).items():
-            if not self._settings.may_read(scanner, self._reader.repository.value):
-                continue
-            external = self._result(image, JobKind.EXTERNAL, ExternalReport, name)
-            self._is_pending |= not external
-            if external and external[0].error:
-                self._errors.append(f"ExternalScanner {name}: {external[0].error}")
-            if external and external[0].rescan_error:
-                self._warnings.append(f"the findings of ExternalScanner {name} are old: {external[0].rescan_error}")
-            for each in external[0].findings if external else ():
-                advisory = Advisory(each.id, (), each.severity, each.score, each.fixed_in, each.summary)
-                yield self._finding(
-                    (each.package, each.version, ""), replace(advisory, found_ms=each.found_ms), image, name
-                )
+            scan = None
+        if scan is None:
+            self._is_pending = True
+            return
 
-    def _package_findings(self, of: ManifestInfo, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
-        for url, packed in self._reader.txn.query(_PACKAGES, of.content):
+        self._scans.append(scan)
+        if scan.result.error:
+            self._errors.append(scan.result.error)
+        for reason in scan.result.not_covered:
+            self._not_covered[reason] = set()
+        yield from self._package_findings(image, image, BUILT_IN)
+
+    def _external_findings(self, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
+        stored = self._result(image, JobKind.EXTERNAL, ExternalReport, scanner)
+        if stored is None:
+            self._is_pending = True
+            return
+
+        report = stored.result
+        if report.error:
+            self._errors.append(f"ExternalScanner {scanner}: {report.error}")
+        if report.rescan_error:
+            self._warnings.append(f"the findings of ExternalScanner {scanner} are old: {report.rescan_error}")
+
+        for finding in report.findings:
+            advisory = Advisory(
+                id=finding.id,
+                severity=finding.severity,
+                score=finding.score,
+                fixed_in=finding.fixed_in,
+                summary=finding.summary,
+                found_ms=finding.found_ms,
+            )
+            yield self._finding(_Package(finding.package, finding.version), advisory, image, scanner)
+
+    def _sbom_findings(self, sbom: ManifestInfo, image: ManifestInfo) -> Iterator[ScanFinding]:
+        """An attached SBOM can only add findings, so its problems are warnings and the report does not wait for it."""
+        scan = self._result(sbom, JobKind.SCAN, ScanResult)
+        if scan is None:
+            return
+
+        if scan.result.error:
+            self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {scan.result.error}")
+        self._warnings += [f"attached SBOM {sbom.digest}: {reason}" for reason in scan.result.not_covered]
+        yield from self._package_findings(sbom, image, ATTACHED_SBOM)
+
+    def _package_findings(self, source: ManifestInfo, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
+        """Yield the findings of the packages in `source`, which is the image itself or an SBOM that is attached."""
+        is_own_scan = source is image
+        for row in queries.packages_of(self._reader.txn, source.content):
             self._count()
-            self.packages.add(url)
-            if of is image:
-                self.scanned_packages.add(url)
-            if packed is None:
-                self._is_matching, self._is_pending = True, self._is_pending or of is image
-            elif (matches := decode_matches(packed)).advisories or matches.not_covered:
-                package = parse_package(url)
-                if matches.not_covered and of is image:
-                    self._not_covered.setdefault(matches.not_covered, set()).add(package.name)
-                for each in matches.advisories:
-                    yield self._finding((package.name, package.version, url), each, image, scanner)
+            self.packages.add(row.url)
+            if is_own_scan:
+                self.scanned_packages.add(row.url)
 
-    def _finding(self, package: tuple[str, str, str], of: Advisory, image: ManifestInfo, scanner: str) -> ScanFinding:
+            if row.matches is None:
+                self._is_matching = True
+                if is_own_scan:
+                    self._is_pending = True
+                continue
+
+            matches = decode_matches(row.matches)
+            if not matches.advisories and not matches.not_covered:
+                continue
+
+            parsed = parse_package(row.url)
+            package = _Package(parsed.name, parsed.version, row.url)
+            if matches.not_covered and is_own_scan:
+                self._not_covered.setdefault(matches.not_covered, set()).add(package.name)
+            for advisory in matches.advisories:
+                yield self._finding(package, advisory, image, scanner)
+
+    def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str) -> ScanFinding:
         self._count()
         return ScanFinding(
-            *(package[0], package[1], of.id, of.aliases, of.severity, of.fixed_in, of.score, of.epss),
-            known_exploited=of.known_exploited,
-            summary=of.summary,
-            package_url=package[2],
+            package=package.name,
+            version=package.version,
+            package_url=package.url,
+            id=advisory.id,
+            aliases=advisory.aliases,
+            severity=advisory.severity,
+            fixed_in=advisory.fixed_in,
+            score=advisory.score,
+            epss=advisory.epss,
+            known_exploited=advisory.known_exploited,
+            summary=advisory.summary,
             scanners=(scanner,),
-            found=timestamp(of.found_ms) if of.found_ms > image.pushed_ms else None,
+            found=timestamp(advisory.found_ms) if advisory.found_ms > image.pushed_ms else None,
         )
 
-    def _result(self, of: ManifestInfo, kind: JobKind, type_: type[R], scanner: str = "") -> tuple[R, int] | None:
-        job = Job(kind, self._reader.repository, of.digest, scanner)
+    def _result(
+        self, manifest: ManifestInfo, kind: JobKind, result_type: type[R], scanner: str = ""
+    ) -> StoredResult[R] | None:
+        """Return the result of a job, and record that the report depends on it."""
+        job = Job(kind, self._reader.repository, manifest.digest, scanner)
         self.jobs[job] = None
-        if (stored := stored_result(self._reader, of, kind, type_, scanner)) is None:
+
+        stored = stored_result(self._reader, manifest, kind, result_type, scanner)
+        if stored is None:
             self.missing[job] = None
         return stored
 
@@ -278,17 +365,23 @@ def has_sbom(reader: ManifestReader, result: ScanResult) -> bool:
 
 def rank(finding: ScanFinding) -> tuple[object, ...]:
     """Return a sort key that puts the most urgent finding first."""
-    urgency = (not finding.known_exploited, -SEVERITIES.index(finding.severity), not finding.fixed_in)
-    return *urgency, -(finding.epss or 0), -(finding.score or 0), finding.package, finding.id, finding.version
-
-
-decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
+    return (
+        not finding.known_exploited,
+        -SEVERITIES.index(finding.severity),
+        not finding.fixed_in,
+        -(finding.epss or 0),
+        -(finding.score or 0),
+        finding.package,
+        finding.id,
+        finding.version,
+    )
 
 
 def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions) -> ScanFinding:
     """Combine two reports of one finding, so that it counts if it does on any platform or for any scanner."""
     if old and not new.package_url:  # An external scanner gives neither of these, and VEX statements need them.
         new = replace(new, package_url=old.package_url, aliases=(old.id, *old.aliases))
+
     reason = suppressions.reason((new.id, *new.aliases), new.package, new.package_url)
     if old is None:
         return replace(new, suppressed_by=reason) if reason else new
@@ -297,11 +390,16 @@ def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions
         severity=max(old.severity, new.severity, key=SEVERITIES.index),
         fixed_in=old.fixed_in or new.fixed_in,
         scanners=tuple(dict.fromkeys((*old.scanners, *new.scanners))),
-        found=old.found and new.found and min(old.found, new.found),
-        suppressed_by=old.suppressed_by and reason,
+        found=min(old.found, new.found) if old.found and new.found else None,
+        suppressed_by=reason if old.suppressed_by else "",
     )
 
 
 def _describe(reason: str, packages: set[str]) -> str:
-    names = ", ".join(sorted(packages)[:3]) + (f" and {len(packages) - 3} more" if len(packages) > 3 else "")
-    return f"{reason} ({names})" if packages else reason
+    if not packages:
+        return reason
+
+    names = ", ".join(sorted(packages)[:MAX_NAMED_PACKAGES])
+    if len(packages) > MAX_NAMED_PACKAGES:
+        names += f" and {len(packages) - MAX_NAMED_PACKAGES} more"
+    return f"{reason} ({names})"

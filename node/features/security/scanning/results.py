@@ -12,6 +12,8 @@ from node.features.security.scanning import queries
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
+ALWAYS_RETRY = -1  # No ScanPolicy has this version.
+
 T = TypeVar("T")
 
 
@@ -24,7 +26,7 @@ class ScanResult(_Stored, frozen=True):
 
     Attributes:
         error: The reason why the scan failed, or "".
-        policy_version: The version of the ScanPolicy with which the scan failed, or -1 if it should be retried anyway.
+        policy_version: The version of the ScanPolicy with which the scan failed, or ALWAYS_RETRY.
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
     """
 
@@ -71,6 +73,10 @@ class SignatureResult(_Stored, frozen=True):
     signers: str
     verification: Verification
     content_problem: str | None = None
+
+    def is_current(self, fingerprint: str, now_ms: int) -> bool:
+        """Return whether the result is for these trusted signers, and its rejections hold at this Unix time."""
+        return self.signers == fingerprint and self.verification.applies_at(now_ms)
 
 
 class StoredResult(NamedTuple, Generic[T]):

@@ -11,7 +11,7 @@ from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.rules import RuleIndex
 from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
-from node.features.security.scanning import kinds
+from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, cluster_trust
 from node.registry.checks import is_region_allowed
@@ -20,14 +20,10 @@ _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTI
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
 
 
-def _has_resources(txn: ReadTxn, kind: str) -> bool:
-    return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
-
-
 class _Resources:
     def __init__(self, rows: ResourceRows) -> None:
-        policies = (msgspec.json.decode(spec, type=ScanPolicy) for kind, _, spec in rows if kind == _OWN_KINDS[0])
-        self.policy = next(policies, ScanPolicy())
+        policy_specs = [spec for kind, _, spec in rows if kind == kinds.SCAN_POLICY.name]
+        self.policy = msgspec.json.decode(policy_specs[0], type=ScanPolicy) if policy_specs else ScanPolicy()
         self.scanners = RuleIndex(rows, kinds.EXTERNAL_SCANNER.name, ExternalScanner)
         self.exceptions = RuleIndex(rows, kinds.EXCEPTION.name, VulnerabilityException)
         self.vex = RuleIndex(rows, kinds.VEX_SOURCE.name, VexSource)
@@ -47,8 +43,8 @@ class ScanSettings:
         self.trust = cluster_trust(txn)
         self._scanners = resources.scanners
         self._replication = txn.policy().policy
-        self._has_feeds = _has_resources(txn, FEED_KIND)
-        self.has_admission_policies = _has_resources(txn, ADMISSION_KIND)
+        self._has_feeds = queries.has_resources(txn, FEED_KIND)
+        self.has_admission_policies = queries.has_resources(txn, ADMISSION_KIND)
 
     @property
     def is_active(self) -> bool:
@@ -59,11 +55,14 @@ class ScanSettings:
     def scans_on_push(self, repository: str) -> bool:
         """Return whether the built-in scanner scans the repository's images without being asked."""
         selected = self.policy.repositories
-        return self._has_feeds if selected is None else bool(selected) and globs.matches(selected, repository)
+        if selected is None:
+            return self._has_feeds
+        return bool(selected) and globs.matches(selected, repository)
 
     def scanners(self, repository: str) -> dict[str, ExternalScanner]:
         """Return the external scanners that select the repository and may read it."""
-        return {name: each for name, each in self._scanners.of(repository).items() if self.may_read(each, repository)}
+        selected = self._scanners.of(repository)
+        return {name: scanner for name, scanner in selected.items() if self.may_read(scanner, repository)}
 
     def may_read(self, scanner: ExternalScanner, repository: str) -> bool:
         """Return whether the repository's residency rules allow the scanner's region."""

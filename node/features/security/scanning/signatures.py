@@ -46,7 +46,8 @@ class ImageClaims(NamedTuple):
 
     def by(self, signers: Signers) -> list[Claim]:
         """Return the claims that one of the signers made."""
-        return [each for each in self.claims if not signer_ids(signers).isdisjoint(each.signers)]
+        ids = signer_ids(signers)
+        return [claim for claim in self.claims if ids.intersection(claim.signers)]
 
 
 @lru_cache(maxsize=1024)
@@ -62,26 +63,40 @@ def cluster_trust(txn: ReadTxn) -> ClusterTrust:
 
 def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms: int) -> ImageClaims:
     """Return the claims about a manifest and about the indexes that contain it."""
-    found = ImageClaims([], [], [], [])
+    found = ImageClaims(claims=[], rejected=[], pending=[], starts_ms=[])
     for subject in reader.with_ancestors(digest):
-        for attachment in (each for each in reader.attachments(subject) if each.has_signatures):
+        for attachment in reader.attachments(subject):
+            if not attachment.has_signatures:
+                continue
+
             stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-            if stored and stored[0].verification.until_ms > now_ms:
-                found.starts_ms.append(stored[0].verification.until_ms)
-            is_current = stored and stored[0].signers == fingerprint and stored[0].verification.applies_at(now_ms)
+            is_current = stored and stored.result.is_current(fingerprint, now_ms)
             if fingerprint and not is_current:
                 found.pending.append(verification_job(reader, attachment))
-            for claim in stored[0].verification.claims if stored else ():
-                if str(subject) not in claim.subjects:
-                    found.rejected.append("a signature was made for another image")
-                elif claim.is_message_signature and not _is_standard_manifest(reader, subject):
-                    found.rejected.append("a signature was made for a message that is not an OCI or Docker manifest")
-                elif 0 < claim.expires_ms <= now_ms:
-                    found.rejected.append(f"the signature by {claim.identity} has expired")
+            if stored is None:
+                continue
+
+            verification = stored.result.verification
+            if verification.until_ms > now_ms:
+                found.starts_ms.append(verification.until_ms)
+            for claim in verification.claims:
+                if reason := _why_rejected(reader, claim, subject, now_ms):
+                    found.rejected.append(reason)
                 else:
                     found.claims.append(claim)
-            found.rejected.extend(stored[0].verification.rejected if stored else ())
+            found.rejected.extend(verification.rejected)
     return found
+
+
+def _why_rejected(reader: ManifestReader, claim: Claim, subject: Digest, now_ms: int) -> str:
+    """Return why a claim with a valid signature does not count for the manifest to which it is attached, or ""."""
+    if str(subject) not in claim.subjects:
+        return "a signature was made for another image"
+    if claim.is_message_signature and not _is_standard_manifest(reader, subject):
+        return "a signature was made for a message that is not an OCI or Docker manifest"
+    if 0 < claim.expires_ms <= now_ms:
+        return f"the signature by {claim.identity} has expired"
+    return ""
 
 
 def _is_standard_manifest(reader: ManifestReader, digest: Digest) -> bool:
@@ -91,21 +106,25 @@ def _is_standard_manifest(reader: ManifestReader, digest: Digest) -> bool:
 
 
 def _id_of(signer: object) -> str:
-    return sha256(msgspec.json.encode(signer.strip() if isinstance(signer, str) else signer)).hexdigest()[:32]
+    normalized = signer.strip() if isinstance(signer, str) else signer
+    return sha256(msgspec.json.encode(normalized)).hexdigest()[:32]
 
 
 def _collect(rows: ResourceRows) -> ClusterTrust:
-    groups = [*_signers_in(msgspec.json.decode(spec) for _, _, spec in rows)]
-    signers = TrustedSigners(
-        keys={_id_of(each): each for group in groups for each in group.public_keys},
-        keyless={_id_of(each): each for group in groups for each in group.keyless},
-        notation={_id_of(each): each for group in groups for each in group.notation},
-    )
+    signers = TrustedSigners(keys={}, keyless={}, notation={})
+    for group in _signers_in(rows):
+        signers.keys.update({_id_of(key): key for key in group.public_keys})
+        signers.keyless.update({_id_of(identity): identity for identity in group.keyless})
+        signers.notation.update({_id_of(authority): authority for authority in group.notation})
+
     ids = sorted((*signers.keys, *signers.keyless, *signers.notation))
     return ClusterTrust(signers, frozenset(ids), _id_of(ids) if ids else "")
 
 
-def _signers_in(specs: Iterable[dict[str, dict[str, object]]]) -> Iterable[Signers]:
-    for spec in specs:
-        for value in filter(None, map(spec.get, ("require_signature", "require_provenance", "signers"))):
-            yield msgspec.convert({name: value[name] for name in Signers.__struct_fields__ if name in value}, Signers)
+def _signers_in(rows: ResourceRows) -> Iterable[Signers]:
+    for _, _, encoded_spec in rows:
+        spec = msgspec.json.decode(encoded_spec)
+        for field in ("require_signature", "require_provenance", "signers"):
+            if rule := spec.get(field):
+                signer_fields = {name: rule[name] for name in Signers.__struct_fields__ if name in rule}
+                yield msgspec.convert(signer_fields, Signers)

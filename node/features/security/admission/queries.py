@@ -1,0 +1,44 @@
+"""The queries of previews and of the cache of verdicts."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+
+
+class LastChanges(NamedTuple):
+    """The log indexes of the last change to a repository, and of the last change to the matches of any package."""
+
+    repository_index: int = 0
+    matches_index: int = 0
+
+
+class TagTarget(NamedTuple):
+    """A tag and the manifest to which it points."""
+
+    name: str
+    digest: Digest
+
+
+def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:
+    """Return the last changes, or zeros for an unknown repository. The caller must `observe` the index that it uses."""
+    query = "SELECT changed_index, (SELECT mod_index FROM matching WHERE one = 1) FROM repositories WHERE name = ?"
+    rows = txn.rows(query, repository.value)
+    return LastChanges(*rows[0]) if rows else LastChanges()
+
+
+def tagged_repositories(txn: ReadTxn, first: str) -> list[str]:
+    """Return the sorted names of the repositories that have tags, from the name `first` on."""
+    rows = txn.query("SELECT name FROM repositories WHERE name >= ? AND tags > 0 ORDER BY name", first)
+    return [name for (name,) in rows]
+
+
+def tags_after(txn: ReadTxn, repository: str, after: str, limit: int) -> list[TagTarget]:
+    """Return up to `limit` tags whose names follow `after`, sorted by name."""
+    query = (
+        "SELECT t.name, c.digest FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
+        " CROSS JOIN contents c ON c.id = t.content WHERE r.name = ? AND t.name > ? ORDER BY t.name LIMIT ?"
+    )
+    return [TagTarget(name, Digest.from_bytes(packed)) for name, packed in txn.query(query, repository, after, limit)]

@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from consensus.model.names import RepositoryName
 from consensus.state.view import ReadTxn
+
+
+class MatchedFeeds(NamedTuple):
+    """The feeds against which all packages were last matched: their mod index, and their digest or ""."""
+
+    version: int
+    digest: str
 
 
 def has_jobs(txn: ReadTxn) -> bool:
@@ -19,6 +28,12 @@ def has_results(txn: ReadTxn) -> bool:
 def has_unmatched_packages(txn: ReadTxn) -> bool:
     """Return whether any package has not been matched against the advisories yet."""
     return bool(txn.query("SELECT 1 FROM packages WHERE matches IS NULL LIMIT 1"))
+
+
+def matched_feeds(txn: ReadTxn) -> MatchedFeeds:
+    """Return the feeds of the last complete pass over the packages."""
+    (row,) = txn.query("SELECT feeds_version, feeds_digest FROM matching")
+    return MatchedFeeds(*row)
 
 
 def repository_changed_index(txn: ReadTxn, repository: RepositoryName) -> int:

@@ -7,7 +7,7 @@ together with the manifest, so a cached verdict is used only if computing it aga
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial
@@ -17,12 +17,13 @@ from weakref import WeakValueDictionary
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import Proposer
-from consensus.state.scans.commands import JobPriority
+from consensus.state.scans.commands import Job, JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.coalesce import result_of
 from node.cluster.this_member import ThisMember
 from node.errors import ImageRefused
+from node.features.security.admission import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
@@ -39,13 +40,16 @@ MAX_WAITING = 1000
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
 
-_CHANGES = "SELECT changed_index, (SELECT mod_index FROM matching WHERE one = 1) FROM repositories WHERE name = ?"
-
 
 class _Key(NamedTuple):
     repository: RepositoryName
     digest: Digest
     target: str = ""  # The repository whose policies apply, if the image is being promoted.
+
+
+class _CachedVerdict(NamedTuple):
+    version: int
+    verdict: Verdict
 
 
 class AdmissionGate:
@@ -56,7 +60,7 @@ class AdmissionGate:
         self._read = read
         self._this_member = this_member
         self._proposer = proposer
-        self._verdicts: dict[_Key, tuple[int, Verdict]] = {}
+        self._verdicts: dict[_Key, _CachedVerdict] = {}
         self._clock = clock.CacheClock(self._verdicts.clear)
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
         self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
@@ -64,7 +68,8 @@ class AdmissionGate:
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         """See `AdmissionCheck.admitted_until`."""
-        if not (policies := admission_policies(txn).of(repository.value)):
+        policies = admission_policies(txn).of(repository.value)
+        if not policies:
             return None
         verdict = self._cached(_Key(repository, digest), _version(txn, repository, policies))
         return verdict.expires_ms if verdict and not verdict.violations else 0
@@ -80,35 +85,40 @@ class AdmissionGate:
         if may_wait and _is_pending(verdict):
             verdict = await self._wait_for_jobs(key, deadline)
 
-        enforced = verdict.enforced
         if not verdict.violations:
             return ""
-        VIOLATIONS.labels("warned" if not enforced else "bypassed" if is_exempt else "denied").inc()
-        if enforced and not is_exempt:
-            advice = "Nothing was promoted." if target else "See `meridian admission check`."
-            is_pending = _is_pending(verdict)
-            reason = f"{name} is blocked by {_describe(enforced).removesuffix('.')}"
-            raise ImageRefused(reason, "Retry shortly." if is_pending else advice, is_pending=is_pending)
-        return f"{name} does not meet {_describe([*verdict.violations])}"
+        if is_exempt or not verdict.enforced:
+            VIOLATIONS.labels("bypassed" if verdict.enforced else "warned").inc()
+            return f"{name} does not meet {_describe(verdict.violations)}"
+
+        VIOLATIONS.labels("denied").inc()
+        reason = f"{name} is blocked by {_describe(verdict.enforced).removesuffix('.')}"
+        if _is_pending(verdict):
+            raise ImageRefused(reason, "Retry shortly.", is_pending=True)
+        advice = "Nothing was promoted." if target else "See `meridian admission check`."
+        raise ImageRefused(reason, advice, is_pending=False)
 
     async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:
         """Return the current verdict, and queue the jobs that it lacks."""
         key = _Key(repository, digest, target)
 
         def read(txn: ReadTxn) -> tuple[int, Criteria | None]:
-            if not (policies := admission_policies(txn).of(target or repository.value)):
+            policies = admission_policies(txn).of(target or repository.value)
+            if not policies:
                 return 0, None
-            return _version(txn, repository, policies), Criteria(
-                policies, ScanSettings(txn), clock.cluster_ms(), target
-            )
+            version = _version(txn, repository, policies)
+            return version, Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target)
 
         version, criteria = await self._read(read)
         if criteria is None:
             return Verdict()
         if verdict := self._cached(key, version):
             return verdict
-        if (task := self._computing.get((key, version))) is None:
-            task = self._computing[key, version] = asyncio.create_task(self._compute(key, version, criteria))
+
+        task = self._computing.get((key, version))
+        if task is None:
+            task = asyncio.create_task(self._compute(key, version, criteria))
+            self._computing[key, version] = task
             task.add_done_callback(partial(self._forget, (key, version)))
         verdict = await result_of(task)
         await self._read(read)  # The thread may have seen later changes. This waits until every region has them.
@@ -129,27 +139,34 @@ class AdmissionGate:
             self._waiting -= 1
 
     def _cached(self, key: _Key, version: int) -> Verdict | None:
-        now_ms = self._clock.now_ms()
-        cached_version, verdict = self._verdicts.get(key, (-1, None))
-        return verdict if verdict and cached_version == version and now_ms < verdict.expires_ms else None
+        now_ms = self._clock.now_ms()  # This comes first, because it can clear the cache.
+        cached = self._verdicts.get(key)
+        if cached and cached.version == version and now_ms < cached.verdict.expires_ms:
+            return cached.verdict
+        return None
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
         async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
             verdict = await self._this_member.read(partial(decide, criteria, key.repository, key.digest), _executor())
+
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
-            verdict = verdict._replace(
-                expires_ms=min(verdict.expires_ms, clock.cluster_ms() + int(1000 * WAIT_SECONDS))
-            )
-            plan = partial(
-                plan_jobs, jobs=verdict.missing, priority=JobPriority.REQUEST, own_name=self._this_member.member
-            )
-            with suppress(LogError, TimeoutError):
-                async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
-                    await assign(self._proposer, await self._this_member.read(plan, _executor()), JobPriority.REQUEST)
+            retry_ms = clock.cluster_ms() + int(1000 * WAIT_SECONDS)
+            verdict = verdict._replace(expires_ms=min(verdict.expires_ms, retry_ms))
+            await self._request_jobs(verdict.missing)
+
         if len(self._verdicts) >= MAX_CACHED:
-            del self._verdicts[next(iter(self._verdicts))]
-        self._verdicts[key] = version, verdict
+            oldest = next(iter(self._verdicts))
+            del self._verdicts[oldest]
+        self._verdicts[key] = _CachedVerdict(version, verdict)
         return verdict
+
+    async def _request_jobs(self, jobs: Sequence[Job]) -> None:
+        """Try to queue the jobs. A pull must not fail or wait long because the log is unavailable."""
+        plan = partial(plan_jobs, jobs=jobs, priority=JobPriority.REQUEST, own_name=self._this_member.member)
+        with suppress(LogError, TimeoutError):
+            async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
+                assignments = await self._this_member.read(plan, _executor())
+                await assign(self._proposer, assignments, JobPriority.REQUEST)
 
     def _forget(self, key: tuple[_Key, int], task: asyncio.Task[Verdict]) -> None:
         del self._computing[key]
@@ -164,16 +181,22 @@ def _is_pending(verdict: Verdict) -> bool:
 
 def _version(txn: ReadTxn, repository: RepositoryName, policies: Mapping[str, AdmissionPolicy]) -> int:
     """Return the index of the last change that can affect a verdict in the repository."""
-    changed, matched = next(iter(txn.rows(_CHANGES, repository.value)), (0, 0))
-    version: int = max(changed, matched * any(map(needs_scan, policies.values())), txn.kind_mod_index(*SETTINGS_KINDS))
+    changes = queries.last_changes(txn, repository)
+    version = max(changes.repository_index, txn.kind_mod_index(*SETTINGS_KINDS))
+    if any(map(needs_scan, policies.values())):
+        version = max(version, changes.matches_index)
+
     txn.observe(version)
     return version
 
 
-def _describe(violations: list[PolicyViolation]) -> str:
-    reasons = {each.policy: "; ".join(v.reason for v in violations if v.policy == each.policy) for each in violations}
-    text = ", and ".join(f"AdmissionPolicy {name}: {reason}" for name, reason in reasons.items())
-    return "".join(each if each.isprintable() else "?" for each in text[:MAX_REASON_CHARACTERS])
+def _describe(violations: Sequence[PolicyViolation]) -> str:
+    by_policy: dict[str, list[str]] = {}
+    for violation in violations:
+        by_policy.setdefault(violation.policy, []).append(violation.reason)
+
+    text = ", and ".join(f"AdmissionPolicy {name}: {'; '.join(reasons)}" for name, reasons in by_policy.items())
+    return "".join(character if character.isprintable() else "?" for character in text[:MAX_REASON_CHARACTERS])
 
 
 @cache

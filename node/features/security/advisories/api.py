@@ -7,6 +7,7 @@ from msgspec import Meta
 
 from consensus.state.resources import list_resources
 from consensus.state.scans.commands import FEED_KIND
+from consensus.state.scans.queries import matched_feeds
 from consensus.state.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound, RegionDenied
@@ -87,25 +88,37 @@ async def upload_feed_part(services: Services, request: FeedPart) -> StoredFeedP
 async def publish_feeds(services: Services, request: PublishFeedsRequest) -> Page[str]:
     """Add feeds atomically, and return their names, which depend only on their parts. Existing feeds are repaired."""
     await _prepare_write(services)
-    named = [(f"import-{sha256(' '.join(each.parts).encode()).hexdigest()[:16]}", each) for each in request.feeds]
-    imported = {name for name, each in (await services.read(feeds.read_feeds)).items() if not each.is_synced}
-    if len(imported.union(dict(named))) > MAX_IMPORTED_FEEDS:
+
+    names = [_name_of(content) for content in request.feeds]
+    stored = await services.read(feeds.read_feeds)
+    imported = {name for name, feed in stored.items() if not feed.is_synced}
+    if len(imported.union(names)) > MAX_IMPORTED_FEEDS:
         raise Conflict(f"at most {MAX_IMPORTED_FEEDS} feeds can be imported. Remove some, or import fewer files.")
-    new = {name: await feeds.put_feed(services.read, services.registry.artifacts, name, each) for name, each in named}
+
+    new = {}
+    for name, content in zip(names, request.feeds, strict=True):
+        new[name] = await feeds.put_feed(services.read, services.registry.artifacts, name, content)
     await feeds.change_feeds(services.read, services.proposer, new)
     await services.proposer.propose(feeds.write_task(feeds.MATCHING, None))  # Failed matching is retried at once.
-    return Page(items=tuple(name for name, _ in named), next=None)
+    return Page(items=tuple(names), next=None)
 
 
 @operation("DELETE", "/advisories/feeds/{name}", Action.MANAGE, NotFound, Conflict)
 async def remove_feed(services: Services, request: FeedRequest) -> FeedStatus:
     """Remove an imported feed. All packages are then matched again."""
-    if not (feed := {each.name: each for each in (await services.read(_status)).feeds}.get(request.name)):
+    status = await services.read(_status)
+    feed = next((feed for feed in status.feeds if feed.name == request.name), None)
+    if feed is None:
         raise NotFound(f"there is no feed named {request.name!r}. `meridian advisories status` lists the feeds.")
     if feed.is_synced:
         raise Conflict(f"the feed {feed.name} is synced from a URL. Delete AdvisorySource/{feed.name} to remove it.")
     await feeds.change_feeds(services.read, services.proposer, {feed.name: None})
     return feed
+
+
+def _name_of(content: FeedContent) -> str:
+    checksum = sha256(" ".join(content.parts).encode()).hexdigest()
+    return f"import-{checksum[:16]}"
 
 
 async def _prepare_write(services: Services) -> None:
@@ -119,23 +132,34 @@ async def _prepare_write(services: Services) -> None:
 def _status(txn: ReadTxn) -> AdvisoryStatus:
     txn.observe(txn.applied)
     stored = feeds.read_feeds(txn)
-    sources = {each.name for each in list_resources(txn, SOURCE.name)}
-    rows = []
-    for name in sorted(stored.keys() | sources):
-        feed = stored.get(name)
-        task = feeds.read_task(name, txn)
-        source = SOURCE.get(txn, name)
-        content = feed.content if feed else FeedContent("", (), {})
-        problem = task.error
-        if feed and not problem and not feeds.is_intact(name, feed, txn):
-            repair = "The next sync repairs it." if source else "Import the file again to repair it."
-            problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
-        updated = timestamp(feed.time_ms) if feed else None
-        checked = timestamp(task.time_ms) if task.time_ms else None
-        origin = source.url if source else content.origin
-        rows.append(FeedStatus(name, bool(source), origin, content.records, content.skipped, updated, checked, problem))
-    task = feeds.read_task(feeds.MATCHING, txn)
+    sources = {source.name for source in list_resources(txn, SOURCE.name)}
+    statuses = tuple(_feed_status(txn, name, stored.get(name)) for name in sorted(stored.keys() | sources))
+
     version = txn.kind_mod_index(FEED_KIND)
-    error = task.error if task.version == version else ""
-    is_done = txn.rows("SELECT feeds_version FROM matching") == [(version,)]
-    return AdvisoryStatus(tuple(rows), "failing" if error else "done" if is_done else "running", error)
+    task = feeds.read_task(feeds.MATCHING, txn)
+    if task.error and task.version == version:
+        return AdvisoryStatus(statuses, matching="failing", error=task.error)
+    is_done = matched_feeds(txn).version == version
+    return AdvisoryStatus(statuses, matching="done" if is_done else "running", error="")
+
+
+def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus:
+    task = feeds.read_task(name, txn)
+    source = SOURCE.get(txn, name)
+
+    problem = task.error
+    if feed and not problem and not feeds.is_intact(name, feed, txn):
+        repair = "The next sync repairs it." if source else "Import the file again to repair it."
+        problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
+
+    content = feed.content if feed else FeedContent(origin="", parts=(), records={})
+    return FeedStatus(
+        name=name,
+        is_synced=bool(source),
+        origin=source.url if source else content.origin,
+        records=content.records,
+        skipped=content.skipped,
+        updated=timestamp(feed.time_ms) if feed else None,
+        checked=timestamp(task.time_ms) if task.time_ms else None,
+        problem=problem,
+    )

@@ -2,6 +2,7 @@
 
 import asyncio
 import tempfile
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -11,14 +12,16 @@ from msgspec.structs import replace
 from consensus.model.names import Digest
 from consensus.state.commands import ResultStatus
 from consensus.state.scans.commands import FEED_KIND, MAX_BODY_BYTES, Notice, RecordMatches, RecordNotices
-from consensus.state.scans.queries import has_unmatched_packages
+from consensus.state.scans.queries import MatchedFeeds, has_unmatched_packages, matched_feeds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
+from consensus.system.tasks import first_error
 from consensus.version import RELEASE
 from node.errors import BlobUnknown, RegionDenied
-from node.features.security.advisories import feeds, notices
+from node.features.security.advisories import feeds, notices, queries
 from node.features.security.advisories.metrics import MATCHING_SECONDS
+from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
@@ -35,10 +38,6 @@ PAGE_SIZE = 2000
 NOTICES_PER_COMMAND = 150
 LIMITS = ProcessLimits(seconds=1800)
 
-_UNMATCHED = "SELECT url, matches FROM packages WHERE matches IS NULL LIMIT ?"
-_PAGE = "SELECT url, matches FROM packages WHERE url > ? ORDER BY url LIMIT ?"
-_Rows = list[tuple[str, bytes | None]]
-
 
 class _FeedsChanged(Exception):
     """The feeds are no longer those that a `_Matcher` uses."""
@@ -50,10 +49,13 @@ class _Matcher:
     def __init__(self, context: ControllerContext, txn: ReadTxn) -> None:
         self._context = context
         self._scratch = context.config.data.absolute() / SCRATCH_DIRECTORY
+        self._index_directory = context.config.data.absolute() / INDEX_DIRECTORY
+
         self._feeds = feeds.read_feeds(txn)
         self._version = txn.kind_mod_index(FEED_KIND)
-        ((self._matched_version, self._previous),) = txn.query("SELECT feeds_version, feeds_digest FROM matching")
         self._digest = _digest_of(self._feeds)
+        self._matched = matched_feeds(txn)
+
         self._announced_ms = feeds.read_task(feeds.ANNOUNCED, txn).time_ms
         if clock.is_future(self._announced_ms, clock.cluster_ms()):  # New findings would be dated after that time.
             self._announced_ms = clock.cluster_ms()
@@ -64,34 +66,47 @@ class _Matcher:
         failures = 0
         while True:
             try:
-                started = clock.monotonic()
-                if self._digest and not self._index(self._digest).exists():
-                    async with asyncio.TaskGroup() as group:
-                        building = group.create_task(self._build_index())
-                        building.add_done_callback(lambda _: changes.wake())
-                        while not building.done():
-                            await self._use_previous_index()
-                            await changes.wait()
-                    await self._context.read(self._check_version)
-                    await feeds.change_feeds(self._context.read, self._context.proposer, building.result())
-                if self._matched_version != self._version:
-                    await self._match_all()
-                    MATCHING_SECONDS.set(clock.monotonic() - started)
-                await self._match_new(self._digest)
-                for path in set(self._index("").parent.glob("*")) - {self._index(self._digest)}:
-                    await asyncio.to_thread(path.unlink)
+                await self._catch_up(changes)
                 failures = 0
                 if await self._has_failed():
                     await self._context.propose(feeds.write_task(feeds.MATCHING, None))
+
                 while True:
                     if not await self._match_new(self._digest):
                         await changes.wait()
             except* (InspectionFailed, StoreError, OSError) as errors:
                 failures += 1
-                await self._back_off(changes, failures, str(errors.exceptions[0]))
+                await self._back_off(changes, failures, str(first_error(errors)))
+
+    async def _catch_up(self, changes: Subscription) -> None:
+        """Build the index and match all packages against it, as far as that is still needed. Delete older indexes."""
+        started = clock.monotonic()
+        if self._digest and not self._index(self._digest).exists():
+            superseded = await self._build_index_while_matching(changes)
+            await self._context.read(self._check_version)
+            await feeds.change_feeds(self._context.read, self._context.proposer, dict.fromkeys(superseded))
+
+        if self._matched.version != self._version:
+            await self._match_all()
+            MATCHING_SECONDS.set(clock.monotonic() - started)
+        await self._match_new(self._digest)
+
+        old_indexes = set(self._index_directory.glob("*")) - {self._index(self._digest)}
+        for path in old_indexes:
+            await asyncio.to_thread(path.unlink)
+
+    async def _build_index_while_matching(self, changes: Subscription) -> set[str]:
+        async with asyncio.TaskGroup() as group:
+            building = group.create_task(self._build_index())
+            building.add_done_callback(lambda _: changes.wake())
+            while not building.done():
+                await self._use_previous_index()
+                await changes.wait()
+        return building.result()
 
     async def _has_failed(self) -> bool:
-        return bool(await self._context.read(lambda txn: feeds.read_task(feeds.MATCHING, txn).error))
+        task = await self._context.read(partial(feeds.read_task, feeds.MATCHING))
+        return bool(task.error)
 
     async def _back_off(self, changes: Subscription, failures: int, reason: str) -> None:
         task = feeds.AdvisoryTask(self._version, clock.cluster_ms(), failures, reason)
@@ -104,127 +119,186 @@ class _Matcher:
     async def _use_previous_index(self) -> None:
         """Keep new images from waiting for the index. The pass that follows corrects their matches."""
         await self._context.read(self._check_version)
-        if self._matched_version != self._version and (not (digest := self._previous) or self._index(digest).exists()):
-            await self._match_new(digest)
+        if self._matched.version == self._version:
+            return
+
+        had_no_feeds = not self._matched.digest
+        if had_no_feeds or self._index(self._matched.digest).exists():
+            await self._match_new(self._matched.digest)
 
     def _index(self, digest: str) -> Path:
-        return self._scratch.parent / INDEX_DIRECTORY / f"{RELEASE}-{digest.removeprefix('sha256:')}.db"
+        return self._index_directory / f"{RELEASE}-{digest.removeprefix('sha256:')}.db"
 
-    async def _build_index(self) -> dict[str, None]:
-        """Build the index, and return the changes that remove the imported feeds that others have superseded."""
-        this_member = self._context.cluster.this_member
-        for directory in (self._scratch, self._index("").parent):
-            directory.mkdir(exist_ok=True)
+    async def _build_index(self) -> set[str]:
+        """Build the index, and return the names of the imported feeds that others have superseded."""
+        self._scratch.mkdir(exist_ok=True)
+        self._index_directory.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self._scratch) as work:
-            for name, feed in self._feeds.items():
-                try:
-                    digests = [*map(Digest.parse, feed.content.parts)]
-                    for grant in await self._context.fetch_blobs(Purpose.SCAN, feeds.REPOSITORY, digests):
-                        content = b"".join([chunk async for chunk in this_member.stream_blob(grant)])
-                        await asyncio.to_thread(Path(work, str(grant.digest)).write_bytes, content)
-                except (StoreError, BlobUnknown, RegionDenied) as error:
-                    raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
-            paths = {name: tuple(f"{work}/{part}" for part in f.content.parts) for name, f in self._feeds.items()}
-            superseded = await model.BUILD_INDEX.run(model.IndexRequest(f"{work}/index", paths), self._scratch, LIMITS)
+            paths = {name: await self._copy_parts(name, work) for name in self._feeds}
+            draft = Path(work, "index")
+            superseded = await model.BUILD_INDEX.run(model.IndexRequest(str(draft), paths), self._scratch, LIMITS)
+
             kept = {name: feed for name, feed in self._feeds.items() if feed.is_synced or name not in superseded}
-            await asyncio.to_thread(Path(work, "index").rename, self._index(_digest_of(kept)))
-        return dict.fromkeys(self._feeds.keys() - kept.keys())
+            await asyncio.to_thread(draft.rename, self._index(_digest_of(kept)))
+        return self._feeds.keys() - kept.keys()
+
+    async def _copy_parts(self, name: str, directory: str) -> tuple[str, ...]:
+        """Write the parts of a feed into a directory, and return their paths."""
+        digests = [Digest.parse(part) for part in self._feeds[name].content.parts]
+        try:
+            for grant in await self._context.fetch_blobs(Purpose.SCAN, feeds.REPOSITORY, digests):
+                chunks = [chunk async for chunk in self._context.cluster.this_member.stream_blob(grant)]
+                await asyncio.to_thread(Path(directory, str(grant.digest)).write_bytes, b"".join(chunks))
+        except (StoreError, BlobUnknown, RegionDenied) as error:
+            raise InspectionFailed(f"cannot read the feed {name}: {error}") from error
+        return tuple(f"{directory}/{digest}" for digest in digests)
 
     async def _match_all(self) -> None:
         """Match all packages. New findings are found by their time, so those of an interrupted pass are included."""
-        url = ""
-        added = dict[str, list[Advisory]]()
+        added: dict[str, list[Advisory]] = {}
         newest_ms = 0
-        while rows := await self._rows(_PAGE, url):
-            for url, matches in (await self._match(rows, self._digest)).items():
-                if new := [each for each in matches.advisories if each.found_ms > self._announced_ms]:
-                    added[url] = notices.worst_first(new)[: notices.MAX_IDS + 1]
-                    newest_ms = max(newest_ms, *(each.found_ms for each in new))
-            await self._match_new(self._digest)
-        found = await self._context.cluster.this_member.read(lambda txn: notices.found_notices(added, txn))
-        records = sum(sum(each.content.records.values()) for each in self._feeds.values())
+        last_url = ""
+        while packages := await self._context.read(partial(self._packages_after, last_url)):
+            matches_by_url = await self._match(packages, self._digest)
+            for url, matches in matches_by_url.items():
+                last_url = url
+                new = [advisory for advisory in matches.advisories if advisory.found_ms > self._announced_ms]
+                if new:
+                    added[url] = notices.worst_first(new)[: notices.MAX_IDS + 1]  # One more shows that there are more.
+                    newest_ms = max(newest_ms, *(advisory.found_ms for advisory in new))
+            await self._match_new(self._digest)  # New images must not wait for the whole pass.
+
+        await self._announce(added, newest_ms)
+        await self._record(RecordMatches((), self._version, is_last=True, feeds_digest=self._digest))
+        self._matched = MatchedFeeds(self._version, self._digest)
+
+    async def _announce(self, added: dict[str, list[Advisory]], newest_ms: int) -> None:
+        """Record the events of an update, and then the time up to which findings have been announced."""
+        found = await self._context.cluster.this_member.read(partial(notices.found_notices, added))
+        records = sum(sum(feed.content.records.values()) for feed in self._feeds.values())
         detail = f"{len(self._feeds)} feeds with {records} records; {len(found)} images have new findings"
-        found.append(Notice("advisories.updated", detail))
-        for start in range(0, len(found), NOTICES_PER_COMMAND):
-            await self._context.propose(RecordNotices(tuple(found[start : start + NOTICES_PER_COMMAND])))
+
+        events = (*found, Notice("advisories.updated", detail))
+        for start in range(0, len(events), NOTICES_PER_COMMAND):
+            await self._context.propose(RecordNotices(events[start : start + NOTICES_PER_COMMAND]))
         if added:
             await self._context.propose(feeds.write_task(feeds.ANNOUNCED, feeds.AdvisoryTask(time_ms=newest_ms)))
-        await self._record(RecordMatches((), self._version, is_last=True, feeds_digest=self._digest))
-        self._matched_version = self._version
 
     async def _match_new(self, digest: str) -> bool:
-        return bool((rows := await self._rows(_UNMATCHED)) and await self._match(rows, digest))
+        """Match one page of the packages that have no matches yet, and return whether there were any."""
+        packages = await self._context.read(self._unmatched_packages)
+        if packages:
+            await self._match(packages, digest)
+        return bool(packages)
 
-    async def _match(self, rows: _Rows, digest: str) -> dict[str, PackageMatches]:
+    async def _match(self, packages: list[StoredPackage], digest: str) -> dict[str, PackageMatches]:
         """Match at least the first of the packages against an index, store the changed matches, and return all."""
-        results = [PackageMatches(not_covered="no advisories have been imported")] * len(rows)
-        if digest:
-            request = model.MatchRequest(str(self._index(digest)), tuple(url for url, _ in rows))
-            try:
-                results = await model.MATCH_PACKAGES.run(request, self._scratch, LIMITS)
-            except InspectionFailed:
-                self._index(digest).unlink(missing_ok=True)  # It may be damaged.
-                raise
+        results = await self._look_up(packages, digest)
         now_ms = max(clock.cluster_ms(), self._announced_ms + 1)
-        size_bytes = 0
-        dated = dict[str, PackageMatches]()
-        batch = list[tuple[str, bytes]]()
-        for (url, old), result in zip(rows, results, strict=False):
-            dated[url] = _with_times(result, old, now_ms)
-            while len(body := msgspec.msgpack.encode(dated[url])) > MAX_BODY_BYTES:
-                worst = notices.worst_first(dated[url].advisories)[: len(dated[url].advisories) * 3 // 4]
-                dated[url] = PackageMatches(tuple(sorted(worst, key=lambda a: a.id)), "it has too many advisories")
-            if body != old:
-                if batch and size_bytes + len(url) + len(body) > MAX_BODY_BYTES:
-                    await self._record(RecordMatches(tuple(batch), self._version))
-                    batch = []
-                    size_bytes = 0
-                batch.append((url, body))
-                size_bytes += len(url) + len(body)
+
+        matches_by_url = {}
+        changed = {}
+        for package, result in zip(packages, results, strict=False):
+            matches = _within_size_limit(_with_times(result, package.matches, now_ms))
+            matches_by_url[package.url] = matches
+            body = msgspec.msgpack.encode(matches)
+            if body != package.matches:
+                changed[package.url] = body
+
+        await self._store(changed)
+        return matches_by_url
+
+    async def _look_up(self, packages: list[StoredPackage], digest: str) -> list[PackageMatches]:
+        if not digest:
+            return [PackageMatches(not_covered="no advisories have been imported")] * len(packages)
+
+        request = model.MatchRequest(str(self._index(digest)), tuple(package.url for package in packages))
+        try:
+            return await model.MATCH_PACKAGES.run(request, self._scratch, LIMITS)
+        except InspectionFailed:
+            self._index(digest).unlink(missing_ok=True)  # It may be damaged.
+            raise
+
+    async def _store(self, body_by_url: dict[str, bytes]) -> None:
+        """Store encoded matches in as many commands as their size requires."""
+        batch: list[tuple[str, bytes]] = []
+        batch_bytes = 0
+        for url, body in body_by_url.items():
+            size_bytes = len(url) + len(body)
+            if batch and batch_bytes + size_bytes > MAX_BODY_BYTES:
+                await self._record(RecordMatches(tuple(batch), self._version))
+                batch = []
+                batch_bytes = 0
+            batch.append((url, body))
+            batch_bytes += size_bytes
+
         if batch:
             await self._record(RecordMatches(tuple(batch), self._version))
-        return dated
 
     async def _record(self, command: RecordMatches) -> None:
-        if (await self._context.proposer.propose(command)).status is not ResultStatus.DONE:
+        result = await self._context.proposer.propose(command)
+        if result.status is not ResultStatus.DONE:
             raise _FeedsChanged
 
-    async def _rows(self, query: str, *values: str) -> _Rows:
-        return await self._context.read(lambda txn: self._check_version(txn).query(query, *values, PAGE_SIZE))
+    def _unmatched_packages(self, txn: ReadTxn) -> list[StoredPackage]:
+        self._check_version(txn)
+        return queries.unmatched_packages(txn, PAGE_SIZE)
 
-    def _check_version(self, txn: ReadTxn) -> ReadTxn:
+    def _packages_after(self, url: str, txn: ReadTxn) -> list[StoredPackage]:
+        self._check_version(txn)
+        return queries.packages_after(txn, url, PAGE_SIZE)
+
+    def _check_version(self, txn: ReadTxn) -> None:
         if txn.kind_mod_index(FEED_KIND) != self._version:
             raise _FeedsChanged
-        return txn
 
 
 def _digest_of(stored: dict[str, feeds.Feed]) -> str:
-    return f"sha256:{sha256(' '.join(f.manifest for f in stored.values()).encode()).hexdigest()}" if stored else ""
+    if not stored:
+        return ""
+    manifests = " ".join(feed.manifest for feed in stored.values())
+    return f"sha256:{sha256(manifests.encode()).hexdigest()}"
+
+
+def _within_size_limit(matches: PackageMatches) -> PackageMatches:
+    """Drop the least severe quarter of the advisories until the rest fits in a command."""
+    while len(msgspec.msgpack.encode(matches)) > MAX_BODY_BYTES:
+        kept = notices.worst_first(matches.advisories)[: len(matches.advisories) * 3 // 4]
+        kept.sort(key=lambda advisory: advisory.id)
+        matches = PackageMatches(tuple(kept), not_covered="it has too many advisories")
+    return matches
 
 
 def _with_times(new: PackageMatches, old: bytes | None, now_ms: int) -> PackageMatches:
     """Set `found_ms`. An advisory keeps its time if the package had it, under any id, with at least that severity."""
     if old is None:
         return new
-    known = dict[str, list[Advisory]]()
-    for each in msgspec.msgpack.decode(old, type=PackageMatches).advisories:
-        for name in (each.id, *each.aliases):
-            known.setdefault(name, []).append(each)
 
-    def found_ms(advisory: Advisory) -> int:
-        same = (each for name in (advisory.id, *advisory.aliases) for each in known.get(name, ()))
-        rank = SEVERITIES.index(advisory.severity)
-        first_ms = min((match.found_ms for match in same if SEVERITIES.index(match.severity) >= rank), default=now_ms)
-        return 0 if clock.is_future(first_ms, now_ms) else first_ms
+    known: dict[str, list[Advisory]] = {}
+    for advisory in msgspec.msgpack.decode(old, type=PackageMatches).advisories:
+        for name in (advisory.id, *advisory.aliases):
+            known.setdefault(name, []).append(advisory)
 
-    return replace(new, advisories=tuple(replace(each, found_ms=found_ms(each)) for each in new.advisories))
+    dated = tuple(replace(advisory, found_ms=_found_ms(advisory, known, now_ms)) for advisory in new.advisories)
+    return replace(new, advisories=dated)
+
+
+def _found_ms(advisory: Advisory, known: dict[str, list[Advisory]], now_ms: int) -> int:
+    rank = SEVERITIES.index(advisory.severity)
+    times_ms = []
+    for name in (advisory.id, *advisory.aliases):
+        times_ms += [earlier.found_ms for earlier in known.get(name, ()) if SEVERITIES.index(earlier.severity) >= rank]
+
+    first_ms = min(times_ms, default=now_ms)
+    return 0 if clock.is_future(first_ms, now_ms) else first_ms
 
 
 async def match_packages(context: ControllerContext) -> None:
     """Keep the matches of all packages up to date, until cancelled."""
     while True:
         try:
-            await (await context.read(lambda txn: _Matcher(context, txn))).run()
+            matcher = await context.read(lambda txn: _Matcher(context, txn))
+            await matcher.run()
         except* _FeedsChanged:
             pass
 

@@ -5,7 +5,7 @@ import math
 import tempfile
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 from msgspec.structs import replace
@@ -55,30 +55,26 @@ class AdvisorySource(ResourceSpec, frozen=True):
 SOURCE = ResourceKind("AdvisorySource", AdvisorySource, max_count=64)
 
 
+class _State(NamedTuple):
+    source_versions: dict[str, int]
+    task_names: set[str]
+    stored_feeds: dict[str, feeds.Feed]
+
+
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    kinds = (SOURCE.name, feeds.TASK_KIND)
-    changes = context.watch(*kinds, FEED_KIND, _feed_tags_version)
+    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, _feed_tags_version)
     try:
         while True:
-            versions, recorded = await context.read(
-                lambda txn: [{each.name: each.version for each in list_resources(txn, kind)} for kind in kinds]
-            )
-            stored = await context.read(feeds.read_feeds)
-            failures = {}
-            idle_seconds = math.inf
-            if orphans := {name: None for name, feed in stored.items() if feed.is_synced and name not in versions}:
-                await feeds.change_feeds(context.read, context.proposer, orphans)
-            for name in recorded.keys() - {*versions, feeds.MATCHING, feeds.ANNOUNCED}:
-                await context.propose(feeds.write_task(name, None))
-            for name, source in (await context.resources(SOURCE) if versions else {}).items():
-                if name in versions:
-                    task = await _sync_if_due(context, name, source, versions[name], stored.get(name))
-                    failures[name] = task.failures
-                    idle_seconds = min(idle_seconds, _seconds_until_due(task, source))
-            SOURCE_FAILURES.replace_series(failures)
-            MATCHING_FAILURES.set((await context.read(partial(feeds.read_task, feeds.MATCHING))).failures)
-            ADVISORIES_AGE.set(min((clock.age_ms(feed.time_ms) / 1000 for feed in stored.values()), default=0))
+            state = await context.read(_read_state)
+            await _remove_leftovers(context, state)
+            idle_seconds = await _sync_due_sources(context, state)
+
+            matching = await context.read(partial(feeds.read_task, feeds.MATCHING))
+            MATCHING_FAILURES.set(matching.failures)
+            ages_ms = [clock.age_ms(feed.time_ms) for feed in state.stored_feeds.values()]
+            ADVISORIES_AGE.set(min(ages_ms, default=0) / 1000)
+
             await changes.wait(idle_seconds)
     finally:
         SOURCE_FAILURES.replace_series({})  # The next leader reports them.
@@ -86,12 +82,51 @@ async def sync_sources(context: ControllerContext) -> None:
             gauge.set(math.nan)
 
 
+def _read_state(txn: ReadTxn) -> _State:
+    return _State(
+        source_versions={source.name: source.version for source in list_resources(txn, SOURCE.name)},
+        task_names={task.name for task in list_resources(txn, feeds.TASK_KIND)},
+        stored_feeds=feeds.read_feeds(txn),
+    )
+
+
+async def _remove_leftovers(context: ControllerContext, state: _State) -> None:
+    """Remove the feeds and tasks of deleted sources."""
+    orphans = [
+        name for name, feed in state.stored_feeds.items() if feed.is_synced and name not in state.source_versions
+    ]
+    if orphans:
+        await feeds.change_feeds(context.read, context.proposer, dict.fromkeys(orphans))
+
+    for name in state.task_names - {*state.source_versions, feeds.MATCHING, feeds.ANNOUNCED}:
+        await context.propose(feeds.write_task(name, None))
+
+
+async def _sync_due_sources(context: ControllerContext, state: _State) -> float:
+    """Sync the sources that are due, and return the seconds until the next one is."""
+    sources = await context.resources(SOURCE) if state.source_versions else {}
+
+    failures = {}
+    idle_seconds = math.inf
+    for name, source in sources.items():
+        if name not in state.source_versions:  # It has just been created, and waits for the next round.
+            continue
+        task = await _sync_if_due(context, name, source, state.source_versions[name], state.stored_feeds.get(name))
+        failures[name] = task.failures
+        idle_seconds = min(idle_seconds, _seconds_until_due(task, source))
+
+    SOURCE_FAILURES.replace_series(failures)
+    return idle_seconds
+
+
 async def _sync_if_due(
     context: ControllerContext, name: str, source: AdvisorySource, version: int, feed: feeds.Feed | None
 ) -> feeds.AdvisoryTask:
     """Return the state of the source's task. A changed source and a damaged feed are due at once."""
     task = await context.read(partial(feeds.read_task, name))
-    task = task if task.version == version else feeds.AdvisoryTask(version)
+    if task.version != version:
+        task = feeds.AdvisoryTask(version)
+
     is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
     needs_repair = not is_intact and not task.failures
     if needs_repair or _seconds_until_due(task, source) <= 0:
@@ -118,19 +153,28 @@ def _feed_tags_version(txn: ReadTxn) -> int:
 async def _sync(context: ControllerContext, name: str, url: str, conditions: dict[str, str]) -> dict[str, str]:
     """Replace the feed if its content has changed, and return the headers for the next conditional request."""
     await context.checks.authorize_add(context.requester(Purpose.OWN_ARTIFACT), Addition(feeds.REPOSITORY))
-    (scratch := context.config.data.absolute() / SCRATCH_DIRECTORY).mkdir(exist_ok=True)
+
+    scratch = context.config.data.absolute() / SCRATCH_DIRECTORY
+    scratch.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=scratch) as work, tempfile.TemporaryDirectory(dir=scratch) as parts:
         path = Path(work, "download")
-        new = await Outbound(context.config).download(url, path, conditions, SYNC_SECONDS, MAX_DOWNLOAD_BYTES)
-        if new is None:
+        next_conditions = await Outbound(context.config).download(
+            url, path, conditions, SYNC_SECONDS, MAX_DOWNLOAD_BYTES
+        )
+        if next_conditions is None:
             return conditions
+
         summary = await CONVERT_FEED.run(ConvertRequest(str(path), parts), scratch, ProcessLimits(SYNC_SECONDS))
-        put = partial(context.artifacts.put_blob, feeds.REPOSITORY)
-        digests = [str(await put(await asyncio.to_thread(each.read_bytes))) for each in feeds.part_files(parts)]
+        digests = []
+        for file in feeds.part_files(parts):
+            content = await asyncio.to_thread(file.read_bytes)
+            digest = await context.artifacts.put_blob(feeds.REPOSITORY, content)
+            digests.append(str(digest))
+
     converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped)
     feed = await feeds.put_feed(context.read, context.artifacts, name, converted)
     await feeds.change_feeds(context.read, context.proposer, {name: replace(feed, is_synced=True)})
-    return new
+    return next_conditions
 
 
 CONTROLLER = Controller("advisory-sources", sync_sources)

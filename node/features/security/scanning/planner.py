@@ -23,7 +23,7 @@ from consensus.system.tasks import run_all
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.errors import TooLarge
-from node.features.security.scanning import kinds
+from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.assignment import (
     BATCH_SIZE,
     NO_MEMBER,
@@ -55,12 +55,6 @@ CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while the queue is longer.
 
 _SWEEP_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, FEED_KIND, *SIGNER_KINDS)
-_MANIFESTS = (
-    "SELECT m.content, m.repository, r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
-    " CROSS JOIN contents c ON c.id = m.content WHERE (m.content, m.repository) < (?, ?)"
-    " ORDER BY m.content DESC, m.repository DESC LIMIT ?"
-)
-_JOBS_OF = "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? LIMIT ?"
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
@@ -71,15 +65,10 @@ class _Work(NamedTuple):
     obsolete_sboms: list[_Manifest]
 
 
-def decode_job(kind: str, repository: str, digest: bytes, scanner: str) -> Job:
-    """Return the job of a row."""
-    return Job(JobKind(kind), RepositoryName(repository), Digest.from_bytes(digest), scanner)
-
-
 class _Planner:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
-        self._unreachable = frozenset[str]()
+        self._unreachable: frozenset[str] = frozenset()
 
     async def follow_events(self, cursor: int) -> None:
         cursor = await self._skip_events_while_unused(cursor)
@@ -110,34 +99,36 @@ class _Planner:
                 await self._sweep()
 
     async def replace_members(self) -> None:
-        context = self._context
-        query = "SELECT member, count(*), min(iif(priority < ?, time_ms, NULL)) FROM jobs GROUP BY 1"
         while True:
-            rows = await context.read(lambda txn: txn.query(query, JobPriority.BACKLOG.value))
-            QUEUED_JOBS.set(sum(count for _, count, _ in rows))
-            OLDEST_JOB.set(max((clock.age_ms(t) for *_, t in rows if t), default=0) / 1000)
-            if rows or self._unreachable:
-                replies = await context.cluster.call_others(calls.blob_presence, DigestsRequest(digests=()))
-                self._unreachable = frozenset(each.member for each in replies if isinstance(each, UnreachableMember))
-            for member, *_ in rows:
-                moves = await context.read(partial(self._plan_moves, member))
-                await assign(context.proposer, moves, JobPriority.BACKLOG, replaces=member)
+            queues = await self._context.read(queries.job_queues)
+            _report_queues(queues)
+            if queues or self._unreachable:
+                self._unreachable = await self._find_unreachable()
 
-            if rows or self._unreachable:
+            for queue in queues:
+                moves = await self._context.read(partial(self._plan_moves, queue.member))
+                await assign(self._context.proposer, moves, JobPriority.BACKLOG, replaces=queue.member)
+
+            if queues or self._unreachable:
                 await asyncio.sleep(CHECK_SECONDS)
             else:
-                await context.until(has_jobs, JOB_QUEUE)
+                await self._context.until(has_jobs, JOB_QUEUE)
+
+    async def _find_unreachable(self) -> frozenset[str]:
+        replies = await self._context.cluster.call_others(calls.blob_presence, DigestsRequest(digests=()))
+        return frozenset(reply.member for reply in replies if isinstance(reply, UnreachableMember))
 
     async def _sweep(self) -> None:
-        read = self._context.read
-        before = (2**62, 0)
-        while rows := await read(partial(_page, before)):
+        cursor = queries.ManifestCursor()
+        while page := await self._context.read(partial(queries.manifests_before, cursor=cursor, limit=BATCH_SIZE)):
             started = clock.monotonic()
-            before = rows[-1][:2]
-            manifests = [(RepositoryName(name), Digest.from_bytes(packed)) for *_, name, packed in rows]
-            await self._carry_out(await read(partial(self._plan, manifests, JobPriority.BACKLOG)), JobPriority.BACKLOG)
+            manifests = [(manifest.repository, manifest.digest) for manifest in page]
+            work = await self._context.read(partial(self._plan, manifests, JobPriority.BACKLOG))
+            await self._carry_out(work, JobPriority.BACKLOG)
+            cursor = page[-1].cursor
+
             await throttle(started)
-            await self._context.until(lambda txn: not txn.query("SELECT 1 FROM jobs LIMIT 1 OFFSET ?", MAX_BACKLOG))
+            await self._context.until(lambda txn: not queries.has_more_jobs_than(txn, MAX_BACKLOG))
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
@@ -148,37 +139,53 @@ class _Planner:
         if not _is_in_use(txn):
             return _Work([], [])
         manifests = dict.fromkeys((RepositoryName(event.repository), Digest.parse(event.digest)) for event in changes)
-        return self._plan([*manifests], JobPriority.PUSH, txn)
+        return self._plan(list(manifests), JobPriority.PUSH, txn)
 
     def _plan(self, manifests: list[_Manifest], priority: JobPriority, txn: ReadTxn) -> _Work:
         settings = ScanSettings(txn)
-        jobs = list[Job]()
-        obsolete = list[_Manifest]()
+        jobs: list[Job] = []
+        obsolete: list[_Manifest] = []
         for repository, digest in manifests:
             reader = ManifestReader(txn, repository)
             with suppress(TooLarge):
-                if (manifest := reader.get(digest)) is None:  # An SBOM must not keep a deleted image's repository.
-                    obsolete += [(repository, each.digest) for each in reader.attachments(digest) if each.is_own_sbom]
+                manifest = reader.get(digest)
+                if manifest is None:  # An SBOM must not keep a deleted image's repository.
+                    sboms = [attachment for attachment in reader.attachments(digest) if attachment.is_own_sbom]
+                    obsolete += [(repository, sbom.digest) for sbom in sboms]
                 elif manifest.is_own_sbom and manifest.subject and not txn.resolve(repository, manifest.subject):
-                    if (
-                        priority is JobPriority.BACKLOG
-                        and manifest.pushed_ms < clock.cluster_ms() - 1000 * SWEEP_SECONDS
-                    ):
-                        obsolete.append((repository, digest))  # While an image is copied, its SBOM may come first.
+                    # While an image is copied, its SBOM may come first.
+                    is_old = manifest.pushed_ms < clock.cluster_ms() - 1000 * SWEEP_SECONDS
+                    if is_old and priority is JobPriority.BACKLOG:
+                        obsolete.append((repository, digest))
                 else:
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
-        return _Work(plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable), obsolete)
+
+        assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
+        return _Work(assignments, obsolete)
 
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
-        membership = get_membership(txn)
-        if member in ({each.name for each in membership.members} - self._unreachable if membership else {NO_MEMBER}):
+        """Return other members for the jobs of a member that is unreachable or has been removed."""
+        if member in self._available_members(txn):
             return []
-        jobs = [decode_job(*row) for row in txn.query(_JOBS_OF, member, 5 * BATCH_SIZE)]
-        return [(job, other) for job in jobs if (other := choose_member(txn, job, self._unreachable)) != member]
+
+        moves = []
+        for job in queries.jobs_of(txn, member, 5 * BATCH_SIZE):
+            successor = choose_member(txn, job, self._unreachable)
+            if successor != member:
+                moves.append((job, successor))
+        return moves
+
+    def _available_members(self, txn: ReadTxn) -> set[str]:
+        membership = get_membership(txn)
+        if not membership:
+            return {NO_MEMBER}
+        return {member.name for member in membership.members} - self._unreachable
 
 
-def _page(before: tuple[int, int], txn: ReadTxn) -> list[tuple[int, int, str, bytes]]:
-    return txn.query(_MANIFESTS, *before, BATCH_SIZE)
+def _report_queues(queues: list[queries.JobQueue]) -> None:
+    QUEUED_JOBS.set(sum(queue.length for queue in queues))
+    ages_ms = [clock.age_ms(queue.oldest_urgent_ms) for queue in queues if queue.oldest_urgent_ms]
+    OLDEST_JOB.set(max(ages_ms, default=0) / 1000)
 
 
 def _is_in_use(txn: ReadTxn) -> bool:
@@ -192,7 +199,29 @@ def _needs_verification(reader: ManifestReader, attachment: ManifestInfo, settin
     if not (attachment.has_signatures and settings.trust.fingerprint):
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-    return stored is None or stored[0].signers != settings.trust.fingerprint
+    return stored is None or stored.result.signers != settings.trust.fingerprint
+
+
+def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:
+    can_have_packages = manifest.kind == "image" or manifest.sbom_layers
+    if not can_have_packages or not settings.scans_on_push(reader.repository.value):
+        return False
+
+    scan = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
+    if scan is None:
+        return True
+    if scan.result.error:
+        return scan.result.policy_version != settings.policy_version
+
+    needs_sbom = is_push and manifest.kind == "image" and settings.policy.store_sbom
+    return needs_sbom and not has_sbom(reader, scan.result)
+
+
+def _needs_external_scan(reader: ManifestReader, image: ManifestInfo, scanner: str, rescan_seconds: int) -> bool:
+    report = stored_result(reader, image, JobKind.EXTERNAL, ExternalReport, scanner)
+    if report is None or report.result.error or report.result.rescan_error:
+        return True
+    return clock.age_ms(report.time_ms) > 1000 * rescan_seconds
 
 
 def _sweep_version(txn: ReadTxn) -> int:
@@ -201,21 +230,16 @@ def _sweep_version(txn: ReadTxn) -> int:
 
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
-    repository = reader.repository
-    needed = list[tuple[JobKind, str]]()
+    jobs = []
     if manifest.kind == "attachment" and _needs_verification(reader, manifest, settings):
-        needed.append((JobKind.SIGNATURE, ""))
-    if (manifest.kind == "image" or manifest.sbom_layers) and settings.scans_on_push(repository.value):
-        scan, _ = stored_result(reader, manifest, JobKind.SCAN, ScanResult) or (None, 0)
-        wants_sbom = is_push and manifest.kind == "image" and settings.policy.store_sbom
-        lacks_sbom = wants_sbom and scan and not scan.error and not has_sbom(reader, scan)
-        if not scan or lacks_sbom or (scan.error and scan.policy_version != settings.policy_version):
-            needed.append((JobKind.SCAN, ""))
-    for name, scanner in settings.scanners(repository.value).items() if manifest.kind == "image" else ():
-        report, time_ms = stored_result(reader, manifest, JobKind.EXTERNAL, ExternalReport, name) or (None, 0)
-        if not report or report.error or report.rescan_error or clock.age_ms(time_ms) > 1000 * scanner.rescan_seconds:
-            needed.append((JobKind.EXTERNAL, name))
-    return [Job(kind, repository, manifest.digest, scanner) for kind, scanner in needed]
+        jobs.append(Job(JobKind.SIGNATURE, reader.repository, manifest.digest))
+    if _needs_scan(reader, manifest, settings, is_push=is_push):
+        jobs.append(Job(JobKind.SCAN, reader.repository, manifest.digest))
+    if manifest.kind == "image":
+        for name, scanner in settings.scanners(reader.repository.value).items():
+            if _needs_external_scan(reader, manifest, name, scanner.rescan_seconds):
+                jobs.append(Job(JobKind.EXTERNAL, reader.repository, manifest.digest, name))
+    return jobs
 
 
 async def plan_scans(context: ControllerContext) -> None:

@@ -39,9 +39,71 @@ class ManifestPlace(NamedTuple):
     packed_digest: bytes
 
 
+class ManifestCursor(NamedTuple):
+    """A position among the manifests of all repositories. The default is beyond the newest one."""
+
+    content: int = 2**62
+    repository_id: int = 0
+
+
+class SweptManifest(NamedTuple):
+    """A manifest in a repository, with the cursor from which older ones follow."""
+
+    repository: RepositoryName
+    digest: Digest
+    cursor: ManifestCursor
+
+
+class JobQueue(NamedTuple):
+    """The jobs of a member. `oldest_urgent_ms` is when the first one outside the backlog was queued, if any."""
+
+    member: str
+    length: int
+    oldest_urgent_ms: int | None
+
+
 def has_resources(txn: ReadTxn, kind: str) -> bool:
     """Return whether any resource of a kind exists. This does not `observe` an index."""
     return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
+
+
+def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:
+    """Return up to `limit` manifests of any repository, newest first."""
+    query = (
+        "SELECT r.name, c.digest, m.content, m.repository FROM manifests m"
+        " CROSS JOIN repositories r ON r.id = m.repository CROSS JOIN contents c ON c.id = m.content"
+        " WHERE (m.content, m.repository) < (?, ?) ORDER BY m.content DESC, m.repository DESC LIMIT ?"
+    )
+    return [
+        SweptManifest(RepositoryName(name), Digest.from_bytes(packed), ManifestCursor(content, repository_id))
+        for name, packed, content, repository_id in txn.query(query, cursor.content, cursor.repository_id, limit)
+    ]
+
+
+def job_queues(txn: ReadTxn) -> list[JobQueue]:
+    """Return the queue of each member that has jobs."""
+    query = "SELECT member, count(*), min(iif(priority < ?, time_ms, NULL)) FROM jobs GROUP BY 1"
+    return [JobQueue(*row) for row in txn.query(query, JobPriority.BACKLOG.value)]
+
+
+def has_more_jobs_than(txn: ReadTxn, count: int) -> bool:
+    """Return whether all members together have more than `count` jobs."""
+    return bool(txn.query("SELECT 1 FROM jobs LIMIT 1 OFFSET ?", count))
+
+
+def jobs_of(txn: ReadTxn, member: str, limit: int) -> list[Job]:
+    """Return up to `limit` jobs of a member, in no particular order."""
+    query = "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? LIMIT ?"
+    return [_decode_job(*row) for row in txn.query(query, member, limit)]
+
+
+def next_jobs(txn: ReadTxn, member: str, kind: JobKind, limit: int) -> list[Job]:
+    """Return up to `limit` of a member's jobs of one kind, by priority and then by age."""
+    query = (
+        "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? AND kind = ?"
+        " ORDER BY priority, time_ms LIMIT ?"
+    )
+    return [_decode_job(*row) for row in txn.query(query, member, kind.value, limit)]
 
 
 def queued_priority(txn: ReadTxn, job: Job) -> JobPriority | None:
@@ -90,12 +152,6 @@ def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:
     return [PackageRow(*row) for row in txn.query(query, content)]
 
 
-def matched_feeds_digest(txn: ReadTxn) -> str:
-    """Return the digest of the advisories against which the packages were matched, or ""."""
-    digest: str = txn.query("SELECT feeds_digest FROM matching")[0][0]
-    return digest
-
-
 def search_packages(txn: ReadTxn, url_part: str, id_part: str, severity: str) -> list[PackageRow]:
     """Return the packages with `url_part` in their lowercase URL, and the other texts in their encoded matches.
 
@@ -133,3 +189,7 @@ def first_tag(txn: ReadTxn, repository: RepositoryName, content: int) -> str:
     query = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? LIMIT 1"
     rows = txn.query(query, txn.repository_id(repository), content)
     return rows[0][0] if rows else ""
+
+
+def _decode_job(kind: str, repository: str, digest: bytes, scanner: str) -> Job:
+    return Job(JobKind(kind), RepositoryName(repository), Digest.from_bytes(digest), scanner)

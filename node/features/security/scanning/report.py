@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from consensus.model.names import Digest
 from consensus.state.scans.commands import Job, JobKind
+from consensus.state.scans.queries import matched_feeds
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
 from node.features.security.scanning import queries
@@ -185,7 +186,7 @@ class ReportBuilder:
             in_progress=bool(queued) or self._is_matching,
             needs_request=not queued.issuperset(self.missing),
             scanned=timestamp(max(scan.time_ms for scan in self._scans)) if self._scans else None,
-            advisories=queries.matched_feeds_digest(self._reader.txn),
+            advisories=matched_feeds(self._reader.txn).digest,
             os=", ".join(sorted(systems)),
             packages=len(self.packages),
             counts={severity: counts[severity] for severity in reversed(SEVERITIES)},

@@ -1,0 +1,67 @@
+"""The queries of packages and their matches."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+from node.features.security.inspection.model import PackageMatches
+
+
+class StoredPackage(NamedTuple):
+    """A package URL with its `PackageMatches` in msgpack, or None until it has been matched."""
+
+    url: str
+    matches: bytes | None
+
+
+class AffectedImage(NamedTuple):
+    """An image, with those of the requested packages that it has."""
+
+    repository: RepositoryName
+    digest: Digest
+    package_urls: list[str]
+
+
+def unmatched_packages(txn: ReadTxn, limit: int) -> list[StoredPackage]:
+    """Return up to `limit` packages that have not been matched yet."""
+    rows = txn.query("SELECT url, matches FROM packages WHERE matches IS NULL LIMIT ?", limit)
+    return [StoredPackage(*row) for row in rows]
+
+
+def packages_after(txn: ReadTxn, url: str, limit: int) -> list[StoredPackage]:
+    """Return up to `limit` packages whose URLs follow `url`, sorted by URL."""
+    rows = txn.query("SELECT url, matches FROM packages WHERE url > ? ORDER BY url LIMIT ?", url, limit)
+    return [StoredPackage(*row) for row in rows]
+
+
+def matches_of(txn: ReadTxn, manifest: Digest) -> list[PackageMatches] | None:
+    """Return the matches of each package of a manifest, or None until all of them have been matched."""
+    query = (
+        "SELECT matches FROM contents CROSS JOIN image_packages ON content = contents.id"
+        " CROSS JOIN packages ON packages.id = package WHERE digest = ?"
+    )
+    bodies = [body for (body,) in txn.query(query, manifest.packed)]
+    if None in bodies:
+        return None
+    return [msgspec.msgpack.decode(body, type=PackageMatches) for body in bodies]
+
+
+def has_content(txn: ReadTxn, manifest: Digest) -> bool:
+    """Return whether the bytes of a manifest are still stored."""
+    return bool(txn.query("SELECT 1 FROM contents WHERE digest = ?", manifest.packed))
+
+
+def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[AffectedImage]:
+    """Yield up to `limit` images that have any of the packages. Those of an attached SBOM count for its subject."""
+    query = """
+        SELECT name, coalesce(subject, digest), group_concat(positions) FROM (
+          SELECT content, group_concat(key) AS positions FROM json_each(?) CROSS JOIN packages ON url = value
+          CROSS JOIN image_packages ON package = packages.id GROUP BY content
+        ) CROSS JOIN manifests USING (content) CROSS JOIN contents ON contents.id = content
+        CROSS JOIN repositories ON repositories.id = repository GROUP BY 1, 2 LIMIT ?"""
+    for name, packed, positions in txn.query(query, msgspec.json.encode(urls).decode(), limit):
+        package_urls = [urls[int(position)] for position in positions.split(",")]
+        yield AffectedImage(RepositoryName(name), Digest.from_bytes(packed), package_urls)

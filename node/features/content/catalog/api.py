@@ -104,7 +104,7 @@ class ManifestSummary(Schema, frozen=True):
 @operation("GET", "/repositories", Action.LIST, delegated=Action.LIST)
 async def list_repositories(services: Services, query: RepositoryQuery) -> Page[RepositorySummary]:
     """List the repositories that the caller may list, sorted by name."""
-    rows = list[catalog.ListedRepository]()
+    rows: list[catalog.ListedRepository] = []
     after = query.after
     batch_size = query.limit + 1
     while True:
@@ -115,7 +115,9 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
         after = batch[-1].name
         batch_size = MAX_PAGE_SIZE
         await asyncio.sleep(0)
-    return page_of([*map(repository_summary, rows)], query.limit, lambda item: item.name)
+
+    summaries = [repository_summary(row) for row in rows]
+    return page_of(summaries, query.limit, lambda repository: repository.name)
 
 
 @operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)
@@ -124,7 +126,9 @@ async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
     rows = await services.read(
         lambda txn: catalog.tags(txn, require_repository(txn, query.repository), query.after, query.limit + 1)
     )
-    return page_of([*map(tag_summary, rows)], query.limit, lambda item: item.name)
+
+    summaries = [tag_summary(row) for row in rows]
+    return page_of(summaries, query.limit, lambda tag: tag.name)
 
 
 @operation("GET", "/repositories/{repository}/manifests", Action.PULL, NotFound)

@@ -28,6 +28,7 @@ from node.management.services import Services
 from node.registry.conditions import UNCONDITIONAL, Condition
 from node.registry.images import description
 from node.registry.images.description import ImageKind, ImageLayer, JsonValue
+from node.registry.images.queries import referrers
 from node.registry.purposes import Exemption, Purpose
 from node.schemas.api import Page, Repository, Time
 from node.schemas.base import Schema
@@ -153,17 +154,19 @@ async def list_images(services: Services, query: ImagesQuery) -> Page[ImageSumma
                 for tag in queries.find_tags(txn, repository, listing)
             ]
         digests = queries.find_manifests(txn, repository, listing, only_untagged=query.view == "untagged")
-        return [loader.load(Digest.from_bytes(each), MAX_LISTED_DOCUMENT_BYTES) for each in digests]
+        return [loader.load(Digest.from_bytes(packed), MAX_LISTED_DOCUMENT_BYTES) for packed in digests]
 
     images = await read_in_background(services, read)
     repository = RepositoryName(query.repository)
     requester = services.requester(Purpose.DESCRIPTION).exempt(Exemption.MOVES_NO_BLOB_DATA)
     await services.registry.checks.authorize_read(requester, repository)
+
     try:
         configs = await _read_configs(services, repository, images, MAX_LISTED_DOCUMENT_BYTES)
     except errors.RegionDenied:
         return query.page([image.summary for image in images])
-    return query.page([_with_platform(each.summary, config) for each, config in zip(images, configs, strict=True)])
+    summaries = [_with_platform(image.summary, config) for image, config in zip(images, configs, strict=True)]
+    return query.page(summaries)
 
 
 @operation("GET", _PATH, Action.PULL, NotFound)
@@ -176,7 +179,8 @@ async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     repository, reference = query.parse()
 
     def read(txn: ReadTxn) -> tuple[_Loaded, list[RelatedImage]]:
-        if (view := txn.resolve(repository, reference)) is None:
+        view = txn.resolve(repository, reference)
+        if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
         loader = _Loader(txn, repository.value)
         tag = queries.get_tag(txn, loader.repository_id, reference.value) if isinstance(reference, Tag) else None
@@ -194,15 +198,16 @@ async def describe_image(services: Services, query: ImageQuery) -> ImageDetails:
     notes = [text for text in (image.note, note) if text]
     summary = _with_platform(image.summary, config)
     config = config or JsonValue()
-    if any(each.is_cut for each in (manifest["layers"], manifest["manifests"], config["history"])):
+    if manifest["layers"].is_cut or manifest["manifests"].is_cut or config["history"].is_cut:
         notes.append(f"Only the first {description.MAX_ITEMS} layers, build steps or platforms are listed.")
+
     return ImageDetails(
         summary=summary,
         subject=manifest["subject"]["digest"].text,
         children=tuple(children),
         layers=description.layers_of(manifest, config),
         properties=description.properties_of(summary.kind, config),
-        environment=tuple(each.text for each in config["config"]["Env"]),
+        environment=tuple(variable.text for variable in config["config"]["Env"]),
         labels=config["config"]["Labels"].pairs,
         annotations=manifest["annotations"].pairs,
         notes=tuple(notes),
@@ -242,11 +247,11 @@ class _Loader:
         assert row
         source = queries.manifest_bytes(self._txn, row.content, max_bytes)
         manifest = JsonValue.parse(source, max_bytes)
-        change = tag or row
         kind = description.kind_of(row.artifact_type, manifest)
-        platforms = (
-            description.platform_of(e["platform"]) for e in manifest["manifests"] if not description.is_attestation(e)
-        )
+        runnable = [entry for entry in manifest["manifests"] if not description.is_attestation(entry)]
+        platforms = [description.platform_of(entry["platform"]) for entry in runnable]
+
+        last_change = tag or row
         source_ms = tag.source_ms if tag else None
         summary = ImageSummary(
             tags=(tag.name,) if tag else tuple(sorted((row.tags or "").split())),
@@ -257,48 +262,51 @@ class _Loader:
             size_bytes=row.image_bytes,
             platforms=tuple(dict.fromkeys(filter(None, platforms))),
             attachments=(*self._referrers(digest), *self.entries(manifest, attestations=True)[:MAX_ATTACHMENTS]),
-            updated=timestamp(source_ms or change.time_ms),
-            updated_by=change.actor,
+            updated=timestamp(source_ms or last_change.time_ms),
+            updated_by=last_change.actor,
             undated=source_ms == UNDATED,
         )
+
         config = _digest(manifest["config"]) if kind in ("image", "chart", "model") else None
         blob = self._txn.blob(self._name, config) if config else None
-        note = "The manifest is too large to show." if source is None or manifest.is_too_complex else ""
         if blob and blob.size_bytes > max_bytes:
-            note = "The configuration is too large to show."
-        return _Loaded(summary, manifest, config if blob and not note else None, note)
+            return _Loaded(summary, manifest, config=None, note="The configuration is too large to show.")
+        if source is None or manifest.is_too_complex:
+            return _Loaded(summary, manifest, config=None, note="The manifest is too large to show.")
+        return _Loaded(summary, manifest, config=config if blob else None, note="")
 
     def entries(self, index: JsonValue, *, attestations: bool) -> list[RelatedImage]:
         """Return either the attestations in an index or its other entries, if the repository has them."""
-        return [
-            RelatedImage(
-                kind="attestation" if attestations else description.kind_of(row.artifact_type, JsonValue()),
-                digest=str(digest),
-                size_bytes=row.image_bytes,
-                platform="" if attestations else description.platform_of(entry["platform"]),
-            )
-            for entry in index["manifests"]
-            if description.is_attestation(entry) == attestations
-            and (digest := _digest(entry))
-            and (row := self._get(digest.packed))
-        ]
+        related = []
+        for entry in index["manifests"]:
+            if description.is_attestation(entry) != attestations:
+                continue
+            digest = _digest(entry)
+            row = self._get(digest.packed) if digest else None
+            if row is None:
+                continue
+
+            if attestations:
+                related.append(RelatedImage("attestation", str(digest), row.image_bytes))
+            else:
+                kind = description.kind_of(row.artifact_type, JsonValue())
+                platform = description.platform_of(entry["platform"])
+                related.append(RelatedImage(kind, str(digest), row.image_bytes, platform=platform))
+        return related
 
     def _referrers(self, subject: Digest) -> list[RelatedImage]:
-        digests = queries.referrer_digests(self._txn, self.repository_id, subject.packed, MAX_ATTACHMENTS)
-        kinds: dict[bytes, ImageKind | None] = dict.fromkeys(digests)
+        """Return the manifests that are attached by their subject or by a cosign tag, whose suffix gives the kind."""
+        related: dict[Digest, RelatedImage] = {}
+        for digest in referrers(self._txn, self.repository_id, subject, MAX_ATTACHMENTS):
+            if row := self._get(digest.packed):
+                kind = description.kind_of(row.artifact_type, JsonValue())
+                related[digest] = RelatedImage(kind, str(digest), row.image_bytes, row.artifact_type or "")
+
         for suffix, kind in _COSIGN_TAGS.items():
             if tag := queries.get_tag(self._txn, self.repository_id, f"{subject.algorithm}-{subject.hex}{suffix}"):
-                kinds[tag.digest] = kind
-        return [
-            RelatedImage(
-                kind=kind or description.kind_of(row.artifact_type, JsonValue()),
-                digest=str(Digest.from_bytes(digest)),
-                size_bytes=row.image_bytes,
-                artifact_type="" if kind else row.artifact_type or "",
-            )
-            for digest, kind in kinds.items()
-            if (row := self._get(digest))
-        ]
+                digest = Digest.from_bytes(tag.digest)
+                related[digest] = RelatedImage(kind, str(digest), tag.image_bytes)
+        return list(related.values())
 
 
 async def _read_config(services: Services, repository: RepositoryName, image: _Loaded) -> tuple[JsonValue | None, str]:
@@ -327,17 +335,21 @@ async def _read_configs(
     for digest in {image.config for image in images if image.config}:
         with suppress(errors.BlobUnknown):
             grants.append(await services.registry.checks.authorize_read(requester, repository, blob=digest))
+
     found: dict[Digest | None, JsonValue] = {}
 
     async def read(grant: ReadGrant) -> None:
         with suppress(StoreError):
-            found[grant.digest] = JsonValue.parse(await services.this_member.read_blob(grant, max_bytes), max_bytes)
+            content = await services.this_member.read_blob(grant, max_bytes)
+            found[grant.digest] = JsonValue.parse(content, max_bytes)
 
     await asyncio.gather(*map(read, grants))
-    if missing := [grant.digest for grant in grants if grant.digest not in found]:
+
+    missing = [grant.digest for grant in grants if grant.digest not in found]
+    if missing:
         with suppress(StoreError):
             await services.this_member.request_fetch(missing)
-    return [found.get(each.config) for each in images]
+    return [found.get(image.config) for image in images]
 
 
 def _with_platform(summary: ImageSummary, config: JsonValue | None) -> ImageSummary:

@@ -5,7 +5,7 @@ Those that scan a table are too slow for an event loop, so they are not in `cons
 
 from __future__ import annotations
 
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -38,6 +38,7 @@ _IS_UNTAGGED = (
 )
 
 SortKey = Literal["name", "updated", "size"]
+Row = TypeVar("Row")
 
 
 class Listing(NamedTuple):
@@ -50,15 +51,25 @@ class Listing(NamedTuple):
     descending: bool = False
 
 
+class FoundRepository(NamedTuple):
+    """A repository whose name matches a search."""
+
+    id: int
+    name: str
+
+
+class TagCount(NamedTuple):
+    """A repository, and the number of its tags that match a search."""
+
+    id: int
+    name: str
+    matching_tags: int
+
+
 def get_tag(txn: ReadTxn, repository: int, name: str) -> ListedTag | None:
     """Return a tag, or None if it does not exist."""
-    return next(
-        (
-            ListedTag(*row)
-            for row in txn.query(f"{with_tag_order(txn, _SELECT_TAGS)} AND t.name = ?2", repository, name)
-        ),
-        None,
-    )
+    rows = txn.query(f"{with_tag_order(txn, _SELECT_TAGS)} AND t.name = ?2", repository, name)
+    return ListedTag(*rows[0]) if rows else None
 
 
 def get_manifest(txn: ReadTxn, repository: int, digest: bytes) -> ListedManifest | None:
@@ -74,16 +85,13 @@ def manifest_bytes(txn: ReadTxn, content: int, max_bytes: int) -> bytes | None:
     return rows[0][0] if rows else None
 
 
-def referrer_digests(txn: ReadTxn, repository: int, subject: bytes, limit: int) -> list[bytes]:
-    """Return the digests of up to `limit` manifests that refer to `subject`."""
-    query = "SELECT digest FROM referrers WHERE repository = ? AND subject = ? LIMIT ?"
-    return [digest for (digest,) in txn.query(query, repository, subject, limit)]
-
-
-def find_repositories(txn: ReadTxn, text: str, sort: SortKey, *, descending: bool) -> list[tuple[int, str]]:
+def find_repositories(txn: ReadTxn, text: str, sort: SortKey, *, descending: bool) -> list[FoundRepository]:
     """Return the id and name of each repository that has manifests and whose name contains `text`. This scans all."""
-    order = _order({"updated": "updated_ms", "size": "size_bytes"}.get(sort), "name", descending)
-    return _scan(txn, "id, name", f"repositories WHERE manifests > 0 AND instr(name, ?) {order}", text)
+    sort_columns = {"updated": "updated_ms", "size": "size_bytes"}
+    order = _order(sort_columns.get(sort), "name", descending)
+    return _scan(
+        txn, list[FoundRepository], "id, name", f"repositories WHERE manifests > 0 AND instr(name, ?) {order}", text
+    )
 
 
 def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
@@ -91,13 +99,13 @@ def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
     return ListedRepository(*txn.query(_REPOSITORY, repository)[0])
 
 
-def count_matching_tags(txn: ReadTxn, repository_text: str, text: str) -> list[tuple[int, str, int]]:
+def count_matching_tags(txn: ReadTxn, repository_text: str, text: str) -> list[TagCount]:
     """Return the id, the name and the number of matching tags of each matching repository. This can scan all tags."""
     query = (
         "SELECT r.id, r.name, count(*) AS found FROM repositories r CROSS JOIN tags t ON t.repository = r.id"  # noqa: S608
         f" WHERE instr(r.name, ?1) AND {_TAG_MATCHES} GROUP BY r.name"
     )
-    return _scan(txn, "id, name, found", f"({query}) ORDER BY name", repository_text, text)
+    return _scan(txn, list[TagCount], "id, name, found", f"({query}) ORDER BY name", repository_text, text)
 
 
 def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag]:
@@ -105,10 +113,13 @@ def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag
     size = "(SELECT image_bytes FROM manifests m WHERE m.content = t.content AND m.repository = ?1)"
     direction = "DESC" if listing.descending else "ASC"
     updated = with_tag_order(txn, f"{_TAG_RANK} {direction}, {{set_index}}")
-    order = _order({"updated": updated, "size": size}.get(listing.sort), "t.name", listing.descending)
+    sort_columns = {"updated": updated, "size": size}
+    order = _order(sort_columns.get(listing.sort), "t.name", listing.descending)
+
     query = f"SELECT t.name FROM tags t WHERE t.repository = ?1 AND {_TAG_MATCHES} {order} LIMIT ?3 OFFSET ?4"  # noqa: S608
-    names = txn.query(query, repository, listing.text, listing.limit, listing.offset)
-    return [tag for (name,) in names if (tag := get_tag(txn, repository, name))]
+    rows = txn.query(query, repository, listing.text, listing.limit, listing.offset)
+    tags = [get_tag(txn, repository, name) for (name,) in rows]
+    return [tag for tag in tags if tag]
 
 
 def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_untagged: bool) -> list[bytes]:
@@ -116,8 +127,10 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
 
     A manifest counts as untagged unless it has a tag, is in an index, or refers to a manifest that exists.
     """
-    order = _order({"updated": "m.time_ms", "size": "m.image_bytes"}.get(listing.sort), "c.digest", listing.descending)
+    sort_columns = {"updated": "m.time_ms", "size": "m.image_bytes"}
+    order = _order(sort_columns.get(listing.sort), "c.digest", listing.descending)
     condition = _IS_UNTAGGED if only_untagged else "1"
+
     query = f"SELECT c.digest FROM {_MANIFESTS} WHERE m.repository = ?1 AND {condition} {order} LIMIT ?2 OFFSET ?3"  # noqa: S608
     return [digest for (digest,) in txn.query(query, repository, listing.limit, listing.offset)]
 
@@ -127,12 +140,12 @@ def _order(column: str | None, unique_column: str, descending: bool) -> str:
     return f"ORDER BY {column} {direction}, {unique_column}" if column else f"ORDER BY {unique_column} {direction}"
 
 
-def _scan(txn: ReadTxn, columns: str, source: str, *values: object) -> list[Any]:
+def _scan(txn: ReadTxn, rows_type: type[list[Row]], columns: str, source: str, *values: object) -> list[Row]:
     """Return the rows of `SELECT columns FROM source`, where the columns are plain names of text or numbers.
 
     SQLite returns them as one JSON value, because every row that a thread fetches takes the global interpreter lock
     from the event loop.
     """
     query = f"SELECT json_group_array(json_array({columns})) FROM (SELECT {columns} FROM {source})"  # noqa: S608
-    rows: list[Any] = msgspec.json.decode(txn.query(query, *values)[0][0])
-    return rows
+    encoded_rows = txn.query(query, *values)[0][0]
+    return msgspec.json.decode(encoded_rows, type=rows_type)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from functools import partial
 from itertools import islice
 from typing import Annotated, Literal, TypeVar
@@ -60,9 +59,9 @@ async def search_repositories(services: Services, query: SortedQuery) -> Page[Re
 
     def read(txn: ReadTxn) -> list[RepositorySummary]:
         rows = queries.find_repositories(txn, query.text.lower(), query.sort, descending=query.descending)
-        visible = (repository for repository, name in rows if services.caller.allows(Action.PULL, name))
+        visible = (repository for repository in rows if services.caller.allows(Action.PULL, repository.name))
         page = islice(visible, query.offset, query.offset + query.limit + 1)
-        return [repository_summary(queries.get_repository(txn, each)) for each in page]
+        return [repository_summary(queries.get_repository(txn, repository.id)) for repository in page]
 
     return query.page(await read_in_background(services, read))
 
@@ -77,14 +76,21 @@ async def search_tags(services: Services, query: SearchQuery) -> Page[TagMatch]:
 
 
 def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatch]:
-    repository_text, _, text = query.text.lower().rpartition(":")
+    repository_text, _, tag_text = query.text.lower().rpartition(":")
 
-    def matches(offset: int) -> Iterator[TagMatch]:
-        for repository, name, count in queries.count_matching_tags(txn, repository_text, text):
-            if caller.allows(Action.PULL, name):
-                if offset < count:
-                    rows = queries.find_tags(txn, repository, queries.Listing(text, offset, query.limit + 1))
-                    yield from (TagMatch(repository=name, tag=tag_summary(row)) for row in rows)
-                offset = max(offset - count, 0)
+    matches: list[TagMatch] = []
+    to_skip = query.offset
+    for repository in queries.count_matching_tags(txn, repository_text, tag_text):
+        if not caller.allows(Action.PULL, repository.name):
+            continue
+        if to_skip >= repository.matching_tags:
+            to_skip -= repository.matching_tags
+            continue
 
-    return [*islice(matches(query.offset), query.limit + 1)]
+        listing = queries.Listing(tag_text, offset=to_skip, limit=query.limit + 1 - len(matches))
+        tags = queries.find_tags(txn, repository.id, listing)
+        matches += [TagMatch(repository=repository.name, tag=tag_summary(tag)) for tag in tags]
+        to_skip = 0
+        if len(matches) > query.limit:
+            break
+    return matches

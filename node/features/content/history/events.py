@@ -120,7 +120,8 @@ async def stream_events(services: Services, query: EventQuery) -> AsyncIterator[
     An error in the first read is raised here, before the response starts.
     """
     read_options.set(None)  # Reads without options never return stale results.
-    return _follow(services, query, await services.read(partial(_read_page, services.caller, query)))
+    first_page = await services.read(partial(_read_page, services.caller, query))
+    return _follow(services, query, first_page)
 
 
 @operation("GET", "/events", Action.INSPECT, Gone, stream=stream_events, delegated=Action.PULL)
@@ -150,7 +151,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         is_visible=partial(_is_visible, services.caller),
     )
     found, cursor = await read_in_background(services, read)
-    items = tuple(_to_record(services.caller, each) for each in found)
+    items = tuple(_to_record(services.caller, event) for event in found)
     return Page(items=items, next=None if cursor is None else str(cursor))
 
 
@@ -167,14 +168,21 @@ async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[E
             raise NotFound(f"tag {query.repository}:{tag} not found, and it has no history")
         return found
 
-    records = [_to_record(services.caller, each) for each in await services.read(read)]
+    history = await services.read(read)
+    records = [_to_record(services.caller, event) for event in history]
     return page_of(records, query.limit, lambda record: record.cursor)
 
 
 def _read_page(caller: Caller, query: EventQuery, txn: ReadTxn) -> EventPage:
     sees_all = _is_visible(caller, "") and _is_visible(caller, ALL_REPOSITORIES)
     is_visible = None if sees_all else partial(_is_visible, caller)
-    after = events.latest_cursor(txn) if query.after == LATEST else int(query.after) if query.after else None
+
+    after = None
+    if query.after == LATEST:
+        after = events.latest_cursor(txn)
+    elif query.after:
+        after = int(query.after)
+
     try:
         batch = events.read_events(
             txn, after, query.limit, repositories=query.repositories, types=query.types, is_visible=is_visible
@@ -183,8 +191,9 @@ def _read_page(caller: Caller, query: EventQuery, txn: ReadTxn) -> EventPage:
         raise Gone(Problem(f"{error}. Start again without a cursor to get the remaining ones.", "after")) from error
     except CursorUnknown as error:
         raise InvalidRequest(Problem(str(error), "after")) from error
+
     cursor = str(batch.cursor)
-    items = tuple(_to_record(caller, each) for each in batch.events)
+    items = tuple(_to_record(caller, event) for event in batch.events)
     return EventPage(items=items, next=cursor if batch.more else None, cursor=cursor)
 
 
@@ -199,16 +208,21 @@ async def _follow(services: Services, query: EventQuery, page: EventPage) -> Asy
     changes.wake()  # The first page was read before the subscription began.
     with suppress(RegistryError, AccessDenied, RateLimited):  # The client gets the reason when it reconnects.
         while not services.stopping.is_set():
-            messages = [
-                b"id: %b\ndata: %b\n\n" % (each.cursor.encode(), msgspec.json.encode(each)) for each in page.items
-            ]
-            # A message without data serves as a heartbeat, and moves the client's cursor past filtered events.
-            yield b"".join([*messages, b"id: %b\n\n" % page.cursor.encode()])
+            yield _encode_messages(page)
             await asyncio.sleep(0)
             if not page.next and not services.stopping.is_set():
                 await changes.wait(HEARTBEAT_SECONDS)
+
             query = msgspec.structs.replace(query, after=page.cursor)
-            page = await services.read(partial(_read_page, await services.reauthenticate(), query))
+            caller = await services.reauthenticate()
+            page = await services.read(partial(_read_page, caller, query))
+
+
+def _encode_messages(page: EventPage) -> bytes:
+    messages = [b"id: %b\ndata: %b\n\n" % (event.cursor.encode(), msgspec.json.encode(event)) for event in page.items]
+    # A message without data serves as a heartbeat, and moves the client's cursor past filtered events.
+    messages.append(b"id: %b\n\n" % page.cursor.encode())
+    return b"".join(messages)
 
 
 def _to_record(caller: Caller, event: events.Event) -> EventRecord:

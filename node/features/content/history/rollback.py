@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -93,6 +93,13 @@ class RollbackResult(Schema, frozen=True):
     plan: str
 
 
+class _Plan(NamedTuple):
+    """The moves for the command, and their descriptions in the same order."""
+
+    moves: tuple[TagMove, ...]
+    changes: tuple[TagRollback, ...]
+
+
 @operation("POST", "/rollbacks", Action.MANAGE, NotFound, Conflict, Gone, delegated=Action.DELETE)
 async def roll_back_tags(services: Services, request: RollbackRequest) -> RollbackResult:
     """Roll back one tag, or all tags under a glob, as one atomic change.
@@ -101,78 +108,102 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     """
     requester = services.requester(Purpose.ROLLBACK)
     require_access(requester, request.repositories, *ROLLBACK_ACTIONS)
-    config = services.config.registry
-    await services.read(events.latest_cursor)  # From now on, the local state has every acknowledged change.
-    planned = await services.this_member.read(partial(_plan, request, services))
-    changes = tuple(change for _, change in planned)
-    plan = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
-    if request.plan not in ("", plan):
+
+    await services.read(events.latest_cursor)  # From now on, this member's state has every acknowledged change.
+    moves, changes = await services.this_member.read(partial(_plan, request, services))
+    checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
+    if request.plan and request.plan != checksum:
         raise Conflict(_CHANGED)
-    repositories = {move.repository for move, _ in planned}
+
+    repositories = {move.repository for move in moves}
     await services.registry.checks.authorize_add(requester, *map(Addition, repositories))
+
     is_cached = any(map(services.registry.upstreams.is_cached, repositories))
-    command = MoveTags(tuple(move for move, _ in planned), REASON, config.sparse_indexes or is_cached)
+    command = MoveTags(moves, REASON, services.config.registry.sparse_indexes or is_cached)
     try:
         encode_command(command)
     except InvalidCommand as error:
         raise TooLarge(f"cannot roll back {len(changes)} tags at once; use a narrower glob") from error
-    if changes and not request.dry_run:
-        if blocked := next((change for change in changes if change.problem), None):
-            raise Conflict(f"cannot roll back {blocked.repository}:{blocked.tag}: {blocked.problem}; nothing changed")
-        result = await services.proposer.propose(command)
-        if result.violation:
-            async with services.registry.checks.recording_refusal(requester, repositories):
-                raise RuleViolated(result.violation)
-        if result.status is not ResultStatus.DONE:
-            raise Conflict(_CHANGED)
-    return RollbackResult(dry_run=request.dry_run, changes=changes, plan=plan)
+
+    response = RollbackResult(dry_run=request.dry_run, changes=changes, plan=checksum)
+    if request.dry_run or not changes:
+        return response
+
+    for change in changes:
+        if change.problem:
+            raise Conflict(f"cannot roll back {change.repository}:{change.tag}: {change.problem}; nothing changed")
+
+    result = await services.proposer.propose(command)
+    if result.violation:
+        async with services.registry.checks.recording_refusal(requester, repositories):
+            raise RuleViolated(result.violation)
+    if result.status is not ResultStatus.DONE:
+        raise Conflict(_CHANGED)
+    return response
 
 
-def _plan(request: RollbackRequest, services: Services, txn: ReadTxn) -> list[tuple[TagMove, TagRollback]]:
+def _plan(request: RollbackRequest, services: Services, txn: ReadTxn) -> _Plan:
     if request.at and request.to:
         raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
     if not _is_glob(request.repositories):
         require_repository(txn, request.repositories)
-    moves = _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
+    candidates = _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
+
+    moves = []
+    changes = []
     visited: set[tuple[int, Digest]] = set()
-    planned = ((move, _describe(txn, move, services, visited)) for move in moves)
-    # A tag that stays where it is can still need a child manifest to be restored.
-    return [(move, change) for move, change in planned if move.current != move.target or change.restored_manifests]
+    for move in candidates:
+        change = _describe(txn, move, services, visited)
+        # A tag that stays where it is can still need a child manifest to be restored.
+        if move.current != move.target or change.restored_manifests:
+            moves.append(move)
+            changes.append(change)
+    return _Plan(tuple(moves), tuple(changes))
 
 
 def _single_move(txn: ReadTxn, request: RollbackRequest) -> TagMove:
     if _is_glob(request.repositories) or _is_glob(request.tags):
         raise InvalidRequest(Problem("a rollback of a glob needs a time", "at"))
+
     repository = RepositoryName.parse(request.repositories)
     tag = Tag.parse(request.tags)
-    last = events.tag_history(txn, repository.value, tag.value, None, 1)
-    if request.to is None and not last and txn.resolve(repository, tag) is None:
+    if request.to is not None:
+        return _move(txn, repository, tag, Digest.parse(request.to))
+
+    history = events.tag_history(txn, repository.value, tag.value, None, 1)
+    if not history and txn.resolve(repository, tag) is None:
         raise NotFound(f"tag {repository}:{tag} not found, and it has no history")
-    target = request.to if request.to is not None else last[0].previous if last else ""
-    if request.to is None and not target:
+    if not history or not history[0].previous:
         raise Conflict(f"cannot roll back {repository}:{tag}: its history has no earlier digest")
-    return _move(txn, repository, tag, Digest.parse(target))
+    return _move(txn, repository, tag, Digest.parse(history[0].previous))
 
 
 def _moves_to_time(txn: ReadTxn, request: RollbackRequest, at: datetime) -> list[TagMove]:
-    moves = []
     time_ms = max(0, (at - _EPOCH) // timedelta(milliseconds=1))
     if clock.is_future(time_ms, clock.cluster_ms()):
         raise InvalidRequest(Problem("the time is in the future; check its time zone", "at"))
+
     candidates = catalog.repositories_with_prefix(txn, globs.literal_prefix(request.repositories))
     names = [name for name, _ in candidates if globs.matches((request.repositories,), name)]
     if not names:
         raise NotFound(f"no repository matches {request.repositories}")
+
     try:
         cursor = events.cursor_at(txn, time_ms, clock.cluster_ms())
     except CursorExpired as error:
         oldest = timestamp(events.anchor(txn).time_ms)
         raise Gone(Problem(f"{error}; the earliest possible time is {oldest}", "at")) from error
+
+    moves = []
     for name in names:
         for tag, target in sorted(events.targets_at(txn, name, cursor).items()):
-            if globs.matches((request.tags,), tag) and (target or not request.keep_new):
-                move = _move(txn, RepositoryName(name), Tag(tag), target)
-                moves += [move] if move.current != move.target else []
+            is_new = target is None
+            if not globs.matches((request.tags,), tag) or (is_new and request.keep_new):
+                continue
+
+            move = _move(txn, RepositoryName(name), Tag(tag), target)
+            if move.current != move.target:
+                moves.append(move)
             if len(moves) > MAX_MOVES:
                 raise TooLarge(f"cannot roll back more than {MAX_MOVES} tags at once; use a narrower glob")
     return moves
@@ -189,24 +220,19 @@ def _describe(txn: ReadTxn, move: TagMove, services: Services, visited: set[tupl
     problem = ""
     if move.target:
         repository = require_repository(txn, move.repository.value)
-        plan = txn.inspect(
-            partial(
-                plan_restore,
-                repository=repository,
-                digest=move.target,
-                visited=visited,
-                sparse=config.sparse_indexes or services.registry.upstreams.is_cached(move.repository, txn),
-            )
-        )
+        sparse = config.sparse_indexes or services.registry.upstreams.is_cached(move.repository, txn)
+        restore = partial(plan_restore, repository=repository, digest=move.target, visited=visited, sparse=sparse)
+        plan = txn.inspect(restore)
         restored = len(plan.restores)
         if plan.missing:
             problem = f"{plan.missing} is not in the repository and cannot be restored"
     elif not config.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
-    change: TagChange = "delete" if move.target is None else "move" if move.current else "create"
-    violation = txn.check_tag(move.repository.value, move.tag.value, change, move.target)
+
+    violation = txn.check_tag(move.repository.value, move.tag.value, _kind_of_change(move), move.target)
     if violation and move.current != move.target:
         problem = str(RuleViolated(violation, txn.rules())).partition(". ")[0]  # The advice is meant for pushes.
+
     return TagRollback(
         repository=move.repository.value,
         tag=move.tag.value,
@@ -215,6 +241,12 @@ def _describe(txn: ReadTxn, move: TagMove, services: Services, visited: set[tupl
         restored_manifests=restored,
         problem=problem,
     )
+
+
+def _kind_of_change(move: TagMove) -> TagChange:
+    if move.target is None:
+        return "delete"
+    return "move" if move.current else "create"
 
 
 def _is_glob(text: str) -> bool:

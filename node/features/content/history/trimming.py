@@ -15,7 +15,7 @@ import msgspec
 from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
 from consensus.state import events
 from consensus.state.commands import TrimEvents
-from consensus.state.view import ReadTxn
+from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
 from node.resources.kinds import ResourceKind, Review
@@ -30,15 +30,17 @@ log = logging.getLogger(__name__)
 
 async def review_history_policy(review: Review) -> None:
     """Warn about each limit that is lowered, because the history beyond it is deleted permanently."""
-    before, after = (
-        msgspec.structs.asdict(msgspec.json.decode(rows[0][2] if rows else b"{}", type=HistoryPolicy))
-        for rows in (review.before, review.after)
-    )
-    review.warnings.extend(
-        f"{name} falls from {before[name]} to {limit}; the history beyond that is deleted permanently"
-        for name, limit in after.items()
-        if limit < before[name]
-    )
+    before = _limits(review.before)
+    for name, limit in _limits(review.after).items():
+        if limit < before[name]:
+            review.warnings.append(
+                f"{name} falls from {before[name]} to {limit}; the history beyond that is deleted permanently"
+            )
+
+
+def _limits(rows: ResourceRows) -> dict[str, int]:
+    policies = [msgspec.json.decode(spec, type=HistoryPolicy) for _, _, spec in rows]
+    return msgspec.structs.asdict(policies[0] if policies else HistoryPolicy())
 
 
 HISTORY_POLICY = ResourceKind(
@@ -83,11 +85,15 @@ def plan_trim(txn: ReadTxn, controllers: tuple[Controller, ...], now_ms: int) ->
         if controller.own_cursors:
             own_cursors += controller.own_cursors(txn)
 
-    handled = min([last_expired(policy.event_retention_seconds, policy.max_events), *cursors.values(), *own_cursors])
+    expired = last_expired(policy.event_retention_seconds, policy.max_events)
+    handled = min([expired, *cursors.values(), *own_cursors])
     forced = last_expired(policy.event_retention_seconds + MAX_WAIT_SECONDS, MAX_WAIT_FACTOR * policy.max_events)
     upto = max(handled, forced)
+    if upto <= oldest:
+        return None
+
     missed = {name: upto - max(cursor, oldest) for name, cursor in cursors.items() if cursor < upto}
-    return Trim(TrimEvents(upto, version), missed) if upto > oldest else None
+    return Trim(TrimEvents(upto, version), missed)
 
 
 def _count_batches(txn: ReadTxn) -> int:

@@ -149,18 +149,24 @@ async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQue
 
     def read(txn: ReadTxn) -> list[resources.StoredResource]:
         found: list[resources.StoredResource] = []
-        for kind in (each for each in kinds if each >= after_kind):
+        for kind in kinds:
+            if kind < after_kind:
+                continue
             after = after_name if kind == after_kind else ""
             if services.caller.allows(Action.INSPECT):
                 found += resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
             else:
-                found += [each for each in resources.list_resources(txn, kind, after) if _is_visible(services, each)]
+                candidates = resources.list_resources(txn, kind, after)
+                found += [resource for resource in candidates if _is_visible(services, resource)]
         return found
 
     stored = await services.read(read)
+
     limit = 0
     size_bytes = 0
     while limit < min(query.limit, len(stored)) and size_bytes < MAX_PAGE_BYTES:
-        limit, size_bytes = limit + 1, size_bytes + len(stored[limit].spec)
-    documents = [services.resources.to_document(each) for each in stored[: limit + 1]]
+        size_bytes += len(stored[limit].spec)
+        limit += 1
+
+    documents = [services.resources.to_document(resource) for resource in stored[: limit + 1]]
     return page_of(documents, limit, lambda document: f"{document.kind}/{document.name}")

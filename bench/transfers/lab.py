@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.harness.load import MB, LoadFailed
+from bench.transfers import region_client
 from chaos.lab.cluster import Lab, create_lab
 from chaos.lab.topology import CongestionControl, load_topology
 
@@ -22,11 +23,11 @@ CLIENTS = 16
 
 
 class RegionClientProcess:
-    """A `bench.harness.region_client` process that runs commands inside one region of the lab."""
+    """A `region_client` process that runs commands inside one region of the lab."""
 
     def __init__(self, lab: Lab, region: str) -> None:
         self._process = subprocess.Popen(
-            lab.command(region, sys.executable, "-P", "-m", "bench.harness.region_client"),
+            lab.command(region, sys.executable, "-P", "-m", region_client.__name__),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,

@@ -10,7 +10,7 @@ import click
 
 from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
 from node.features import enabled
-from node.features.declaration import Command
+from node.features.declaration import CliCommand
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -32,25 +32,25 @@ SECTIONS = (
 HIDDEN_SECTION = "Test tools"
 
 COMMANDS = (
-    Command("serve", "node.cli.program:serve", "Run a node in the foreground.", "Run"),
-    Command("version", "node.cli.program:version", "Print the Meridian and Python versions.", "Other"),
-    Command("completion", "node.cli.program:completion", "Generate a shell completion script.", "Other"),
-    Command("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),
-    Command("local", "node.cli.local:local", "Run a local cluster for evaluation and testing.", "Run"),
-    Command(
+    CliCommand("serve", "node.cli.program:serve", "Run a node in the foreground.", "Run"),
+    CliCommand("version", "node.cli.program:version", "Print the Meridian and Python versions.", "Other"),
+    CliCommand("completion", "node.cli.program:completion", "Generate a shell completion script.", "Other"),
+    CliCommand("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),
+    CliCommand("local", "node.cli.local:local", "Run a local cluster for evaluation and testing.", "Run"),
+    CliCommand(
         "cluster",
         "node.cli.groups:cluster",
         "Check the cluster with `cluster status`, or set it up and manage its members.",
         "Health",
     ),
-    Command(
+    CliCommand(
         "drill",
         "chaos.drills.cli:drill",
         "Run failover drills, and measure how fast the cluster recovers.",
         "Operations",
     ),
-    Command("chaos", "chaos.cli:chaos", "Run fault injection tests against nodes on this machine.", HIDDEN_SECTION),
-    Command(
+    CliCommand("chaos", "chaos.cli:chaos", "Run fault injection tests against nodes on this machine.", HIDDEN_SECTION),
+    CliCommand(
         "lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", HIDDEN_SECTION
     ),
     *enabled.COMMANDS,
@@ -69,7 +69,7 @@ class CommandGroup(click.Group):
     def __init__(self, *args: Any, path: str = "", **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._path = path
-        self._declared: dict[str, Command] = {}
+        self._declared: dict[str, CliCommand] = {}
         for declaration in COMMANDS:
             parent, _, name = declaration.path.rpartition(" ")
             if parent == path:

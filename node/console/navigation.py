@@ -7,7 +7,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import NamedTuple
 
 
-class Section(NamedTuple):
+class NavigationSection(NamedTuple):
     """An entry of the top bar. If it has `actions`, only users who have one of them see it."""
 
     label: str
@@ -15,14 +15,14 @@ class Section(NamedTuple):
 
 
 SECTIONS = {  # The key is the first segment of a path below /ui.
-    "": Section("Overview", ("inspect",)),
-    "repositories": Section("Repositories"),
-    "activity": Section("Activity"),
-    "policies": Section("Policies", ("inspect",)),
-    "security": Section("Security"),
-    "access": Section("Access"),
-    "settings": Section("Settings", ("inspect", "grant")),
-    "operations": Section("Operations", ("inspect",)),
+    "": NavigationSection("Overview", ("inspect",)),
+    "repositories": NavigationSection("Repositories"),
+    "activity": NavigationSection("Activity"),
+    "policies": NavigationSection("Policies", ("inspect",)),
+    "security": NavigationSection("Security"),
+    "access": NavigationSection("Access"),
+    "settings": NavigationSection("Settings", ("inspect", "grant")),
+    "operations": NavigationSection("Operations", ("inspect",)),
 }
 
 
@@ -47,7 +47,7 @@ class Tab:
             raise ValueError(f"the path {self.path} of the tab {self.label} is in no section of the console")
 
 
-class Link(NamedTuple):
+class NavigationLink(NamedTuple):
     """A section or tab as a page shows it. `path` is below /ui."""
 
     label: str
@@ -69,25 +69,28 @@ class Navigation:
         """The label of the page's section."""
         return SECTIONS[self._section].label
 
-    def sections(self) -> list[Link]:
+    def sections(self) -> list[NavigationLink]:
         """Return the sections in which the user sees a tab."""
         links = []
         for name, section in SECTIONS.items():
             tabs = self._visible_tabs(name)
             if tabs and self._is_visible(section):
-                links.append(Link(section.label, tabs[0].path, is_current=name == self._section))
+                links.append(NavigationLink(section.label, tabs[0].path, is_current=name == self._section))
         return links
 
-    def tabs(self) -> list[Link]:
+    def tabs(self) -> list[NavigationLink]:
         """Return the tabs of the page's section. The current one has the longest path that contains the page."""
         enclosing = [tab.path for tab in self._tabs if f"{self._path}/".startswith(f"{tab.path}/")]
         current = max(enclosing, key=len, default=None)
-        return [Link(tab.label, tab.path, is_current=tab.path == current) for tab in self._visible_tabs(self._section)]
+        return [
+            NavigationLink(tab.label, tab.path, is_current=tab.path == current)
+            for tab in self._visible_tabs(self._section)
+        ]
 
     def _visible_tabs(self, section: str) -> list[Tab]:
         return [tab for tab in self._tabs if _section_of(tab.path) == section and self._is_visible(tab)]
 
-    def _is_visible(self, entry: Section | Tab) -> bool:
+    def _is_visible(self, entry: NavigationSection | Tab) -> bool:
         return not entry.actions or any(self._can(action) for action in entry.actions)
 
 

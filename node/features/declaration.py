@@ -44,7 +44,7 @@ class ServerParts:
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class CliCommand:
     """A command of the CLI, which can be listed without importing its code.
 
     Attributes:
@@ -68,5 +68,5 @@ class Feature:
         server_parts: Imports and returns what the feature adds to a running node. It is called once.
     """
 
-    commands: tuple[Command, ...] = ()
+    commands: tuple[CliCommand, ...] = ()
     server_parts: Callable[[], ServerParts] = ServerParts

@@ -21,7 +21,7 @@ from consensus.db import files
 from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
-from consensus.state.view import StateReader
+from consensus.state.view import ReadTxn, StateReader
 from node.api.activity import ClientActivity
 from node.api.admin import OK, GatewayStorage, Health, create_admin_app
 from node.api.management.app import ManagementApp, with_management
@@ -202,7 +202,7 @@ async def _open_inputs(
 
 def _create_lease_reader(
     launch: ProcessSpec, state: StateReader, metadata: MetadataClient, observer: RequestObserver
-) -> LeaseReader:
+) -> LeaseReader[ReadTxn]:
     lease_status = LeaseStatusReader(open_shared_status(launch.lease_status_descriptor), boot_id())
     return LeaseReader(
         state,

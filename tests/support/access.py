@@ -159,7 +159,7 @@ async def secured_node(directory: Path, **sections: Any) -> AsyncIterator[Secure
 
     sections["auth"] = {"mode": "rbac", **sections.get("auth", {})}
     async with AsyncExitStack() as stack:
-        admin = await stack.enter_async_context(managed_node(directory, audit=audit, **sections))
+        admin = await stack.enter_async_context(managed_node(directory, auditor=audit, **sections))
         node = admin.node
         services = replace(node.gateway.services, check_health=healthy)
         control = node.gateway.access_control

@@ -78,7 +78,7 @@ async def managed_node(
     directory: Path,
     *,
     kinds: Sequence[ResourceKind[Any]] = (),
-    audit: Auditor = no_audit,
+    auditor: Auditor = no_audit,
     caller: Caller = UNRESTRICTED,
     cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
@@ -96,7 +96,7 @@ async def managed_node(
             in_process_node(
                 directory,
                 caller=UNRESTRICTED,
-                audit=audit,
+                auditor=auditor,
                 kinds=(*KINDS, *kinds),
                 deadline_seconds=10,
                 cluster_version=cluster_version,

@@ -16,7 +16,7 @@ from chaos.harness.cluster import loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from tests.support.nodes import TEST_SETTINGS, running_node, wait_until_ready
 from tests.support.oci_client import push_image
-from tests.support.source_tree import PACKAGES, copy_sources, run
+from tests.support.upgrade.source_tree import PACKAGES, copy_sources, run
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[3]

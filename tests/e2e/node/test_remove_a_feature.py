@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.nodes import running_node
 from tests.support.oci_client import push_image
-from tests.support.source_tree import copy_sources, run
+from tests.support.upgrade.source_tree import copy_sources, run
 
 URL = "https://example.invalid"
 

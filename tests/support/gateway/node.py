@@ -136,7 +136,7 @@ async def in_process_node(
     directory: Path,
     *,
     caller: Caller = UNRESTRICTED,
-    audit: Auditor = no_audit,
+    auditor: Auditor = no_audit,
     kinds: Sequence[ResourceKind[Any]] = KINDS,
     deadline_seconds: float = DEFAULT_DEADLINE_SECONDS,
     cluster_version: int = MAX_CLUSTER_VERSION,
@@ -160,7 +160,7 @@ async def in_process_node(
         await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
 
         proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
-        inputs = replace(_open_inputs(config, proposer, state_watch, stack), audit=audit, kinds=kinds)
+        inputs = replace(_open_inputs(config, proposer, state_watch, stack), audit=auditor, kinds=kinds)
         gateway = await assemble_gateway(inputs, stack)
 
         recorder = RequestRecorder()

@@ -6,10 +6,10 @@ and the resource kind `NotePolicy`. Its migration is not idempotent, so the data
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
+from tests.support.upgrade.source_tree import copy_sources
 
 NEXT_VERSION = MAX_CLUSTER_VERSION + 1
 NEXT_RELEASE = f"0.{NEXT_VERSION}.0"
@@ -20,7 +20,6 @@ FILLER = b"written by the migration"
 # last statement. By then, SQLite has written uncommitted pages that contain `FILLER` to its write-ahead log.
 PAUSE_FILE, PAUSED_FILE = "pause-migration", "migration-paused"
 
-_ROOT = Path(__file__).resolve().parents[3]
 
 _MIGRATION = f"""
 UPGRADES[{NEXT_VERSION}] = (
@@ -102,8 +101,7 @@ FEATURE = Feature(server_parts=lambda: PARTS)
 
 def create_next_build(root: Path) -> Path:
     """Create the source tree of the next release in `root`, and return `root`."""
-    for package in ("consensus", "replication", "node"):
-        shutil.copytree(_ROOT / package, root / package)
+    copy_sources(root)
     version = root / "consensus/version.py"
     _replace(version, f'RELEASE = "{RELEASE}"', f'RELEASE = "{NEXT_RELEASE}"')
     _replace(version, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}", f"MAX_CLUSTER_VERSION = {NEXT_VERSION}")

@@ -1,6 +1,6 @@
 """What the `catalog` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -22,14 +22,14 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "repo",
             f"{__package__}.cli:repo",
             "List repositories, with their quotas and their links to other registries.",
             "Images",
         ),
-        Command("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
-        Command("image", f"{__package__}.cli:image", "List, search, import and export images.", "Images"),
+        CliCommand("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
+        CliCommand("image", f"{__package__}.cli:image", "List, search, import and export images.", "Images"),
     ),
     server_parts=_server_parts,
 )

@@ -1,6 +1,6 @@
 """What the `history` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -16,11 +16,11 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "events", f"{__package__}.cli.events:events", "List the changes to the cluster, oldest first.", "Operations"
         ),
-        Command("tag history", f"{__package__}.cli.tags:history", "Show the changes to a tag, newest first."),
-        Command("tag rollback", f"{__package__}.cli.tags:rollback", "Move tags back to earlier manifests."),
+        CliCommand("tag history", f"{__package__}.cli.tags:history", "Show the changes to a tag, newest first."),
+        CliCommand("tag rollback", f"{__package__}.cli.tags:rollback", "Move tags back to earlier manifests."),
     ),
     server_parts=_server_parts,
 )

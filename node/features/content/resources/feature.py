@@ -1,6 +1,6 @@
 """What the `resources` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -25,10 +25,10 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
-        Command("get", f"{__package__}.cli:get", "Show resources, or list the kinds.", "Resources"),
-        Command("delete", f"{__package__}.cli:delete", "Delete a resource.", "Resources"),
-        Command(
+        CliCommand("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
+        CliCommand("get", f"{__package__}.cli:get", "Show resources, or list the kinds.", "Resources"),
+        CliCommand("delete", f"{__package__}.cli:delete", "Delete a resource.", "Resources"),
+        CliCommand(
             "export", f"{__package__}.cli:export", "Print all resources as input for `meridian apply`.", "Resources"
         ),
     ),

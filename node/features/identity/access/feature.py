@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -53,26 +53,26 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "login", f"{__package__}.cli.login:login", "Log in to a cluster, and make it the current one.", "Access"
         ),
-        Command("logout", f"{__package__}.cli.login:logout", "End a session, and delete its saved login.", "Access"),
-        Command(
+        CliCommand("logout", f"{__package__}.cli.login:logout", "End a session, and delete its saved login.", "Access"),
+        CliCommand(
             "auth whoami",
             f"{__package__}.cli.login:whoami",
             "Show the server that commands use, who you are there, and where the credentials come from.",
         ),
-        Command(
+        CliCommand(
             "auth",
             f"{__package__}.cli.login:auth",
             "Manage logins and personal access tokens, and check permissions.",
             "Access",
         ),
-        Command("user", f"{__package__}.cli.accounts:user", "Manage the accounts of people.", "Access"),
-        Command(
+        CliCommand("user", f"{__package__}.cli.accounts:user", "Manage the accounts of people.", "Access"),
+        CliCommand(
             "robot", f"{__package__}.cli.accounts:robot", "Manage the accounts of programs, such as CI jobs.", "Access"
         ),
-        Command(
+        CliCommand(
             "auth token",
             f"{__package__}.cli.accounts:token",
             "Manage personal access tokens, which stand in for your password.",

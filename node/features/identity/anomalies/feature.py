@@ -1,6 +1,6 @@
 """What the `anomalies` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,7 +18,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "audit anomalies",
             f"{__package__}.cli:anomalies",
             "List the unusual activity that the cluster has detected, newest first.",

@@ -1,6 +1,6 @@
 """What the `audit` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -27,7 +27,9 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("audit", f"{__package__}.cli.commands:audit", "Query, export and verify the audit trail.", "Security"),
+        CliCommand(
+            "audit", f"{__package__}.cli.commands:audit", "Query, export and verify the audit trail.", "Security"
+        ),
     ),
     server_parts=_server_parts,
 )

@@ -1,6 +1,6 @@
 """What the `promotion` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -15,7 +15,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("promote", f"{__package__}.cli:promote", "Copy or retag images as one atomic change.", "Images"),
+        CliCommand("promote", f"{__package__}.cli:promote", "Copy or retag images as one atomic change.", "Images"),
     ),
     server_parts=_server_parts,
 )

@@ -1,6 +1,6 @@
 """What the `retention` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -30,14 +30,16 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "retention",
             f"{__package__}.cli:retention",
             "Preview, run and undo the removal of old images, and pin those in use.",
             "Images",
         ),
-        Command("retention pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."),
-        Command(
+        CliCommand(
+            "retention pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."
+        ),
+        CliCommand(
             "purge", f"{__package__}.cli:purge", "Permanently delete an image or a layer from all regions.", "Images"
         ),
     ),

@@ -1,6 +1,6 @@
 """What the `rules` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -20,8 +20,8 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("repo quotas", f"{__package__}.cli:list_quotas", "List the quotas with their usage and limits."),
-        Command(
+        CliCommand("repo quotas", f"{__package__}.cli:list_quotas", "List the quotas with their usage and limits."),
+        CliCommand(
             "tag rules",
             f"{__package__}.cli:show_rules",
             "Show the tag rules and quotas that apply to a repository or a tag.",

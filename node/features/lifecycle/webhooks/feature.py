@@ -1,6 +1,6 @@
 """What the `webhooks` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,7 +19,9 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("webhook", f"{__package__}.cli:webhook", "Inspect and test webhooks, and replay events.", "Operations"),
+        CliCommand(
+            "webhook", f"{__package__}.cli:webhook", "Inspect and test webhooks, and replay events.", "Operations"
+        ),
     ),
     server_parts=_server_parts,
 )

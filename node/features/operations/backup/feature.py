@@ -1,6 +1,6 @@
 """What the `backup` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -18,6 +18,8 @@ def _server_parts() -> ServerParts:
 
 
 FEATURE = Feature(
-    commands=(Command("backup", f"{__package__}.cli:backup", "Back up the registry, and restore it.", "Operations"),),
+    commands=(
+        CliCommand("backup", f"{__package__}.cli:backup", "Back up the registry, and restore it.", "Operations"),
+    ),
     server_parts=_server_parts,
 )

@@ -1,6 +1,6 @@
 """What the `divergence` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -16,10 +16,10 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "cluster check", f"{__package__}.cli:check", "Check that all members have the same metadata.", "Health"
         ),
-        Command(
+        CliCommand(
             "cluster salvage",
             f"{__package__}.cli:salvage",
             "List and replay the writes that only this halted member has.",

@@ -1,6 +1,6 @@
 """What the `enrollment` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -25,46 +25,46 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "cluster create",
             f"{__package__}.cli.setup:create",
             "Create a cluster with this node as its first member, and run the node.",
             "Setup",
         ),
-        Command(
+        CliCommand(
             "cluster token",
             f"{__package__}.cli.setup:token",
             "Create tokens with which new nodes join the cluster.",
             "Setup",
         ),
-        Command(
+        CliCommand(
             "cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token, and run the node.", "Setup"
         ),
-        Command(
+        CliCommand(
             "cluster replace",
             f"{__package__}.cli.setup:replace",
             "Remove a lost member, and create a token for its replacement.",
             "Members",
         ),
-        Command(
+        CliCommand(
             "cluster init",
             f"{__package__}.cli.certificates:init",
             "Create the CA and all node files for a new cluster.",
             "Certificates",
         ),
-        Command(
+        CliCommand(
             "cluster ca",
             f"{__package__}.cli.certificates:ca",
             "Create the certificate authority for a new cluster.",
             "Certificates",
         ),
-        Command(
+        CliCommand(
             "cluster cert",
             f"{__package__}.cli.certificates:cert",
             "Issue certificates for cluster members.",
             "Certificates",
         ),
-        Command(
+        CliCommand(
             "cluster rotate-ca",
             f"{__package__}.cli.certificates:rotate_ca",
             "Replace the cluster's CA and all member certificates, without downtime.",

@@ -1,6 +1,6 @@
 """What the `etcd` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -14,7 +14,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "cluster migrate",
             f"{__package__}.cli:migrate",
             "Move the cluster's log from the embedded Raft to etcd.",

@@ -1,6 +1,6 @@
 """What the `members` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -29,68 +29,68 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "doctor",
             f"{__package__}.cli.doctor:doctor",
             "Check a node and its cluster, and show how to fix each problem.",
             "Health",
         ),
-        Command(
+        CliCommand(
             "cluster status",
             f"{__package__}.cli.status:status",
             "Show the members, and how many failures the cluster can tolerate.",
             "Health",
         ),
-        Command(
+        CliCommand(
             "cluster leases",
             f"{__package__}.cli.leases:leases",
             "Show each member's read lease and any member that is delaying writes.",
             "Health",
         ),
-        Command("node", f"{__package__}.cli.node:node", "Show the readiness or the state hash of one node.", "Run"),
-        Command(
+        CliCommand("node", f"{__package__}.cli.node:node", "Show the readiness or the state hash of one node.", "Run"),
+        CliCommand(
             "cluster update",
             f"{__package__}.cli.members:update",
             "Change the role, the address or the read lease of a member.",
             "Members",
         ),
-        Command(
+        CliCommand(
             "cluster move-leader",
             f"{__package__}.cli.members:move_leader",
             "Transfer leadership to another member.",
             "Members",
         ),
-        Command(
+        CliCommand(
             "cluster version",
             f"{__package__}.cli.members:version",
             "Show the cluster version and each member's release.",
             "Health",
         ),
-        Command(
+        CliCommand(
             "cluster remove",
             f"{__package__}.cli.removal:remove",
             "Remove a member from the cluster, and revoke its certificate.",
             "Members",
         ),
-        Command(
+        CliCommand(
             "cluster rejoin",
             f"{__package__}.cli.recovery:rejoin",
             "Discard a stopped member's log, so that it joins again.",
             "Recovery",
         ),
-        Command(
+        CliCommand(
             "cluster recover",
             f"{__package__}.cli.recovery:recover",
             "Make a new cluster from this node after the quorum is lost for good.",
             "Recovery",
         ),
-        Command(
+        CliCommand(
             "cluster adopt-store",
             f"{__package__}.cli.recovery:adopt_store",
             "Let this node use a blob store of a cluster that is gone.",
             "Recovery",
         ),
-        Command(
+        CliCommand(
             "cluster clear-alarm",
             f"{__package__}.cli.recovery:clear_alarm",
             "Let a stopped member start again with the data that it has.",

@@ -1,6 +1,6 @@
 """What the `regions` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,7 +19,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "region",
             f"{__package__}.cli:region",
             "List and drain regions, and route clients to them with DNS.",

@@ -1,6 +1,6 @@
 """What the `gc` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -16,7 +16,9 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command("cluster gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"),
+        CliCommand(
+            "cluster gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"
+        ),
     ),
     server_parts=_server_parts,
 )

@@ -1,6 +1,6 @@
 """What the `replication` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -25,7 +25,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "replication",
             f"{__package__}.cli.commands:replication",
             "Monitor and manage replication between regions.",

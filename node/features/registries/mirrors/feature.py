@@ -1,6 +1,6 @@
 """What the `mirrors` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -21,7 +21,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "repo mirrors",
             f"{__package__}.cli:list_mirrors",
             "Show each mirror's state, backlog, last error and failed images.",

@@ -1,19 +1,19 @@
 """The declaration of the feature, which has only commands."""
 
-from node.features.declaration import Command, Feature
+from node.features.declaration import CliCommand, Feature
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "import",
             f"{__package__}.cli:import_images",
             "Copy images from another registry or an OCI layout.",
             "Images",
         ),
-        Command(
+        CliCommand(
             "image import", f"{__package__}.cli:import_images", "Copy images from another registry or an OCI layout."
         ),
-        Command(
+        CliCommand(
             "image export", f"{__package__}.cli:export_layout", "Copy images to an OCI layout, for a closed network."
         ),
     ),

@@ -1,6 +1,6 @@
 """What the `advisories` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -20,7 +20,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "advisories",
             f"{__package__}.cli:advisories",
             "Manage the advisories against which packages are matched.",

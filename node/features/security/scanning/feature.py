@@ -1,6 +1,6 @@
 """What the `scanning` feature adds to a node and to the CLI."""
 
-from node.features.declaration import Command, Feature, ServerParts
+from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
@@ -19,13 +19,13 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        Command(
+        CliCommand(
             "scan",
             f"{__package__}.cli:scan",
             "Show the vulnerabilities of an image, and request its scan if necessary.",
             "Security",
         ),
-        Command(
+        CliCommand(
             "image search",
             f"{__package__}.cli:search",
             "Find the scanned images that contain a vulnerability or a package.",

@@ -13,6 +13,7 @@ from consensus.model.names import Tag
 from consensus.state.commands import DeleteTag
 from consensus.state.scans.commands import FEED_KIND
 from node.features.lifecycle.retention import runs
+from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.state import detach
 from node.features.security.advisories import api, feeds
 from tests.support.management import ManagedNode, document, problems
@@ -92,6 +93,6 @@ async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
 async def test_a_restored_state_keeps_the_feeds(node: ManagedNode, data_dir: Path) -> None:
     name = await import_records(node, FIRST)
     await node.services.read(lambda txn: (data_dir / "copy").write_bytes(txn.inspect(sqlite3.Connection.serialize)))
-    detach(data_dir / "copy", ())
+    detach(data_dir / "copy", KIND_CATALOG, ())
     with closing(sqlite3.connect(data_dir / "copy")) as copy:
         assert copy.execute("SELECT name FROM resources WHERE kind = ?", (FEED_KIND,)).fetchall() == [(name,)]

@@ -12,7 +12,7 @@ from pathlib import Path
 from chaos.harness.node import NodeProcess
 
 PACKAGES = ("consensus", "replication", "node")
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def copy_sources(tree: Path) -> Path:

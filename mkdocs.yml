@@ -203,3 +203,4 @@ nav:
           - decisions/0053-deletion-needs-a-record.md
           - decisions/0054-attachments-are-exempt-by-content.md
           - decisions/0055-the-majoritys-time.md
+          - decisions/0057-a-feature-is-one-package.md

@@ -74,4 +74,4 @@ async def test_the_image_page_does_not_depend_on_scans(
     monkeypatch.setattr(ImageSelector, "resolve", Mock(side_effect=Conflict("scans are unavailable")))
     elements = Document(await admin.get("/ui/images/team/app:v1")).elements
     (url,) = [each["data-url"] for _, each in elements if each.get("id") == "security"]
-    assert "scans are unavailable" in await text_of(admin, url)
+    assert "Scans are unavailable" in await text_of(admin, url)

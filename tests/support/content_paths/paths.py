@@ -7,9 +7,7 @@ Destinations outside the registry are in the region `us`.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import httpx
 from aiohttp import test_utils, web
@@ -328,11 +326,6 @@ async def _run_job(site: Site, kind: JobKind, scanner: str = "") -> None:
 
 def _start(site: Site, name: str, run: Any) -> None:
     """Run a controller, as a standalone node does, until the site is closed."""
-    metadata = SimpleNamespace(
-        status=lambda: asyncio.sleep(0, SimpleNamespace(caught_up=True, leader="eu-1")),
-        sync=lambda: asyncio.sleep(0, 0),
-        leases=lambda: asyncio.sleep(0),
-    )
-    task = asyncio.create_task(run(replace(site.context(name), metadata=cast(Any, metadata))))
+    task = asyncio.create_task(run(site.context(name)))
     site.stack.push_async_callback(asyncio.wait, [task])
     site.stack.callback(task.cancel)

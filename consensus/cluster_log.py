@@ -128,7 +128,7 @@ class ClusterLog:
         return self._engine.halted if isinstance(self._engine, RaftLog) else None
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
-        """Provide the cluster version of the state, on which admitting members depends. It is called on any thread."""
+        """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""
         self._cluster_version = cluster_version
 
     async def append(self, payload: bytes) -> int:

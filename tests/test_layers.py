@@ -28,7 +28,7 @@ SUB_LAYERS = {
         "system model",
         "db log transport",
         "raft state",
-        "proposer snapshots",
+        "compatibility proposer snapshots",
         "replica",
         "leases",
         "etcd",

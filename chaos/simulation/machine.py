@@ -25,13 +25,11 @@ from chaos.simulation.trace import SimulationTrace
 from chaos.simulation.volume import SimulatedCrash, SimulatedVolume
 from consensus.errors import LogError, LogUnavailable, MemberHalted
 from consensus.log.port import LeaderProof, LogStatus
-from consensus.model.members import MEMBERSHIP_VERSION, Member
+from consensus.model.members import Member
 from consensus.raft.core import RaftCore
-from consensus.raft.hardstate import HardState
 from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
 from consensus.state.commands import Command, CommandResult
-from consensus.system.directories import make_directory
 from consensus.transport.port import Message
 
 _REQUEST_IDS_PER_INCARNATION = 1_000_000  # The size of the request id range that each incarnation gets.
@@ -127,7 +125,6 @@ class Machine:
         self.clock_rate = plan.clock_rates[plan.names.index(name)]
         self._boot_time = -131.0 * plan.names.index(name)
         self._rng = Random(f"machine/{plan.seed}/{name}")
-        self._upgrade_at = world.now + plan.upgrade_seconds
         self._links: set[str] | None = None
         self.incarnation = 0
         self._calls: deque[Callable[[RaftNode], None]] = deque()
@@ -185,13 +182,6 @@ class Machine:
 
     # Process lifecycle
 
-    def create_static_log(self) -> None:
-        """Make the empty disk look like that of a member from before release 0.4."""
-        directory = self.volume.root / "log"
-        make_directory(directory)
-        HardState.open(directory).save_vote(0, None)
-        self._world.checker.members.static_ids[self.name] = load_identity(directory).id
-
     def wipe(self) -> None:
         """Erase the disk of a stopped machine."""
         self.volume.wipe()
@@ -248,16 +238,14 @@ class Machine:
         except OSError as error:
             raise LogUnavailable(str(error)) from error
         role = plan.roles[plan.names.index(self.name)]
-        bootstrap = "" if plan.static_names else plan.names[0]
-        return RaftIdentity(Member(self.name, stored.id), stored.is_static, role, bootstrap)
+        return RaftIdentity(Member(self.name, stored.id), role, bootstrap=plan.names[0])
 
     def _start_member(self, storage: MonitoredStorage, identity: RaftIdentity | None) -> None:
         plan = self._world.plan
         applied = self.replica.applied
-        is_upgraded = identity is not None and identity.is_static
         core = RaftCore(
             self.name,
-            [name for name in self.peers if name in plan.static_names] if is_upgraded else self.peers,
+            self.peers,
             storage,
             self._send,
             timing=plan.timing,
@@ -267,7 +255,6 @@ class Machine:
             identity=identity,
         )
         if identity:
-            core.cluster_version = lambda: MEMBERSHIP_VERSION - (self._world.now < self._upgrade_at)
             self._world.checker.members.on_start(self.name, identity.member.id)
 
         first = storage.first_index

@@ -154,8 +154,6 @@ class SimulationPlan:
     lease_loss_probability: float = 0.0  # The probability that a lease message is lost.
     changes_members: bool = False  # Whether nodes have ids, and an operator changes the membership and wipes disks.
     roles: tuple[JoinRole, ...] = ()  # For each node, the role that it asks for when it joins.
-    static_names: str = ""  # The nodes that start with a log from before release 0.4. If none, the first bootstraps.
-    upgrade_seconds: float = 0.0  # The time after which those nodes may record their membership.
     mean_change_interval: float = 1.0  # The mean time between two actions of the operator.
     engine: str = RAFT
     etcd_commit_seconds: float = 0.0  # The time that etcd needs to order a request.
@@ -321,8 +319,6 @@ def _with_membership(plan: SimulationPlan, members: int | None) -> SimulationPla
         active_seconds=15.0,
         changes_members=True,
         roles=tuple(rng.choice(roles) for _ in range(count)),
-        static_names="abc" if rng.random() < 0.3 else "",
-        upgrade_seconds=rng.uniform(0.0, 8.0),
         mean_change_interval=rng.choice((0.2, 0.4, 0.8)),
     )
 

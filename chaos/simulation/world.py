@@ -146,9 +146,7 @@ class SimulationWorld:
     def start_machines(self) -> None:
         """Start every member. `run` does this itself."""
         if self.plan.changes_members:
-            self.checker.members.static_ids.clear()
-            for name in self.plan.static_names:
-                self.machines[name].create_static_log()
+            self.checker.members.fixed_voters.clear()
         if self._etcd and self.plan.migration_seconds:
             self.schedule(self.plan.migration_seconds, ETCD, self._etcd.migrate)
         for name in self.plan.names:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
@@ -94,15 +95,18 @@ def create(directory: Path, cluster_id: str) -> Path:
             raise StateRejected(
                 f"{leftover} exists, but the {CURRENT} file is missing; {_current_file_hint(directory)}"
             )
-    unfinished = directory / "new.sqlite"
-    for leftover in directory.glob("new.sqlite*"):
-        leftover.unlink()
-    _write_empty(unfinished, cluster_id)
+
+    unfinished = _write_empty(directory, cluster_id)
     _sync(unfinished)
     unfinished.rename(target)
     disk.sync_directory(directory)
     _set_current(directory, target.name)
     return target
+
+
+def replace_with_empty(directory: Path, cluster_id: str) -> None:
+    """Make an empty database the current generation. Raises OSError or sqlite3.Error if a disk operation fails."""
+    install(directory, _write_empty(directory, cluster_id))
 
 
 def install(directory: Path, file: Path) -> Path:
@@ -197,6 +201,22 @@ def open_immutable(path: Path) -> sqlite3.Connection:
     return _connect(path, "ro&immutable=1")
 
 
+def open_untouched(path: Path) -> sqlite3.Connection:
+    """Open a read-only connection that sees all commits. Unlike `open_reader`, it changes none of the files."""
+    if not Path(f"{path}-wal").exists():
+        return open_immutable(path)
+    if not Path(f"{path}-shm").exists():
+        return _connect(path, "ro")  # SQLite has to create this index of the `-wal` file.
+    return _connect(path, "ro&readonly_shm=1")
+
+
+def check_version(directory: Path) -> None:
+    """Raise the errors of `read_meta` for the current database, if there is one. Its files stay untouched."""
+    if path := current(directory):
+        with closing(open_untouched(path)) as connection:
+            read_meta(connection)
+
+
 def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
     """Open a read-write connection, for the writer or its `Checkpointer`.
 
@@ -264,17 +284,18 @@ def _generation_numbers(directory: Path) -> list[int]:
     return [int(match[1]) for match in matches if match]
 
 
-def _write_empty(path: Path, cluster_id: str) -> None:
+def _write_empty(directory: Path, cluster_id: str) -> Path:
     """Create an empty database without fsync. One fsync of the whole file is cheaper than several per table."""
-    connection = sqlite3.connect(path, isolation_level=None)
-    try:
+    for leftover in directory.glob("new.sqlite*"):
+        leftover.unlink()
+
+    path = directory / "new.sqlite"
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA synchronous = OFF")
         connection.executescript(f"BEGIN; {SCHEMA}")
-        values = (SCHEMA_VERSION, INITIAL_CLUSTER_VERSION, cluster_id)
-        connection.execute(_INSERT_META, values)
+        connection.execute(_INSERT_META, (SCHEMA_VERSION, INITIAL_CLUSTER_VERSION, cluster_id))
         connection.execute("COMMIT")
-    finally:
-        connection.close()
+    return path
 
 
 def _is_empty(path: Path) -> bool:

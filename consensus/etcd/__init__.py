@@ -4,7 +4,7 @@ Every node appends to etcd directly and follows one watch, so the order of the l
 The leader is only the grantor of read leases. See docs/explanation/etcd.md for the protocol.
 
 From the outside in: `engine` is the log, `writer` appends and trims, `election` holds the fenced key, and `peers`
-keeps the links and admits nodes. All of them use the connection that `follower` maintains, and its copy of the keys in
+keeps the links and adds members. All of them use the connection that `follower` maintains, and its copy of the keys in
 `view`. `keys` defines the layout in etcd, and `client` makes the gRPC calls with the messages of `api.proto`.
 `migration` runs before the cut-over from Raft.
 """

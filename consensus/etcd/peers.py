@@ -1,9 +1,9 @@
-"""The links between the members of a cluster on etcd, and the admission of new nodes.
+"""The links between the members of a cluster on etcd, and the addition of new members.
 
 The links carry no log entries. They show which members can reach each other, and carry these messages:
 
 - `hello` and `join` come from a node that runs Raft: it is empty, or it has missed the cut-over. An empty node is
-  admitted by the leader as on Raft, so it needs a valid certificate and not only access to etcd.
+  added by the leader as on Raft, so it needs a valid certificate and not only access to etcd.
 - `use_etcd` is the reply to such a node, once it is a member.
 - `alive` tells the leader which node is running under a member's name.
 - `take_over` asks a voter to become the leader.
@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from consensus.etcd.view import EtcdView
 from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
-from consensus.raft.admission import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello
 from consensus.raft.engine import MembersCallback
+from consensus.raft.membership import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 from consensus.transport.port import Message, Transport

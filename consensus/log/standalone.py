@@ -15,7 +15,7 @@ import queue
 import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from consensus.errors import InvalidCommand, LogError, LogFull, LogUnavailable
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LogStatus
@@ -24,11 +24,22 @@ from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 
+# The first entry of a standalone node's log. It has no effect on the state (see `consensus.compatibility`).
+LOG_START = b"This log starts at cluster version 10."
+
 _MAX_WRITE_BYTES = 8 * 1024 * 1024
 
 _logger = logging.getLogger(__name__)
 
-_PendingAppend = tuple[bytes, asyncio.Future[int]]
+
+class _PendingAppend(NamedTuple):
+    payload: bytes
+    future: asyncio.Future[int]
+
+
+def to_entry(raw: Entry) -> Entry:
+    """Convert a write-ahead log entry to the entry that the state machine applies."""
+    return Entry(raw.index, b"", is_noop=True) if raw.payload == LOG_START else raw
 
 
 class StandaloneLog:
@@ -86,7 +97,7 @@ class StandaloneLog:
             )
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._pending_bytes += size
-        self._queue.put((payload, future))
+        self._queue.put(_PendingAppend(payload, future))
         return await future
 
     async def entries(self, after: int) -> AsyncIterator[tuple[Entry, ...]]:
@@ -100,7 +111,7 @@ class StandaloneLog:
             batch = self._tail.batch(after) if after >= self._wal.first_index - 1 else ()
             batch = batch or await asyncio.to_thread(self._wal.read, after)
             if batch and not self._closed:
-                yield batch
+                yield tuple(map(to_entry, batch))
                 after = batch[-1].index
 
     async def read_index(self) -> int:
@@ -167,7 +178,7 @@ class StandaloneLog:
                 error = self._wal.fail(f"the log writer thread failed: {exc!r}")
             # A closed event loop raises RuntimeError, and has no waiters left to notify.
             with contextlib.suppress(RuntimeError):
-                batch[0][1].get_loop().call_soon_threadsafe(self._complete_batch, batch, first_index, error)
+                batch[0].future.get_loop().call_soon_threadsafe(self._complete_batch, batch, first_index, error)
 
     def _write(self, batch: list[_PendingAppend]) -> int:
         if self._closing:
@@ -181,9 +192,9 @@ class StandaloneLog:
         """
         batch: list[_PendingAppend] = []
         size = 0
-        while (item := self._queue.get()) is not None:
-            batch.append(item)
-            size += len(item[0])
+        while (pending := self._queue.get()) is not None:
+            batch.append(pending)
+            size += len(pending.payload)
             if size >= _MAX_WRITE_BYTES or self._queue.empty():
                 return batch
         if batch:

@@ -64,7 +64,7 @@ class _Segment:
             self.seek_points.append((index, offset))
 
     def offset_before(self, index: int) -> int:
-        position = bisect_right(self.seek_points, index, key=lambda add_seek_point: add_seek_point[0])
+        position = bisect_right(self.seek_points, index, key=lambda seek_point: seek_point[0])
         return self.seek_points[position - 1][1] if position else segments.HEADER_BYTES
 
 
@@ -196,6 +196,13 @@ class Wal:
                     return
                 self._segments = self._segments[1:]
                 self._remove(segment)
+
+    def end_segment(self) -> None:
+        """Start a new segment, so that the entries so far can be compacted. It raises the errors of `append`."""
+        if self._failure is not None:
+            raise LogUnavailable(self._failure)
+        if self._segments[-1].first_index <= self._last_index:
+            self._start_segment(self._last_index + 1)
 
     def truncate(self, after: int) -> None:
         """Durably remove the entries after `after`.

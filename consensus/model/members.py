@@ -21,7 +21,6 @@ MAX_VOTERS = 7
 DEFAULT_VOTERS = 3  # A node that joins with the role "auto" becomes a voter while the cluster has fewer than this.
 MAX_REMOVED = 200
 MAX_TERMS = 64
-MEMBERSHIP_VERSION = 4  # The first cluster version in which all members understand membership entries.
 MAX_ETCD_ENDPOINTS = 16
 
 EngineName = Literal["raft", "migrating", "etcd"]

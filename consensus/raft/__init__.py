@@ -6,7 +6,7 @@ the commit rule, pre-vote, check-quorum, ReadIndex, membership changes and stora
 `consensus.transport`, and snapshots in `consensus.snapshots`.
 
 From the outside in: `engine` connects the event loop to the Raft thread, `node` tracks proposals and reads, and `core`
-combines the roles in `leader`, `follower` and `election` with `discovery` and `admission`, all of which share `base`.
+combines the roles in `leader`, `follower` and `election` with `discovery` and `membership`, all of which share `base`.
 `storage`, `hardstate` and `identity` persist the entries, the vote and the member id. `pysyncobj_pin` is the only
 module that uses pysyncobj directly. It needs private members, so it requires one exact release.
 """

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from consensus.model.members import MEMBERSHIP_VERSION, Member, Membership, TermStart, histories_conflict
+from consensus.model.members import Member, Membership, TermStart, histories_conflict
 from consensus.raft.identity import Position, RaftIdentity
 from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
@@ -58,8 +58,8 @@ class RaftBase(SyncObjAdapter):
     the index of the last entry that the state machine has applied, which is therefore committed. `random_fraction`
     returns a number in [0, 1) and randomizes the election timeouts.
 
-    `peers` are the names of the other nodes in the configuration. They are voters only for a node whose `identity` is
-    static, which is the default, and only until the log records a membership.
+    `peers` are the names of the other nodes in the configuration. Without an `identity`, they and this node are a fixed
+    set of voters. Tests and simulations use that to run the protocol without membership changes.
 
     Attributes:
         membership: The newest membership in the log, which is the one in effect.
@@ -81,7 +81,8 @@ class RaftBase(SyncObjAdapter):
         applied: int = 0,
         identity: RaftIdentity | None = None,
     ) -> None:
-        self.identity = identity or RaftIdentity(Member(local_name, ""), is_static=True)
+        self.identity = identity or RaftIdentity(Member(local_name, ""))
+        self.has_fixed_voters = identity is None
         self.configured_peers = tuple(peers)
         self.membership: Membership | None = None
         self.local_member: Member | None = None
@@ -102,11 +103,6 @@ class RaftBase(SyncObjAdapter):
     def is_voter(self) -> bool:
         """Whether this node is a voter in the newest membership in its log."""
         return self.local_member is not None and self.local_member.voter
-
-    @property
-    def may_have_old_peers(self) -> bool:
-        """Whether this node belongs to a cluster in which members may still run a release before 0.4."""
-        return self.identity.is_static and self.membership is None and self.cluster_version() < MEMBERSHIP_VERSION
 
     @property
     def is_quorum_connected(self) -> bool:
@@ -143,7 +139,7 @@ class RaftBase(SyncObjAdapter):
         if kind in _UNADDRESSED:
             return True
         if "to" not in message:
-            is_accepted = self.identity.is_static and peer in self.peers
+            is_accepted = self.has_fixed_voters and peer in self.peers
         else:
             is_accepted = message["to"] == self.identity.member.id
         if is_accepted and "from" in message:
@@ -182,14 +178,15 @@ class RaftBase(SyncObjAdapter):
 
     def _use_membership(self) -> None:
         self.membership = self.storage.membership
-        static_names = (self.local_name, *self.configured_peers) if self.identity.is_static else ()
-        members = (
-            self.membership.members if self.membership else [Member(each, "", voter=True) for each in static_names]
-        )
-        self.peers = {each.name: each for each in members}
+        if self.has_fixed_voters:
+            members = tuple(Member(name, "", voter=True) for name in (self.local_name, *self.configured_peers))
+        else:
+            members = self.membership.members if self.membership else ()
+
+        self.peers = {member.name: member for member in members}
         named = self.peers.pop(self.local_name, None)
-        self.local_member = named if named and named.id in {"", self.identity.member.id} else None
-        self.other_voters = {Node(name) for name, each in self.peers.items() if each.voter}
+        self.local_member = named if named and named.id == self.identity.member.id else None
+        self.other_voters = {Node(name) for name, member in self.peers.items() if member.voter}
         if self.is_voter and not self.other_voters:
             self.election_deadline = float("-inf")  # A single voter can elect itself immediately.
 

@@ -17,7 +17,7 @@ code. That code avoids the following defects of pysyncobj 0.3.17:
   a majority.
 - Nothing is synced. Here the log is synced before an acknowledgement is sent and before the leader counts its own copy.
   The term and vote are synced before a vote is sent.
-- Membership changes are not serialized. `admission` allows one at a time.
+- Membership changes are not serialized. `membership` allows one at a time.
 - An exception in apply or in a callback is not handled safely. pysyncobj applies no entries and runs no proposal
   callbacks here; `node` completes the proposals.
 - Data is pickled. `pysyncobj_pin` disables pickle.
@@ -31,10 +31,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from consensus.raft.admission import Admission
 from consensus.raft.base import RaftTiming
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
+from consensus.raft.membership import MembershipChanges
 from consensus.raft.pysyncobj_pin import Node
 from consensus.transport.port import Message
 
@@ -43,7 +43,7 @@ __all__ = ["RaftCore", "RaftTiming"]
 _logger = logging.getLogger(__name__)
 
 
-class RaftCore(Admission, Follower, Election):
+class RaftCore(MembershipChanges, Follower, Election):
     """The Raft state machine of one member: Meridian's roles on top of pysyncobj's `SyncObj`.
 
     `tick`, `flush_acks` and `receive` propagate storage errors. After LogUnavailable or MemberHalted the member must

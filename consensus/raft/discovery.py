@@ -2,7 +2,7 @@
 
 Every node sends a hello when a link comes up, and periodically after that. It serves three purposes:
 
-- A node without a log asks to join (see `admission`).
+- A node without a log asks to join (see `membership`).
 - A member that missed membership changes learns the address of a leader that it does not know.
 - A member learns the highest position that its peer has seen it reach. If its log is now behind that position, its disk
   has been rolled back, and it halts.
@@ -56,7 +56,7 @@ class Discovery(RaftBase):
     @property
     def is_empty(self) -> bool:
         """Whether this node has never been part of a cluster."""
-        return not self.identity.is_static and self.term == 0 and self.storage.last_index <= 1
+        return not self.has_fixed_voters and self.term == 0 and self.storage.last_index <= 1
 
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
@@ -87,7 +87,7 @@ class Discovery(RaftBase):
 
     def send_hellos(self) -> None:
         """Send a hello on every link if one is due."""
-        if now() < self._next_hello_at or self.may_have_old_peers:
+        if now() < self._next_hello_at or self.has_fixed_voters:
             return
         self._next_hello_at = now() + (HELLO_SECONDS if self.local_member else JOINING_HELLO_SECONDS)
         self._hellos = {key: each for key, each in self._hellos.items() if each[1] > now() - EXPIRY_SECONDS}
@@ -137,7 +137,7 @@ class Discovery(RaftBase):
     def _send_hello(self, peer: str) -> None:
         identity = self.identity
         membership = self.membership
-        if not identity.member.id:
+        if self.has_fixed_voters:
             return
         hello = Hello(
             member=self.local_member if membership and self.local_member else identity.member,

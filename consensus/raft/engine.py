@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from consensus.errors import InvalidCommand, LogError, LogUnavailable, MemberHalted
+from consensus.errors import InvalidCommand, LogError, LogFull, LogUnavailable, MemberHalted
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
@@ -173,7 +173,7 @@ class RaftLog:
         return log
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
-        """Provide the cluster version of the state, on which admitting members depends. It is called on any thread."""
+        """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""
         self._node.core.cluster_version = cluster_version
 
     async def change_membership(self, membership: Membership) -> int:
@@ -505,8 +505,15 @@ class RaftLog:
         self._update_catching_up(upto)
 
         def compact() -> None:
-            storage.wal.compact(min(self._catching_up.values(), default=upto + 1) - 1, keep_bytes=keep_bytes)
-            storage.wal.compact(upto, keep_bytes=keep_bytes + CATCH_UP_BYTES)
+            # New members cannot use entries from before the initial cluster version, so those are not retained.
+            has_old_start = not self._node.core.has_fixed_voters and storage.has_old_start
+            retained_bytes = 0 if has_old_start else keep_bytes
+            first_needed = min(self._catching_up.values(), default=upto + 1)
+            storage.wal.compact(first_needed - 1, keep_bytes=retained_bytes)
+            storage.wal.compact(upto, keep_bytes=retained_bytes + CATCH_UP_BYTES)
+            if has_old_start:
+                with contextlib.suppress(LogFull):
+                    storage.wal.end_segment()  # The next checkpoint can then delete it.
 
         return _capture_error(compact)
 
@@ -548,7 +555,7 @@ def _count_members(core: RaftCore) -> tuple[int, int, int]:
 
 def _joining(core: RaftCore, committed: Membership | None) -> str:
     """Return the value of `LogStatus.joining`."""
-    if core.identity.is_static and committed is None:
+    if core.has_fixed_voters:
         return ""
     member = committed.get(core.local_name) if committed else None
     if member and member.id == core.identity.member.id:

@@ -16,7 +16,6 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS, LogCorrupt, MemberHalted
 from consensus.model.members import EtcdTarget, JoinRole, Member
-from consensus.raft.hardstate import HARD_STATE_FILE
 from consensus.system import atomic_file, disk, entropy
 from consensus.system.directories import make_directory
 
@@ -32,25 +31,25 @@ class RaftIdentity:
 
     Attributes:
         member: Its name, id, region and addresses.
-        is_static: Whether its log was created before release 0.4. Such a node is a voter together with its configured
-            peers until the log records a membership.
         role: The role that it asks for if it has to join.
         bootstrap: The name of the node that may create the cluster if all configured nodes are empty, or "".
         etcd: The etcd to which a cluster that this node creates migrates at once.
     """
 
     member: Member
-    is_static: bool = False
     role: JoinRole = "auto"
     bootstrap: str = ""
     etcd: EtcdTarget | None = None
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """The content of the member file. See `RaftIdentity` for `is_static`."""
+    """The content of the member file.
+
+    Release 0.10 requires one more field, so it refuses to run a member that this build has created. That is intended:
+    it would apply the start of its own log to this build's empty state, which has a higher cluster version.
+    """
 
     id: str
-    is_static: bool
 
 
 def load_identity(directory: Path) -> StoredIdentity:
@@ -65,11 +64,21 @@ def load_identity(directory: Path) -> StoredIdentity:
     try:
         return msgspec.json.decode(path.read_bytes(), type=StoredIdentity)
     except FileNotFoundError:
-        identity = StoredIdentity(entropy.token_bytes(8).hex(), is_static=(directory / HARD_STATE_FILE).exists())
+        identity = StoredIdentity(entropy.token_bytes(8).hex())
     except DECODE_ERRORS as error:
         raise LogCorrupt(f"{path} is corrupt: run `meridian cluster rejoin` on this node") from error
     atomic_file.put(path, msgspec.json.encode(identity))
     return identity
+
+
+def rewrite_identity(directory: Path) -> None:
+    """Store an existing identity in this build's format (see `StoredIdentity`). It raises as `load_identity` does."""
+    path = directory / MEMBER_FILE
+    if not path.exists():
+        return
+    content = msgspec.json.encode(load_identity(directory))
+    if content != path.read_bytes():
+        atomic_file.put(path, content)
 
 
 class _FingerprintData(msgspec.Struct, frozen=True):

@@ -115,7 +115,7 @@ class Leader(RaftBase):
         entry_id = self.add(MEMBERSHIP + replace(membership, terms=terms).encode())
         self.update_membership()
         for name, member in self.peers.items():
-            if name not in previous or previous[name].id not in {"", member.id}:
+            if name not in previous or previous[name].id != member.id:
                 self._reset_progress(name, entry_id[0])
         return entry_id
 

@@ -16,7 +16,7 @@ from typing import Self, TypeVar, cast
 import grpc
 
 from consensus.db.snapshot import VerifiedSnapshot
-from consensus.errors import SnapshotError, SnapshotUnavailable
+from consensus.errors import SnapshotError, SnapshotUnavailable, VersionTooOld
 from consensus.log.port import SnapshotTarget
 from consensus.model.members import Membership
 from consensus.snapshots.download import PartialSnapshot
@@ -57,6 +57,7 @@ class SnapshotSync:
         self._incoming = incoming
         self._cluster_id = cluster_id
         self._connect = connect
+        self._too_old_upto = 0  # Snapshots up to this index are known to predate the initial cluster version.
         self._needed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
@@ -102,7 +103,7 @@ class SnapshotSync:
         while True:
             sender = await self._log.wait_snapshot_needed()
             try:
-                return await self._fetch(sender, after())
+                return await self._fetch(sender, max(after(), self._too_old_upto))
             except (SnapshotError, OSError) as error:
                 _logger.warning("snapshot_fetch_failed", extra={"peer": sender, "reason": str(error)})
                 await asyncio.sleep(_RETRY_SECONDS)
@@ -156,7 +157,13 @@ class SnapshotSync:
                 except SnapshotUnavailable:
                     if progress == (self._incoming.name, self._incoming.offset):
                         raise
-            return await asyncio.to_thread(self._incoming.verify, self._cluster_id)
         finally:
             fetcher.cancel()
             channel.close()
+
+        applied = self._incoming.applied
+        try:
+            return await asyncio.to_thread(self._incoming.verify, self._cluster_id)
+        except VersionTooOld as error:
+            self._too_old_upto = applied  # The next request makes the sender take a new snapshot.
+            raise SnapshotUnavailable(f"the snapshot at entry {applied} is too old: {error}") from error

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import shutil
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from consensus.compatibility import check_data
 from consensus.db import files
 from consensus.errors import LogError
+from consensus.log import standalone
 from consensus.log.port import Entry
 from consensus.log.wal import Wal
 from consensus.model.members import Member, Membership
@@ -48,6 +50,7 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
     Raises:
         ConsensusError, OSError, sqlite3.Error: the old data cannot be read, or the new data cannot be written.
     """
+    check_data(config.data / "state", config.data / "wal")
     with swap_entries(config.data, _HISTORY) as staging:
         _copy_state(config.data / "state", staging / "state")
         with closing(StateMachine.open(staging / "state", identity.cluster_id)) as state:
@@ -55,8 +58,7 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
 
             member_id = load_identity(staging / "wal").id
             founder = replace(configured_member(config, member_id), voter=True)
-            had_peers = bool(identity.member) and state.applied > 1
-            old = state.membership() or _unrecorded_membership(identity, config.cluster.addresses if had_peers else ())
+            old = state.membership() or Membership(identity.cluster_id, 0, ())
             membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
             if not identity.member:
                 replace(identity, member=config.node.name).store(staging)
@@ -99,6 +101,7 @@ def copy_history(source: Path, target: Path, identity: NodeIdentity) -> str:
     Raises:
         ConsensusError, OSError, sqlite3.Error: the state cannot be copied.
     """
+    check_data(source / "state", source / "wal")
     _copy_state(source / "state", target / "state")
     with closing(StateMachine.open(target / "state", identity.cluster_id)) as state:
         try:
@@ -121,15 +124,13 @@ def _copy_state(source: Path, target: Path) -> None:
 
 
 def _apply_log(directory: Path, state: StateMachine, *, is_raft: bool) -> None:
-    if directory.exists():
-        with closing(Wal.open(directory)) as wal:
-            while entries := wal.read(state.applied):
-                state.apply([to_entry(record) for record in entries] if is_raft else entries)
+    if not directory.exists():
+        return
 
-
-def _unrecorded_membership(identity: NodeIdentity, names: Iterable[str]) -> Membership:
-    """Return the members of a cluster that has never recorded them, with arbitrary ids."""
-    return Membership(identity.cluster_id, 0, tuple(Member(name, entropy.token_bytes(8).hex()) for name in names))
+    convert = to_entry if is_raft else standalone.to_entry
+    with closing(Wal.open(directory)) as wal:
+        while entries := wal.read(state.applied):
+            state.apply([convert(entry) for entry in entries])
 
 
 def _first_membership(membership: Membership, founder: Member, identity: NodeIdentity) -> Membership:

@@ -49,6 +49,11 @@ def swap_entries(data_dir: Path, set_aside: Iterable[str]) -> Iterator[Path]:
     finish_swap(data_dir)
 
 
+def has_unfinished_swap(data_dir: Path) -> bool:
+    """Return whether the directory has a mix of old and new entries until `finish_swap` is called."""
+    return (data_dir / _COMMITTED).exists()
+
+
 def finish_swap(data_dir: Path) -> None:
     """Finish a replacement that was committed, if there is one. Raises OSError on failure."""
     committed = data_dir / _COMMITTED

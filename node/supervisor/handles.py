@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from consensus.compatibility import check_data, upgrade_empty_state
 from consensus.db import files
 from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
@@ -23,7 +24,7 @@ from consensus.system.directories import make_directory
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
-from node.runtime.data_swap import finish_swap
+from node.runtime.data_swap import finish_swap, has_unfinished_swap
 from node.runtime.faults import FAULT_FILE
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import API_SOCKET, METRICS_DIRECTORY, SOCKETS, THROTTLE_FILE, UNSUPPORTED_FILE
@@ -78,9 +79,14 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         raise HandleUnavailable(
             f"{config.data}: the path of the data directory must be at most {MAX_DATA_PATH_BYTES} bytes long"
         )
+
+    if not has_unfinished_swap(config.data):  # This precedes the lock, so that refused data stays untouched.
+        check_data(config.data / "state", config.data / "wal")
+
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_data_directory(config.data))
         identity = NodeIdentity.from_config(config)
+        upgrade_empty_state(config.data / "state", config.data / "wal", identity.cluster_id)
         has_data = _state_has_data(config.data / "state")
         runtime = runtime_directory(config)
         _prepare_runtime(runtime)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from chaos.simulation.storage_monitor import EntryId
 from consensus.model.members import Membership
-from consensus.raft.storage import MEMBERSHIP, RaftEntry
+from consensus.raft.storage import MEMBERSHIP_KINDS, RaftEntry
 
 NodeId = tuple[str, str]  # (name, member id). A wiped node keeps its name and gets a new id.
 
@@ -28,17 +28,16 @@ class MembershipChecker:
 
     Attributes:
         ids: The current member id of each name. It is "" in a run without member ids.
-        static_ids: The id of each node that is a voter until the log records a membership.
+        fixed_voters: The voters of a run without membership changes.
         committed: The newest committed membership.
         changes: The number of committed changes.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
         self.ids = dict.fromkeys(names, "")
-        self.static_ids = dict(self.ids)
+        self.fixed_voters = set(self.ids.items())
         self.committed: Membership | None = None
         self.changes = 0
-        self._started_ids: set[str] = set()
         # For each entry, the membership in effect and the index of the entry that last changed it.
         self._memberships: dict[EntryId, tuple[Membership | None, int]] = {}
         self._acked: dict[NodeId, int] = {}
@@ -52,7 +51,6 @@ class MembershipChecker:
     def on_start(self, name: str, member_id: str) -> None:
         """Record the id with which a node has started."""
         self.ids[name] = member_id
-        self._started_ids.add(member_id)
 
     def on_ack(self, name: str, index: int) -> None:
         """Record that a node has acknowledged the entries up to `index`."""
@@ -63,13 +61,10 @@ class MembershipChecker:
         return self._memberships.get(entry, (None, 0))[0]
 
     def voters(self, membership: Membership | None) -> set[NodeId]:
-        """Return the voters. An id that no node has had stands for a static voter that was wiped."""
+        """Return the voters of a membership, or the fixed voters if there is none."""
         if membership is None:
-            return set(self.static_ids.items())
-        return {
-            (member.name, member.id if member.id in self._started_ids else self.static_ids.get(member.name, ""))
-            for member in membership.voters
-        }
+            return set(self.fixed_voters)
+        return {(voter.name, voter.id) for voter in membership.voters}
 
     def is_majority(self, nodes: set[NodeId], membership: Membership | None) -> bool:
         """Return whether `nodes` include a majority of the voters."""
@@ -80,7 +75,7 @@ class MembershipChecker:
         """Record an entry that no log has had before, and check it if it changes the membership."""
         command, index, term = entry
         old, changed_at = self._memberships.get((index - 1, prev_term or 0), (None, 0))
-        new = Membership.decode(command[1:]) if command[:1] == MEMBERSHIP else old
+        new = Membership.decode(command[1:]) if command[:1] in MEMBERSHIP_KINDS else old
         if new is not None and (old is None or new.version != old.version):
             if term:  # The entry that creates the cluster has no leader.
                 self._check_change(old, new, (index, term), changed_at)

@@ -12,13 +12,13 @@ from types import ModuleType
 
 from chaos.simulation.mutations.guards import patched_handlers
 from chaos.simulation.mutations.patches import Patch, edited, patched
-from consensus.raft import admission, follower
-from consensus.raft.admission import Admission
+from consensus.raft import follower, membership
 from consensus.raft.base import RaftBase
 from consensus.raft.discovery import Discovery
 from consensus.raft.election import Election
 from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
+from consensus.raft.membership import MembershipChanges
 from consensus.raft.storage import RaftStorage
 
 Edit = tuple[type | ModuleType, str, str, str]  # (target, function name, old source text, new source text)
@@ -29,9 +29,6 @@ _ASK_LEARNERS = "self.history(); [self.send(name, message) for name, each in sel
 MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
     "messages for another member id are ignored": (
         (RaftBase, "accepts", 'message["to"] == self.identity.member.id', "True"),
-    ),
-    "an empty node ignores the messages of a static cluster": (
-        (RaftBase, "accepts", "self.identity.is_static and peer in self.peers", "True"),
     ),
     "learners do not count towards commit": (
         (Leader, "tick", "for node in self.other_voters", "for node in map(Node, self.peers)"),
@@ -48,33 +45,30 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
         (Election, "may_start_election", "if not self.is_voter:", "if self.local_member is None:"),
     ),
     "one membership change at a time": (
-        (Admission, "can_change_membership", " and self.storage.membership_index <= self.commit", ""),
+        (MembershipChanges, "can_change_membership", " and self.storage.membership_index <= self.commit", ""),
     ),
     "a leader commits in its term before a membership change": (
         (
-            Admission,
+            MembershipChanges,
             "can_change_membership",
             "self.has_committed_in_term and self.storage.membership_index <= self.commit",
             "self.storage.membership_index <= max(self.commit, self.term_start_index)",
         ),
     ),
     "a change adds or removes at most one voter": (
-        (admission, "change_refusal", "new_voters) > 1", "new_voters) > 9"),
+        (membership, "change_refusal", "new_voters) > 1", "new_voters) > 9"),
     ),
-    "a new member is a learner": ((admission, "change_refusal", "if new_voters - {", "if set() - {"),),
-    "a new voter has caught up": ((Admission, "_refusal", "not self._has_caught_up(name)", "False"),),
-    "a change keeps the quorum": ((Admission, "_refusal", "2 * len(silent) >= len(voters)", "False"),),
-    "the leader stays a voter": ((Admission, "_refusal", "self.local_name not in voters", "not voters"),),
+    "a new member is a learner": ((membership, "change_refusal", "if new_voters - {", "if set() - {"),),
+    "a new voter has caught up": ((MembershipChanges, "_refusal", "not self._has_caught_up(name)", "False"),),
+    "a change keeps the quorum": ((MembershipChanges, "_refusal", "2 * len(silent) >= len(voters)", "False"),),
+    "the leader stays a voter": ((MembershipChanges, "_refusal", "self.local_name not in voters", "not voters"),),
     "truncation reverts the membership": (
         (RaftStorage, "_drop_cached_after", "self._memberships[-1][0] > after", "False"),
     ),
     "a snapshot sets the membership": ((RaftStorage, "apply_snapshot", "[(base, membership)]", "self._memberships"),),
     "bootstrap needs all peers to be empty": (
-        (Admission, "_bootstrap", " or not all(each.is_empty for each in self.recent_hellos())", ""),
-        (Admission, "_bootstrap", "self._empty_nodes()", "self.recent_hellos()"),
-    ),
-    "an empty node is not recorded as a static voter": (
-        (Admission, "_record_static_members", "if hello.is_empty else", "if False else"),
+        (MembershipChanges, "_bootstrap", " or not all(each.is_empty for each in self.recent_hellos())", ""),
+        (MembershipChanges, "_bootstrap", "self._empty_nodes()", "self.recent_hellos()"),
     ),
 }
 
@@ -89,8 +83,8 @@ DIRECTED_GUARDS: dict[str, tuple[Edit, ...]] = {
         (Leader, "is_round_confirmed", "responders.add(requester)", "responders.add(min(self.peers))"),
     ),
     "bootstrap waits for all peers": (
-        (Admission, "_bootstrap", "not agreeing.keys() >= set(self.configured_peers)", "False"),
-        (Admission, "_bootstrap", "for name in self.configured_peers", "for name in agreeing"),
+        (MembershipChanges, "_bootstrap", "not agreeing.keys() >= set(self.configured_peers)", "False"),
+        (MembershipChanges, "_bootstrap", "for name in self.configured_peers", "for name in agreeing"),
     ),
     "learners receive only committed memberships": ((Leader, "_followers", "member.voter or is_committed", "True"),),
     "a member links to every node that may lead": ((Discovery, "links", " or is_unknown_voter", ""),),

@@ -11,8 +11,6 @@ from tests.support.seeds import SEED
 
 MAX_SEEDS = 150  # A disabled guard must be detected within this many seeds.
 KNOWN_DETECTING_SEEDS = {  # Seeds to try first, for mutations that few seeds detect.
-    "an empty node ignores the messages of a static cluster": 14,
-    "an empty node is not recorded as a static voter": 14,
     "a change adds or removes at most one voter": 19,
     "learners do not count towards votes": 10,
     "truncation reverts the membership": 39,

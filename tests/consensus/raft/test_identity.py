@@ -26,14 +26,8 @@ def test_id_lasts_as_long_as_the_log(log: Path) -> None:
     first = load_identity(log)
     HardState.open(log).save_vote(1, "a")
     assert load_identity(log) == first
-    assert not first.is_static
     shutil.rmtree(log)
     assert load_identity(log).id != first.id
-
-
-def test_log_of_an_earlier_release_is_static(tmp_path: Path) -> None:
-    HardState.open(tmp_path).save_vote(1, "a")
-    assert load_identity(tmp_path).is_static
 
 
 def test_corrupt_files_are_not_replaced(log: Path) -> None:

@@ -17,8 +17,8 @@ from chaos.simulation.mutations.membership import DIRECTED_GUARDS, disable_membe
 from consensus.errors import LogUnavailable, MembershipRefused
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.model.members import Membership
-from consensus.raft.admission import NAME_REUSE_SECONDS
 from consensus.raft.core import RaftCore
+from consensus.raft.membership import NAME_REUSE_SECONDS
 from consensus.raft.pysyncobj_pin import RaftRole
 from consensus.transport.port import Message
 from tests.support.raft.simulated_cluster import SimulatedCluster, simulated_cluster

@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 
 from consensus.errors import LogError, MemberHalted
-from consensus.model.members import MEMBERSHIP_VERSION, Member, Membership
+from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
 from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
@@ -63,7 +63,6 @@ class SimulatedCluster:
             boottime=lambda: self.now + BOOTTIME_OFFSET_SECONDS,
             identity=identity,
         )
-        core.cluster_version = lambda: MEMBERSHIP_VERSION if self.bootstrap else 0
         self.commits[name] = []
         member = RaftNode(core, self.commits[name].append, first_request_id=next(self._first_request_ids))
         self.members[name] = member

@@ -11,7 +11,6 @@ The leader makes these changes by itself:
 - It adds an empty node that asks to join, as a learner. If an unresponsive member has the same name, it first removes
   that member, whose role the new one takes over.
 - It promotes a learner that is meant to be a voter.
-- It records the configured members of a cluster that was created before release 0.4.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from consensus.model.members import DEFAULT_VOTERS, Member, Membership, change_r
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
 from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import now
-from consensus.raft.storage import MEMBERSHIP
+from consensus.raft.storage import FIRST_MEMBERSHIP
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 
@@ -42,7 +41,7 @@ _MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
 _logger = logging.getLogger(__name__)
 
 
-class Admission(Leader, Discovery):
+class MembershipChanges(Leader, Discovery):
     """The part of a member that changes the membership."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -63,7 +62,7 @@ class Admission(Leader, Discovery):
             MembershipRefused: the change is invalid or unsafe.
         """
         if self.membership is None:
-            raise MembershipRefused("the members are not recorded in the log yet: finish upgrading all members first")
+            raise MembershipRefused("this cluster has a fixed set of voters")
         if not self.can_change_membership or new.version != self.membership.version + 1:
             raise LogUnavailable("another membership change or an election is in progress; try again")
         if reason := self._refusal(self.membership, new):
@@ -76,10 +75,9 @@ class Admission(Leader, Discovery):
         """Make the next change that needs no operator, if there is one. Return whether an entry was appended."""
         if self.is_empty:
             return self._bootstrap()
-        if not self.can_change_membership:
+        if self.membership is None or not self.can_change_membership:
             return False
-        if self.membership is None:
-            return self._record_static_members()
+
         if self._committed_since[0] != self.membership.version:
             self._committed_since = self.membership.version, now()
         for name, change in self._wanted_changes(self.membership):
@@ -150,29 +148,10 @@ class Admission(Leader, Discovery):
         membership = replace(membership, etcd=self.identity.etcd)
         for name in self.configured_peers:
             membership = membership.with_member(new_member(membership, agreeing[name]))
-        self.storage.add(MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
+        self.storage.add(FIRST_MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
         self.storage.flush()
         self.update_membership()
         _logger.info("cluster_created", extra={"cluster_id": membership.cluster_id})
-        return True
-
-    def _record_static_members(self) -> bool:
-        """Record the configured members, once all of them have described themselves. The voters stay the same.
-
-        An empty node has lost the votes of the member with its name. That member gets an id that no node has, so that
-        the empty node replaces it later.
-        """
-        if self.may_have_old_peers:
-            return False
-        members = {self.local_name: self.identity.member}
-        for hello in sorted(self.recent_hellos(), key=lambda hello: not hello.is_empty):
-            if hello.member.name in self.peers:
-                member = replace(hello.member, id=self._random_id()) if hello.is_empty else hello.member
-                members[member.name] = member
-        if len(members) <= len(self.peers):
-            return False
-        voters = tuple(replace(member, voter=True) for _, member in sorted(members.items()))
-        self.add_membership(Membership(self._random_id() + self._random_id(), 1, voters, time_ms=clock.cluster_ms()))
         return True
 
     def _random_id(self) -> str:

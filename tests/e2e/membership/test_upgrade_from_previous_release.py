@@ -1,40 +1,23 @@
-"""A real cluster of the previous release is upgraded under load, with a rollback of one member on the way."""
+"""A real cluster of the previous release is upgraded under load, with a rollback on the way, and gets a new member."""
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import httpx
 import pytest
 
 from chaos.harness.access import call
-from chaos.harness.cluster import loopback_cluster
-from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
-from consensus.version import MAX_CLUSTER_VERSION, RELEASE
-from tests.support.membership.checks import wait_for_voters
-from tests.support.nodes import TEST_SETTINGS, wait_until_ready
+from chaos.harness.node import NodeProcess
+from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.oci_client import retry_on_503
 from tests.support.registries import PLAIN_MEDIA_TYPE
 from tests.support.upgrade.load import RegistryLoad
 from tests.support.upgrade.old_build import extract_release
+from tests.support.upgrade.previous_release import OLD_RELEASE, OLD_VERSION, add_member, install, old_cluster
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(500)
-
-OLD_RELEASE = "0.10.0"
-OLD_VERSION = 10
-MEMBERS = ("eu", "us", "ap")
-
-
-def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:
-    """Restart a node with a build, or with this one if `build` is None."""
-    assert node.stop() == 0
-    node.use_source_root(build)
-    node.start()
-    wait_until_ready(node)
-    assert node.admin("/status").json()["version"] == (OLD_RELEASE if build else RELEASE)
-    load.wait_for_progress()
 
 
 def use_new_feature(node: NodeProcess) -> httpx.Response:
@@ -49,15 +32,9 @@ def reaches_all(node: NodeProcess) -> bool:
 
 
 def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_path: Path) -> None:
-    old_build, settings = extract_release(OLD_RELEASE, tmp_path / "old"), {**TEST_SETTINGS, "node.gateways": 1}
-    with loopback_cluster(tmp_path, MEMBERS, settings, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
+    old_build = extract_release(OLD_RELEASE, tmp_path / "old")
+    with old_cluster(old_build, tmp_path, "eu", "us", "ap") as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
-        for node in nodes:
-            node.use_source_root(old_build)
-            node.start()
-        wait_until_ready(*nodes)
-        wait_for_voters(cluster, *MEMBERS)
-        eventually(lambda: call(eu, "GET", "/cluster/version")["cluster_version"] == OLD_VERSION)
         with RegistryLoad([node.address for node in nodes]) as load:
             install(None, eu, load)
             refused = retry_on_503(lambda: use_new_feature(eu))
@@ -73,4 +50,4 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
         retry_on_503(lambda: use_new_feature(ap)).raise_for_status()
         with us.client() as client:
             assert client.get("/v2/imported/manifests/v1").content == b"imported"
-        assert len(set(asyncio.run(cluster.wait_converged()).values())) == 1
+        add_member(cluster, load)

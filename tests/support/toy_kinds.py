@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from consensus import replica
 from consensus.db import files
-from consensus.db import upgrades as migrations
+from consensus.db import upgrades as upgrades
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer
 from consensus.state import machine
@@ -41,8 +41,8 @@ HOOK = ResourceKind("Hook", Hook)
 
 
 async def raise_to_next_version(proposer: Proposer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make this build support NEXT_VERSION, with an empty migration, and raise the cluster version to it."""
-    monkeypatch.setitem(migrations.UPGRADES, NEXT_VERSION, ())
+    """Make this build support NEXT_VERSION, with an empty upgrade, and raise the cluster version to it."""
+    monkeypatch.setitem(upgrades.UPGRADES, NEXT_VERSION, ())
     for module in (files, machine, replica):
         monkeypatch.setattr(module, "MAX_CLUSTER_VERSION", NEXT_VERSION)
     await proposer.propose(RaiseClusterVersion(NEXT_VERSION))

@@ -60,7 +60,7 @@ def statements() -> list[str]:
 
 def trigger_statements() -> list[str]:
     """Return the statements inside the triggers of all cluster versions, with parameters for the changed row."""
-    triggers = [each for migration in UPGRADES.values() for each in migration if each.startswith("CREATE TRIGGER")]
+    triggers = [each for upgrade in UPGRADES.values() for each in upgrade if each.startswith("CREATE TRIGGER")]
     triggers += re.findall(r"CREATE TRIGGER .*?; END", " ".join(files.SCHEMA.split()))
     bodies = [each.partition(" BEGIN ")[2].removesuffix("; END") for each in triggers]
     return [re.sub(r"\b(?:new|old)\.\w+", "?", statement) for body in bodies for statement in body.split("; ")]

@@ -1,4 +1,4 @@
-"""Three real members are upgraded to the next release, which has a new command, a new resource kind and a migration."""
+"""Three real members are upgraded to the next release, which has a new command, a new resource kind and an upgrade."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from tests.support.oci_client import push_image, push_manifest, retry_on_503
 from tests.support.upgrade.load import RegistryLoad, RetryingClient
 from tests.support.upgrade.next_build import (
     FILLER,
-    MIGRATED_PREFIX,
     NEXT_RELEASE,
     NEXT_VERSION,
     PAUSE_FILE,
     PAUSED_FILE,
+    UPGRADED_PREFIX,
     create_next_build,
 )
 from tests.support.waiting import eventually
@@ -94,7 +94,7 @@ def set_hold(node: NodeProcess, *, hold: bool) -> None:
 
 @contextmanager
 def read_state(node: NodeProcess) -> Iterator[sqlite3.Connection]:
-    """Open a transaction on a node's state. This build's own readers would refuse a state that has been migrated."""
+    """Open a transaction on a node's state. This build's own readers would refuse a state that has been upgraded."""
     with closing(sqlite3.connect(f"file:{files.current(node.data_dir / 'state')}?mode=ro", uri=True)) as connection:
         connection.execute("BEGIN")
         yield connection
@@ -127,13 +127,13 @@ def assert_equal_states(cluster: ProcessCluster) -> None:
     assert len(eventually(hashes_at_one_index)) == 1
 
 
-def assert_migrated_once(node: NodeProcess) -> None:
-    """Check that the migration has rewritten the tags that precede it exactly once, and no others."""
+def assert_upgraded_once(node: NodeProcess) -> None:
+    """Check that the upgrade has rewritten the tags that precede it exactly once, and no others."""
     (entry,) = column(node, f"SELECT entry FROM events WHERE detail GLOB 'from * to {NEXT_VERSION}'")  # noqa: S608
     with read_state(node) as connection:
         tags = connection.execute("SELECT mod_index, actor FROM tags").fetchall()
     assert any(index < entry for index, _ in tags)
-    assert [actor.count(MIGRATED_PREFIX) for _, actor in tags] == [int(index < entry) for index, _ in tags]
+    assert [actor.count(UPGRADED_PREFIX) for _, actor in tags] == [int(index < entry) for index, _ in tags]
 
 
 def assert_new_features_are_refused(node: NodeProcess) -> None:
@@ -218,14 +218,14 @@ def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
             load.wait_for_progress()
         assert not load.failures
         assert_equal_states(cluster)
-        assert_migrated_once(ap)
+        assert_upgraded_once(ap)
         assert column(ap, "SELECT text FROM test_notes ORDER BY id") == list(MEMBERS)
         assert column(ap, "SELECT name FROM resources WHERE kind = 'NotePolicy'") == ["default"]
         assert set(column(ap, "SELECT name FROM tags")) == {image.tag for image in load.pushed}
 
 
 @pytest.mark.slow
-def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path, next_build: Path) -> None:
+def test_killing_every_member_during_the_upgrade_loses_nothing(tmp_path: Path, next_build: Path) -> None:
     with held_cluster(tmp_path, next_build, {}) as cluster:
         nodes = list(cluster.nodes.values())
         states = [node.data_dir / "state" for node in nodes]
@@ -237,7 +237,7 @@ def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path,
             eventually(lambda: all((state / PAUSED_FILE).exists() for state in states))
             cluster.kill(MEMBERS)
         for state in states:
-            assert FILLER in Path(f"{files.current(state)}-wal").read_bytes()  # Half of the migration is on disk.
+            assert FILLER in Path(f"{files.current(state)}-wal").read_bytes()  # Half of the upgrade is on disk.
             (state / PAUSE_FILE).unlink()
         # The other members must recover from the crash themselves, so only one state is opened here.
         assert cluster_version(cluster["eu"]) == MAX_CLUSTER_VERSION
@@ -248,7 +248,7 @@ def test_killing_every_member_during_the_migration_loses_nothing(tmp_path: Path,
         post(cluster["us"], "/notes", {"text": "after"}).raise_for_status()
         assert_all_pullable(load, cluster["ap"])
         assert_equal_states(cluster)
-        assert_migrated_once(cluster["ap"])
+        assert_upgraded_once(cluster["ap"])
         assert column(cluster["ap"], "SELECT text FROM test_notes") == ["after"]
 
 
@@ -293,5 +293,5 @@ def test_old_build_that_missed_the_upgrade_stops_applying(tmp_path: Path, next_b
         start(next_build, ap)
         assert retry_on_503(lambda: at_ap.get("/v2/team/app/manifests/v1")).content == current
         assert_equal_states(cluster)
-        assert_migrated_once(ap)
+        assert_upgraded_once(ap)
         assert bool(ap.count_events("snapshot_installed")) == (source == "snapshot")

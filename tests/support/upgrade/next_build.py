@@ -1,7 +1,7 @@
 """Creates the next release of Meridian from a copy of this source tree, for the tests of upgrades.
 
-The release supports one more cluster version. It adds a migration, the command `AddNote`, the operation `POST /notes`
-and the resource kind `NotePolicy`. Its migration is not idempotent, so the data shows how often it has run.
+The release supports one more cluster version. It adds an upgrade, the command `AddNote`, the operation `POST /notes`
+and the resource kind `NotePolicy`. Its upgrade is not idempotent, so the data shows how often it has run.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from tests.support.upgrade.source_tree import copy_sources
 
 NEXT_VERSION = MAX_CLUSTER_VERSION + 1
 NEXT_RELEASE = f"0.{NEXT_VERSION}.0"
-MIGRATED_PREFIX = "migrated:"  # The migration puts this in front of the actor of every tag.
-FILLER = b"written by the migration"
+UPGRADED_PREFIX = "upgraded:"  # The upgrade puts this in front of the actor of every tag.
+FILLER = b"written by the upgrade"
 
-# While a node's state directory contains the first file, the migration creates the second one and waits before its
+# While a node's state directory contains the first file, the upgrade creates the second one and waits before its
 # last statement. By then, SQLite has written uncommitted pages that contain `FILLER` to its write-ahead log.
-PAUSE_FILE, PAUSED_FILE = "pause-migration", "migration-paused"
+PAUSE_FILE, PAUSED_FILE = "pause-upgrade", "upgrade-paused"
 
 
-_MIGRATION = f"""
+_UPGRADE = f"""
 UPGRADES[{NEXT_VERSION}] = (
     "CREATE TABLE test_notes (id INTEGER PRIMARY KEY, text TEXT NOT NULL) STRICT",
-    "UPDATE tags SET actor = '{MIGRATED_PREFIX}' || actor",
+    "UPDATE tags SET actor = '{UPGRADED_PREFIX}' || actor",
     "INSERT INTO test_notes (text) WITH RECURSIVE n(i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 9000)"
     " SELECT '{FILLER.decode()}' FROM n",
     "SELECT pause_if_requested(file) FROM pragma_database_list WHERE name = 'main'",
@@ -105,7 +105,7 @@ def create_next_build(root: Path) -> Path:
     version = root / "consensus/version.py"
     _replace(version, f'RELEASE = "{RELEASE}"', f'RELEASE = "{NEXT_RELEASE}"')
     _replace(version, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}", f"MAX_CLUSTER_VERSION = {NEXT_VERSION}")
-    _append(root / "consensus/db/upgrades.py", _MIGRATION)
+    _append(root / "consensus/db/upgrades.py", _UPGRADE)
     _append(root / "consensus/state/commands.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
     (root / "node/features/content/notes").mkdir()

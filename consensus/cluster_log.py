@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -67,16 +67,21 @@ class _EtcdFile(msgspec.Struct, frozen=True):
     last: LogBatch | None = None
 
 
+class _Callbacks(NamedTuple):
+    receive: ReceiveCallback
+    on_link_change: LinkCallback
+
+
 class _RaftTransport:
     """The transport as Raft sees it. Closing it leaves the links open for the next engine."""
 
     def __init__(self, transport: Transport) -> None:
-        self.callbacks: tuple[ReceiveCallback, LinkCallback] | None = None
+        self.callbacks: _Callbacks | None = None
         self.send = transport.send
         self.round_trip_seconds = transport.round_trip_seconds
 
     def start(self, receive: ReceiveCallback, on_link_change: LinkCallback) -> None:
-        self.callbacks = receive, on_link_change
+        self.callbacks = _Callbacks(receive, on_link_change)
 
     def close(self) -> None:
         self.callbacks = None
@@ -98,7 +103,7 @@ class ClusterLog:
         self._raft_transport = _RaftTransport(transport)
         self._position = applied  # The last index that the replica has been given.
         self._committed = membership  # Written on the Raft thread, before the entries that changed it are delivered.
-        self._told: Membership | None = None  # A membership on etcd, from another member or from the file.
+        self._etcd_membership: Membership | None = None  # From another member or from the file.
         self._cluster_version: Callable[[], int] = lambda: 0
         self._connected: set[str] = set()
         self._message_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
@@ -107,14 +112,15 @@ class ClusterLog:
         self._changed = Broadcast()
         self._failure: Exception | None = None
         self._engine: RaftLog | EtcdLog
-        stored = _read_file(settings.directory) or (
-            _EtcdFile(membership) if membership and membership.uses_etcd else None
-        )
+
+        stored = _read_file(settings.directory)
+        if stored is None and membership and membership.uses_etcd:
+            stored = _EtcdFile(membership)
         if stored:
             fingerprint = Fingerprint(settings.directory)
             fingerprint.renew(fingerprint.check())
             self.transitions: deque[Transition] = deque(maxlen=MAX_TRANSITIONS)
-            self._told = stored.membership
+            self._etcd_membership = stored.membership
             self._engine = self._open_etcd(stored)
         else:
             self._engine = self._open_raft(membership)
@@ -164,14 +170,18 @@ class ClusterLog:
     def status(self) -> LogStatus:
         """The current status of the engine in use, and of a migration."""
         status = self._engine.status
-        target = self._cut_over or (self._committed.etcd if self._committed else None)
         if isinstance(self._engine, EtcdLog):  # Earlier entries come from the Raft log on disk or from a snapshot.
             return replace(status, first_index=min(status.first_index, self._position + 1))
+
+        target = self._cut_over or self._migration_target
         if target is None:
             return status
+
         problem = self._migration.problem if self._migration and not target.term else "this node is changing to etcd"
-        waiting = f"the new cluster is waiting for etcd: {problem or 'the cut-over is about to be made'}"
-        return replace(status, problem=problem, joining=status.joining or (waiting if target.is_initial else ""))
+        joining = status.joining
+        if target.is_initial and not joining:
+            joining = f"the new cluster is waiting for etcd: {problem or 'the cut-over is about to be made'}"
+        return replace(status, problem=problem, joining=joining)
 
     @property
     def leader_proof(self) -> LeaderProof | None:
@@ -192,7 +202,8 @@ class ClusterLog:
 
     async def wait_snapshot_needed(self) -> str:
         """Wait until this node needs a snapshot, and return the name of a member that should have one."""
-        if (sender := await self._call_raft(lambda raft: raft.wait_snapshot_needed())) is not None:
+        sender = await self._call_raft(lambda raft: raft.wait_snapshot_needed())
+        if sender is not None:
             return sender
         while not (self._needs_snapshot and self._connected):
             await self._changed.wait()
@@ -229,16 +240,20 @@ class ClusterLog:
     # Changing engines
 
     @property
+    def _migration_target(self) -> EtcdTarget | None:
+        return self._committed.etcd if self._committed else None
+
+    @property
     def _cut_over(self) -> EtcdTarget | None:
         """The target, if the cut-over entry is known to be committed."""
-        membership = self._told or self._committed
+        membership = self._etcd_membership or self._committed
         return membership.etcd if membership and membership.uses_etcd else None
 
     async def _call(self, call: Callable[[RaftLog | EtcdLog], Awaitable[_T]]) -> _T:
         """Call the engine. Repeat the call on etcd if the cut-over has interrupted it."""
-        if isinstance(engine := self._engine, RaftLog):
+        if isinstance(self._engine, RaftLog):
             try:
-                return await call(engine)
+                return await call(self._engine)
             except LogUnavailable:
                 if self._cut_over is None:
                     raise
@@ -270,7 +285,8 @@ class ClusterLog:
             return
         saved = None
         while True:
-            if saved != (saved := etcd.view.last):
+            if etcd.view.last != saved:
+                saved = etcd.view.last
                 await self._save(etcd)
             await asyncio.sleep(SAVE_SECONDS)
 
@@ -280,14 +296,15 @@ class ClusterLog:
             attempt = ""
             running = []
             while (cut_over := self._cut_over) is None:
-                if (target := self._committed.etcd if self._committed else None) and target.id != attempt:
+                target = self._migration_target
+                if target and target.id != attempt:
                     attempt = target.id
                     self._migration = Migration(target, self._settings.etcd, raft, lambda: self._committed)
                     running.append(tasks.create_task(self._migration.run(self._settings.identity.member.id)))
                 await self._changed.wait()
             for task in running:
                 task.cancel()
-        membership = self._told or self._committed
+        membership = self._etcd_membership or self._committed
         assert membership
         stored = _EtcdFile(membership)
         await asyncio.to_thread(_write_file, self._settings.directory, stored)
@@ -319,7 +336,8 @@ class ClusterLog:
         settings = self._settings
         follower = LogFollower(settings.etcd, stored.membership, stored.last, self._position)
         links = MemberLinks(follower.view, settings.identity.member, self._transport, settings.on_members)
-        links.connected, links.cluster_version = self._connected, lambda: self._cluster_version()
+        links.connected = self._connected
+        links.cluster_version = lambda: self._cluster_version()
         return EtcdLog(follower, links, self.transitions)
 
     async def _save(self, etcd: EtcdLog) -> None:
@@ -334,12 +352,13 @@ class ClusterLog:
 
     async def _raft_entries(self, after: int) -> AsyncIterator[tuple[Entry, ...]]:
         """Yield Raft's entries. A leader that is elected after the cut-over adds one more, which is left out."""
-        if not isinstance(raft := self._engine, RaftLog):
+        if not isinstance(self._engine, RaftLog):
             return
         try:
-            async for batch in raft.entries(after):
+            async for batch in self._engine.entries(after):
                 target = self._cut_over
-                if kept := tuple(each for each in batch if target is None or each.index <= target.index):
+                kept = tuple(entry for entry in batch if target is None or entry.index <= target.index)
+                if kept:
                     yield kept
                 if target and batch[-1].index >= target.index:
                     self._changed.notify()
@@ -351,14 +370,15 @@ class ClusterLog:
     async def _entries_on_disk(self, after: int) -> AsyncIterator[tuple[Entry, ...]]:
         """Yield the rest of the Raft log up to the cut-over entry, if this node has that entry."""
         await self._etcd()
-        if (target := self._cut_over) is None or max(after, self._position) >= target.index:
+        target = self._cut_over
+        if target is None or max(after, self._position) >= target.index:
             return
         with closing(await asyncio.to_thread(Wal.open, self._settings.directory)) as wal:
             has_cut_over = await asyncio.to_thread(_has_cut_over, wal, target)
             while has_cut_over and after < target.index:
                 raw = await asyncio.to_thread(wal.read, after)
                 after = raw[-1].index
-                yield tuple(to_entry(each) for each in raw if each.index <= target.index)
+                yield tuple(to_entry(entry) for entry in raw if entry.index <= target.index)
 
     async def _etcd_entries(self, after: int) -> AsyncIterator[tuple[Entry, ...]]:
         etcd = await self._etcd()
@@ -385,7 +405,7 @@ class ClusterLog:
 
     def _on_link_change(self, peer: str, up: bool) -> None:
         if callbacks := self._raft_transport.callbacks:
-            callbacks[1](peer, up)
+            callbacks.on_link_change(peer, up)
         self._call_soon(lambda: (self._connected.add if up else self._connected.discard)(peer))
         self._call_soon(self._changed.notify)
 
@@ -393,7 +413,7 @@ class ClusterLog:
         kind = str(message.get("type"))
         callbacks = self._raft_transport.callbacks
         if callbacks and kind not in _ETCD_MESSAGES:
-            callbacks[0](peer, message)
+            callbacks.receive(peer, message)
         elif kind in _ETCD_MESSAGES | _DISCOVERY_MESSAGES and self._message_slots.acquire(blocking=False):
             self._call_soon(lambda: self._handle(peer, message))
 
@@ -405,8 +425,8 @@ class ClusterLog:
             with suppress(InvalidCommand, KeyError, TypeError):
                 membership = Membership.decode(message["membership"])
                 own = self._settings.identity.member
-                if membership.uses_etcd and any(each.id == own.id for each in membership.members):
-                    self._told = membership
+                if membership.uses_etcd and any(member.id == own.id for member in membership.members):
+                    self._etcd_membership = membership
                     self._changed.notify()
 
     def _call_soon(self, call: Callable[[], object]) -> None:

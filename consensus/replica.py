@@ -284,9 +284,8 @@ class Replica:
                 raise LogUnavailable("the log was closed")
 
     async def _apply_batch(self, batch: Sequence[Entry]) -> None:
-        new_entries = [
-            entry for entry in batch if entry.index > self.applied
-        ]  # An installed snapshot may cover the others.
+        # An installed snapshot may cover some of the entries.
+        new_entries = [entry for entry in batch if entry.index > self.applied]
         if new_entries:
             results, applied_state = await self._in_thread(partial(self._apply, new_entries))
             self._applied_state = replace(applied_state, durable=self._applied_state.durable)
@@ -377,9 +376,11 @@ class Replica:
 
 def _read_applied_state(state: StateMachine, previous: AppliedState | None = None) -> AppliedState:
     mod_index = state.lease_holders_mod_index()
-    holders = (
-        previous.holders if previous and previous.holders_mod_index == mod_index else frozenset(state.lease_holders())
-    )
+    if previous and previous.holders_mod_index == mod_index:
+        holders = previous.holders
+    else:
+        holders = frozenset(state.lease_holders())
+
     membership = previous.membership if previous else state.membership()
     return AppliedState(state.applied, state.generation, 0, holders, mod_index, membership)
 

@@ -69,7 +69,7 @@ class EtcdConnection:
     async def open(self, seconds: float = CALL_SECONDS) -> None:
         """Read the credentials, and log in if there is a user name and etcd has authentication turned on."""
         access = self._access
-        (scheme, _, address) = self.endpoint.partition("://")
+        scheme, _, address = self.endpoint.partition("://")
         try:
             paths = access.ca, access.key, access.certificate, access.password_file
             ca, key, certificate, password = await asyncio.to_thread(_read_files, paths)
@@ -118,18 +118,20 @@ class EtcdConnection:
         and 3.6.9.
         """
         deletion = api.DeleteRangeRequest(key=unused_key)
-        request = api.TxnRequest(success=[api.RequestOp(range=each) for each in ranges])
-        request.failure.extend([api.RequestOp(delete=deletion)] if unused_key else [])
+        request = api.TxnRequest(success=[api.RequestOp(range=key_range) for key_range in ranges])
+        if unused_key:
+            request.failure.append(api.RequestOp(delete=deletion))
+
         try:
             reply = await self._call("KV/Txn", request, api.TxnResponse, seconds)
         except LogFull:  # etcd 3.4 then refuses all transactions, but not single deletions and reads.
             if unused_key:
                 await self._call("KV/DeleteRange", deletion, api.DeleteRangeResponse, seconds)
             revision = (await self.get(ranges[0], seconds)).header.revision
-            for each in ranges:
-                each.revision = revision
-            return revision, await asyncio.gather(*(self.get(each, seconds) for each in ranges))
-        return reply.header.revision, [each.range for each in reply.responses]
+            for key_range in ranges:
+                key_range.revision = revision
+            return revision, await asyncio.gather(*(self.get(key_range, seconds) for key_range in ranges))
+        return reply.header.revision, [response.range for response in reply.responses]
 
     async def get(self, request: api.RangeRequest, seconds: float = CALL_SECONDS) -> api.RangeResponse:
         """Read one range."""

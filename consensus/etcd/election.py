@@ -30,7 +30,7 @@ from consensus.etcd.keys import Term
 from consensus.etcd.peers import MemberLinks
 from consensus.etcd.writer import LogWriter
 from consensus.leases import LEASE_SECONDS
-from consensus.log.port import LeaderProof, Transition
+from consensus.log.port import LeaderProof, Transition, leader_transitions
 from consensus.system import clock, entropy
 from consensus.system.broadcast import Broadcast
 
@@ -108,11 +108,9 @@ class EtcdElection:
         previous = self._followed
         self._followed = (self._view.term.number, self.leader)
         if previous != self._followed:
-            now_ms = clock.wall_ms()
-            old = previous[1]
-            new = self._followed[1]
-            self._transitions.extend([Transition(now_ms, "leader_lost", old)] if old else [])
-            self._transitions.extend([Transition(now_ms, "leader_elected", new)] if new else [])
+            _, old_leader = previous
+            _, new_leader = self._followed
+            self._transitions.extend(leader_transitions(clock.wall_ms(), old_leader, new_leader))
             self._wake.set()
         if previous != self._followed or self.is_leader:
             self.changed.notify()
@@ -140,7 +138,9 @@ class EtcdElection:
             self.on_change()
             delay = self._delay_seconds()
             now = clock.monotonic()
-            if situation != (situation := (self._view.term.number, delay is None, self.leader)):
+            current = (self._view.term.number, delay is None, self.leader)
+            if current != situation:
+                situation = current
                 since = now
             if delay is not None and now >= since + delay:
                 return
@@ -162,7 +162,8 @@ class EtcdElection:
             is_suspect = self._interrupted_term == view.term.number and self.leader not in self._links.connected
             if member.voter and has_majority and is_suspect:
                 return UNREACHABLE_LEADER_SECONDS
-            return CHALLENGE_SECONDS if member.voter and self._links.reach > (view.leader_reach or 0) else None
+            reaches_more = self._links.reach > (view.leader_reach or 0)
+            return CHALLENGE_SECONDS if member.voter and reaches_more else None
         if not member.voter:
             return LEARNER_DELAY_SECONDS
         return 0.0 if has_majority else MINORITY_DELAY_SECONDS
@@ -193,7 +194,6 @@ class EtcdElection:
             await asyncio.sleep(started_at + CONFIRM_SECONDS - clock.boottime())
 
     async def _renew(self) -> None:
-        keys = self._keys
         is_own_term = changed_at(self._keys("term"), self._view.revisions["term"])
         while True:
             started_at = clock.monotonic()
@@ -202,5 +202,5 @@ class EtcdElection:
                 reach = self._links.reach
                 await connection.renew_lease(self._lease, self._follower.timeout_seconds)
                 if reach != self._view.leader_reach:
-                    await connection.write([is_own_term], [put(keys("leader"), b"%d" % reach, self._lease)])
+                    await connection.write([is_own_term], [put(self._keys("leader"), b"%d" % reach, self._lease)])
             await asyncio.sleep(started_at + RENEW_SECONDS - clock.monotonic())

@@ -105,12 +105,16 @@ class EtcdLog:
             raise MembershipRefused(reason)
         if membership.etcd != view.membership.etcd:
             raise MembershipRefused("the cluster already runs on etcd")
-        old, new = (each.get(self.election.leader or "") for each in (view.membership, membership))
-        if old and (new is None or old.voter > new.voter):
+
+        leader = self.election.leader or ""
+        old = view.membership.get(leader)
+        new = membership.get(leader)
+        if old and (new is None or (old.voter and not new.voter)):
             raise MembershipRefused(f"{old.name} is the leader: move the leadership to another voter first")
         payload = membership.encode()
         unchanged = changed_at(key, view.revisions["members"])
-        return (await self._writer.write("m", [payload], [unchanged], [put(key, payload)])).last_index
+        batch = await self._writer.write("m", [payload], [unchanged], [put(key, payload)])
+        return batch.last_index
 
     @property
     def leader_proof(self) -> LeaderProof | None:
@@ -146,8 +150,8 @@ class EtcdLog:
         problem = self._follower.problem or self._writer.problem
         if not self._follower.is_reachable:
             problem = problem or "etcd is unavailable: it has not answered for several seconds"
-        is_led = clock.monotonic() - self._leader_linked_at < LEADER_UNREACHABLE_SECONDS
-        if not is_led:
+        reaches_leader = clock.monotonic() - self._leader_linked_at < LEADER_UNREACHABLE_SECONDS
+        if not reaches_leader:
             problem = problem or f"this member cannot reach {election.leader}, which grants the read leases"
         return LogStatus(
             term=view.term.number,
@@ -155,7 +159,7 @@ class EtcdLog:
             is_leader=election.is_leader,
             first_index=view.floor.index + 1,
             commit=max(view.commit, self._follower.applied),
-            quorum=self._follower.is_reachable and is_led and member is not None,
+            quorum=self._follower.is_reachable and reaches_leader and member is not None,
             joining="this learner is about to become a voter" if member and member.promote else "",
             members=len(view.membership.members),
             voters=len(view.membership.voters),
@@ -173,7 +177,7 @@ class EtcdLog:
     async def _run(self) -> None:
         try:
             async with asyncio.TaskGroup() as tasks:
-                for work in (self._follower.run, self._writer.run, self.election.run, self._tend_members):
+                for work in (self._follower.run, self._writer.run, self.election.run, self._maintain_membership):
                     tasks.create_task(work())
                 await self._retry_trims()
         except Exception as error:
@@ -184,8 +188,9 @@ class EtcdLog:
         """Repeat a failed trim. A full etcd accepts no entries, so no further checkpoint would start one."""
         while True:
             await asyncio.sleep(TRIM_RETRY_SECONDS)
-            if failed := self._failed_trim:
-                await self.compact(failed[0], keep_bytes=failed[1])
+            if self._failed_trim:
+                upto, keep_bytes = self._failed_trim
+                await self.compact(upto, keep_bytes=keep_bytes)
 
     def _stop(self, reason: str) -> None:
         self._stopped = self._stopped or reason
@@ -197,7 +202,7 @@ class EtcdLog:
         self.links.update()
         self.election.on_change()
 
-    async def _tend_members(self) -> None:
+    async def _maintain_membership(self) -> None:
         """Report to the leader, or as the leader, make the membership changes that need no operator."""
         reported_at = 0.0
         had_quorum = True
@@ -206,9 +211,14 @@ class EtcdLog:
             leader = self.election.leader
             if leader in {None, self.links.local_name} or leader in self.links.connected:
                 self._leader_linked_at = now
-            if had_quorum != (had_quorum := self.status.quorum):
+
+            has_quorum = self.status.quorum
+            if has_quorum != had_quorum:
+                had_quorum = has_quorum
                 self.election.changed.notify()
-            if self.election.is_leader and (change := self.links.next_change()):
+
+            change = self.links.next_change() if self.election.is_leader else None
+            if change:
                 with suppress(LogError):
                     await self.change_membership(change)
             elif now - reported_at >= ALIVE_SECONDS and self.links.send(self.view.term.leader, "alive"):

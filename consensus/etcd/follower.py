@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, aclosing, contextmanager, suppress
+from itertools import chain
 
 import msgspec
 
@@ -42,6 +43,16 @@ _GUIDE = "See docs/how-to/run-on-etcd.md"
 
 _Checked = tuple[EtcdConnection, int, dict[str, api.KeyValue]]  # With the revision and the keys that were checked.
 _logger = logging.getLogger(__name__)
+
+
+def _key_values(replies: Sequence[api.RangeResponse]) -> Iterator[api.KeyValue]:
+    return chain.from_iterable(reply.kvs for reply in replies)
+
+
+async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class LogFollower:
@@ -87,7 +98,8 @@ class LogFollower:
         """Connect to etcd, and follow the log until cancelled."""
         failed = ""
         while True:
-            connection, revision, state = await self._connect(sorted(self._endpoints, key=failed.__eq__))
+            failed_last = sorted(self._endpoints, key=failed.__eq__)
+            connection, revision, state = await self._connect(failed_last)
             failed = connection.endpoint
             try:
                 with self._reporting_failure(connection):
@@ -110,7 +122,8 @@ class LogFollower:
         started_at = clock.monotonic()
         seen = self.view.revisions["head"]
         try:
-            if (revision := await self._read_head(connection)) < seen:
+            revision = await self._read_head(connection)
+            if revision < seen:
                 raise LogUnavailable(f"etcd at {connection.endpoint} has gone back in time")  # noqa: TRY301
             while self.view.revisions["head"] < revision and self._connection is connection:
                 if not await self.changed.wait(2 * self.timeout_seconds):
@@ -135,20 +148,23 @@ class LogFollower:
         size = reads = 0
         for batch in self.view.after(after, _MAX_READS):
             keys = self.keys.chunks(batch.name, batch.size_bytes) or [self.keys(f"log/{batch.name}")]
-            size = size + batch.size_bytes
-            reads = reads + len(keys)
-            if wanted and (
-                size > MAX_BATCH_BYTES or reads > _MAX_READS or batch.last_index > after + MAX_BATCH_ENTRIES
-            ):
+            size += batch.size_bytes
+            reads += len(keys)
+            is_full = size > MAX_BATCH_BYTES or reads > _MAX_READS or batch.last_index > after + MAX_BATCH_ENTRIES
+            if wanted and is_full:
                 break
             wanted[batch] = keys
-        requests = [api.RangeRequest(key=key) for keys in wanted.values() for key in keys]
+
+        requests = [api.RangeRequest(key=key) for key in chain.from_iterable(wanted.values())]
         _, replies = await self.connection.read(requests, seconds=6 * CALL_SECONDS)
-        values = {each.key: each.value for reply in replies for each in reply.kvs}
+        values = {stored.key: stored.value for stored in _key_values(replies)}
         if len(values) < len(requests):
             raise LogUnavailable(f"etcd no longer has the entries after {after}")
-        batches = (batch.decode(b"".join(values[key] for key in keys)) for batch, keys in wanted.items())
-        return tuple(entry for entries in batches for entry in entries if entry.index > after)
+
+        entries: list[Entry] = []
+        for batch, keys in wanted.items():
+            entries += batch.decode(b"".join(values[key] for key in keys))
+        return tuple(entry for entry in entries if entry.index > after)
 
     async def _read_head(self, connection: EtcdConnection) -> int:
         """Return the revision of `head` from the first of several staggered requests that succeeds.
@@ -175,7 +191,8 @@ class LogFollower:
         attempts = []
         try:
             while not answer.done():
-                if self._connection is not connection or (remaining := deadline - clock.monotonic()) <= 0:
+                remaining = deadline - clock.monotonic()
+                if self._connection is not connection or remaining <= 0:
                     raise failure
                 attempts.append(asyncio.create_task(attempt()))
                 await asyncio.wait([answer], timeout=min(remaining, _RETRY_SECONDS + 1.5 * self._round_trip))
@@ -222,17 +239,16 @@ class LogFollower:
                             stack.pop_all()
                         return
 
-        tasks = [
-            asyncio.create_task(keep_trying(each, position * _HEAD_START_SECONDS + offset))
-            for position, each in enumerate(endpoints)
-            for offset in _ATTEMPT_OFFSETS_SECONDS
-        ]
+        tasks = []
+        for position, endpoint in enumerate(endpoints):
+            for offset in _ATTEMPT_OFFSETS_SECONDS:
+                delay_seconds = position * _HEAD_START_SECONDS + offset
+                tasks.append(asyncio.create_task(keep_trying(endpoint, delay_seconds)))
+
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await _cancel(tasks)
         done.pop().result()
         return found.result()
 
@@ -254,9 +270,7 @@ class LogFollower:
         try:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await _cancel(tasks)
         next(task for task in tasks if task in done).result()
 
     async def _watch(self, connection: EtcdConnection, revision: int) -> None:
@@ -315,7 +329,7 @@ class LogFollower:
     async def _read(self, connection: EtcdConnection, names: Sequence[str]) -> tuple[int, dict[str, api.KeyValue]]:
         requests = [api.RangeRequest(key=self.keys(name), keys_only=name.startswith("log/")) for name in names]
         revision, replies = await connection.read(requests, unused_key=self.keys("-"), seconds=self.timeout_seconds + 1)
-        return revision, {self.keys.name(each.key): each for reply in replies for each in reply.kvs}
+        return revision, {self.keys.name(stored.key): stored for stored in _key_values(replies)}
 
     async def _list_batches(self, connection: EtcdConnection, revision: int) -> list[tuple[int, str]]:
         batches: list[tuple[int, str]] = []
@@ -323,7 +337,7 @@ class LogFollower:
         while True:
             request = api.RangeRequest(key=start, range_end=end, revision=revision, limit=_LIST_KEYS, keys_only=True)
             reply = await connection.get(request, 6 * CALL_SECONDS)
-            batches += [(each.mod_revision, self.keys.name(each.key).removeprefix("log/")) for each in reply.kvs]
+            batches += [(stored.mod_revision, self.keys.name(stored.key).removeprefix("log/")) for stored in reply.kvs]
             if not reply.more:
                 return batches
             start = reply.kvs[-1].key + b"\0"
@@ -334,7 +348,7 @@ class LogFollower:
         membership = self.view.membership
         assert membership.etcd
         await connection.write(
-            [changed_at(keys("floor"), 0), *(exists(keys(f"ready/{each.id}")) for each in membership.members)],
+            [changed_at(keys("floor"), 0), *(exists(keys(f"ready/{member.id}")) for member in membership.members)],
             [
                 put(keys("floor"), msgspec.json.encode(Floor(membership.etcd.index))),
                 put(keys("head")),

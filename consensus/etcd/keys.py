@@ -72,7 +72,10 @@ class LogBatch(NamedTuple):
         """Decode the value of the batch's key, or its joined chunks."""
         kind = self.name.split("-")[2]
         payloads = msgspec.msgpack.decode(value, type=list[bytes])
-        return [Entry(index, each, kind == "n", kind == "m") for index, each in enumerate(payloads, self.first_index)]
+        return [
+            Entry(index, payload, is_noop=kind == "n", is_membership=kind == "m")
+            for index, payload in enumerate(payloads, self.first_index)
+        ]
 
 
 def encode_batch(kind: BatchKind, payloads: Sequence[bytes], known_index: int) -> tuple[str, bytes]:

@@ -72,21 +72,25 @@ class Migration:
     def _pending(self) -> Membership | None:
         """Return the committed membership, if it still asks for this migration."""
         membership = self._committed()
-        is_pending = membership and membership.etcd and membership.etcd.id == self._target.id
-        return membership if membership and is_pending and not membership.uses_etcd else None
+        if membership is None or membership.etcd is None or membership.uses_etcd:
+            return None
+        return membership if membership.etcd.id == self._target.id else None
 
     async def _prepare(self, connection: EtcdConnection, own_key: bytes) -> None:
         start, end = self._keys.under("ready")
         while membership := self._pending():
             assert membership.etcd
-            ready = {each.key for each in (await connection.get(api.RangeRequest(key=start, range_end=end))).kvs}
+            reply = await connection.get(api.RangeRequest(key=start, range_end=end))
+            ready = {stored.key for stored in reply.kvs}
             if own_key not in ready:
                 await connection.write([], [put(own_key)])
                 continue
-            missing = ", ".join(each.name for each in membership.members if self._keys(f"ready/{each.id}") not in ready)
+            missing = ", ".join(
+                member.name for member in membership.members if self._keys(f"ready/{member.id}") not in ready
+            )
             self.problem = missing and f"it has reached etcd, but {missing} has not, or uses a different etcd"
             # The Raft logs of the voters must hold the entries up to the cut-over, so wait for all promotions.
-            may_cut_over = not membership.etcd.hold and not any(each.promote for each in membership.members)
+            may_cut_over = not membership.etcd.hold and not any(member.promote for member in membership.members)
             if not missing and may_cut_over and self._raft.status.is_leader:
                 with suppress(LogError):
                     await self._raft.change_membership(_cut_over(membership))

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from consensus.etcd.view import EtcdView
 from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
-from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello
+from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello, ReceivedHello
 from consensus.raft.engine import MembersCallback
-from consensus.raft.membership import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, new_member
+from consensus.raft.membership import NAME_REUSE_SECONDS, REPLACE_AFTER_SECONDS, WantedChange, new_member
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 from consensus.transport.port import Message, Transport
@@ -51,10 +51,11 @@ class MemberLinks:
         self._local_id = local.id
         self._transport = transport
         self._on_members = on_members
-        self._published: tuple[Membership, str] | None = None
+        self._linked_membership: Membership | None = None
+        self._linked_leader = ""
         self._changed_at = clock.monotonic()  # When the membership or the leader last changed.
         self._heard_at: dict[str, float] = {}  # By member id.
-        self._hellos: dict[str, tuple[Hello, float]] = {}  # Of empty nodes, by id, with the time of arrival.
+        self._hellos: dict[str, ReceivedHello] = {}  # Those of empty nodes, by id.
         self._log = ThrottledLogger(_logger)
 
     @property
@@ -66,27 +67,32 @@ class MemberLinks:
     @property
     def reach(self) -> int:
         """The number of members that this one is connected to, including itself."""
-        return 1 + sum(each.name in self.connected for each in self._view.membership.members)
+        return 1 + sum(member.name in self.connected for member in self._view.membership.members)
 
     def responding_voters(self) -> list[str]:
         """On the leader, return the other voters that are running, nearest first."""
         cutoff = clock.monotonic() - 3 * ALIVE_SECONDS
-        voters = (each for each in self._view.membership.voters if self._heard_at.get(each.id, 0.0) > cutoff)
-        names = self.connected & {each.name for each in voters}
+        voters = (voter for voter in self._view.membership.voters if self._heard_at.get(voter.id, 0.0) > cutoff)
+        names = self.connected & {voter.name for voter in voters}
         return sorted(names, key=lambda name: (self._transport.round_trip_seconds(name) or 0.0, name))
 
     def update(self) -> None:
         """Open and close links after a change of the view. Learners need links only to the voters and the leader."""
         membership = self._view.membership
         leader = self._view.term.leader
-        if self._published and self._published[0] is membership and self._published[1] == leader:
+        if membership is self._linked_membership and leader == self._linked_leader:
             return
-        self._published = (membership, leader)
+
+        self._linked_membership = membership
+        self._linked_leader = leader
         self._changed_at = clock.monotonic()
         local = self.local_member
         needs_all = leader == self.local_name or (local is not None and local.voter)
-        links = {each.name: each for each in membership.members if needs_all or each.voter or each.name == leader}
-        self._on_members({name: each for name, each in links.items() if name != self.local_name}, membership)
+        links = {
+            member.name: member for member in membership.members if needs_all or member.voter or member.name == leader
+        }
+        links.pop(self.local_name, None)
+        self._on_members(links, membership)
         self.send(leader, "alive")
 
     def send(self, peer: str, kind: str, **fields: object) -> bool:
@@ -115,10 +121,11 @@ class MemberLinks:
 
     def next_change(self) -> Membership | None:
         """On the leader, return the next membership change that needs no operator, if there is one."""
-        for name, change in self._wanted_changes(self._view.membership):
-            if reason := change if isinstance(change, str) else change_refusal(self._view.membership.members, change):
+        for name, change, waiting_for in self._wanted_changes(self._view.membership):
+            reason = change_refusal(self._view.membership.members, change) if change else waiting_for
+            if reason:
                 self._log.warning("membership_change_waiting", name, member=name, reason=reason)
-            elif isinstance(change, Membership):
+            elif change:
                 return replace(change, time_ms=clock.cluster_ms(), actor="system:membership")
         return None
 
@@ -127,32 +134,32 @@ class MemberLinks:
         is_forwarded = message["type"] == "join"
         if hello.is_empty and (is_forwarded or hello.member.name == peer):
             cutoff = clock.monotonic() - _MAX_HELLO_AGE_SECONDS
-            self._hellos = {key: each for key, each in self._hellos.items() if each[1] > cutoff}
+            self._hellos = {key: received for key, received in self._hellos.items() if received.time > cutoff}
             if len(self._hellos) < 4 * MAX_MEMBERS:
-                self._hellos[hello.member.id] = hello, clock.monotonic()
+                self._hellos[hello.member.id] = ReceivedHello(hello, clock.monotonic())
             if not is_forwarded:
                 self.send(self._view.term.leader, "join", hello=message["hello"])
 
-    def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
-        """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
+    def _wanted_changes(self, membership: Membership) -> Iterator[WantedChange]:
+        """Yield the next step for each node that is joining."""
         now = clock.monotonic()
         version = self.cluster_version()
         for member in membership.members:
             if member.promote and (member.id in self._heard_at or member.id == self._local_id):
-                yield member.name, membership.with_member(replace(member, voter=True, promote=False))
-        for hello in [
-            hello for hello, received_at in self._hellos.values() if now - received_at < _MAX_HELLO_AGE_SECONDS
-        ]:
+                yield WantedChange(member.name, membership.with_member(replace(member, voter=True, promote=False)))
+
+        recent = [hello for hello, received_at in self._hellos.values() if now - received_at < _MAX_HELLO_AGE_SECONDS]
+        for hello in recent:
             name = hello.member.name
-            existing = membership.get(hello.member.name)
+            existing = membership.get(name)
             if membership.is_removed(hello.member.id) or (existing and existing.id == hello.member.id):
                 continue
             if hello.max_cluster_version < version:
-                yield name, f"its release does not support cluster version {version}"
+                yield WantedChange(name, reason=f"its release does not support cluster version {version}")
             elif existing is None:
                 if not membership.last_removed(name) or now - self._changed_at >= NAME_REUSE_SECONDS:
-                    yield name, membership.with_member(new_member(membership, hello))
+                    yield WantedChange(name, membership.with_member(new_member(membership, hello)))
             elif name == self.local_name or now - self._heard_at.get(existing.id, 0.0) < REPLACE_AFTER_SECONDS:
-                yield name, "another node with this name is a running member"
+                yield WantedChange(name, reason="another node with this name is a running member")
             elif now - self._changed_at >= REPLACE_AFTER_SECONDS:
-                yield name, membership.without(name, replaced=True)
+                yield WantedChange(name, membership.without(name, replaced=True))

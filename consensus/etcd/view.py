@@ -56,7 +56,7 @@ class EtcdView:
             LogUnavailable: a batch is missing. The view has not changed.
         """
         floor = msgspec.json.decode(state["floor"].value, type=Floor)
-        retained = sorted(each for each in log if each[0] > floor.revision)
+        retained = sorted((revision, name) for revision, name in log if revision > floor.revision)
         self._check_count(floor.version + len(retained), state["head"])
         seen = self.last.revision if self.last else 0
         self.floor = floor
@@ -64,8 +64,8 @@ class EtcdView:
         self.leader_reach = None
         for revision, name in retained:
             self._add(name, revision, is_new=revision > seen)
-        for name, each in state.items():
-            self._set(name, each)
+        for name, stored in state.items():
+            self._set(name, stored)
 
     def apply(self, events: Iterable[api.Event]) -> None:
         """Apply the events of whole revisions. In each one, a batch comes first and `head` second.
@@ -79,15 +79,18 @@ class EtcdView:
             if event.type == api.Event.DELETE:
                 if name == "head":
                     raise LogUnavailable(f"the keys under {self._keys.root} have been deleted from etcd")
-                self.leader_reach = None if name == "leader" else self.leader_reach
+                if name == "leader":
+                    self.leader_reach = None
             elif name.startswith("log/"):
-                pending = name.removeprefix("log/"), event.kv
+                pending = name.removeprefix("log/"), event.kv.value
             elif name == "head":
                 self._check_count(self.floor.version + len(self.batches) + bool(pending), event.kv)
                 assert pending
-                batch = self._add(pending[0], event.kv.mod_revision, is_new=True)
-                for entry in batch.decode(pending[1].value) if pending[1].value else ():
-                    self.tail.add(entry)
+                batch_name, value = pending
+                batch = self._add(batch_name, event.kv.mod_revision, is_new=True)
+                if value:  # A large batch is stored in chunks instead.
+                    for entry in batch.decode(value):
+                        self.tail.add(entry)
                 self._set(name, event.kv)
                 pending = None
             else:
@@ -104,9 +107,11 @@ class EtcdView:
     def _set(self, name: str, key: api.KeyValue) -> None:
         self.revisions[name] = key.mod_revision
         match name:
-            case "floor" if (floor := msgspec.json.decode(key.value, type=Floor)).version > self.floor.version:
-                del self.batches[: floor.version - self.floor.version]
-                self.floor = floor
+            case "floor":
+                floor = msgspec.json.decode(key.value, type=Floor)
+                if floor.version > self.floor.version:
+                    del self.batches[: floor.version - self.floor.version]
+                    self.floor = floor
             case "leader":
                 self.leader_reach = int(key.value)
             case "members":

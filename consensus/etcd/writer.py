@@ -16,7 +16,7 @@ import msgspec
 
 from consensus.errors import LogError, LogFull, LogUnavailable
 from consensus.etcd import api_pb2 as api
-from consensus.etcd.client import CALL_SECONDS, changed_at, delete, exists, put, unchanged_after
+from consensus.etcd.client import CALL_SECONDS, EtcdConnection, changed_at, delete, exists, put, unchanged_after
 from consensus.etcd.follower import LogFollower
 from consensus.etcd.keys import CHUNK_BYTES, BatchKind, Floor, LogBatch, encode_batch
 from consensus.log.tail_cache import OVERHEAD_BYTES
@@ -55,7 +55,10 @@ class LogWriter:
     @property
     def problem(self) -> str:
         """The error of the last write if it found etcd full in the last few minutes, or ""."""
-        return self._full[0] if self._full and clock.monotonic() - self._full[1] < _FULL_REPORT_SECONDS else ""
+        if self._full is None:
+            return ""
+        error, failed_at = self._full
+        return error if clock.monotonic() - failed_at < _FULL_REPORT_SECONDS else ""
 
     async def run(self) -> None:
         """Send the queued commands until cancelled. The commands that arrive during a write share the next batch."""
@@ -122,21 +125,19 @@ class LogWriter:
         view = self._view
         connection = self._follower.connection
         await connection.write([exists(keys("head"))], [put(keys(f"checkpoints/{member_id}"), b"%d" % durable)])
-        start, end = keys.under("checkpoints")
-        reply = await connection.get(api.RangeRequest(key=start, range_end=end))
-        stored = {each.key: int(each.value[:19]) for each in reply.kvs if each.value.isdigit()}
-        indexes = sorted(stored.get(keys(f"checkpoints/{each.id}"), 0) for each in view.membership.voters) or [0]
-        count = trimmable(view.batches, indexes[(len(indexes) - 1) // 2], min(keep_bytes, MAX_KEEP_BYTES))
+
+        upto = await self._majority_checkpoint(connection)
+        count = trimmable(view.batches, upto, min(keep_bytes, MAX_KEEP_BYTES))
         if not count:
             return
         trimmed = view.batches[:count]
         last = view.batches[count - 1]
         floor = Floor(last.last_index, last.revision, view.floor.version + count)
-        limit = min([f"{floor.index:019}", *(each.name for each in view.batches[count:])])
+        limit = min([f"{floor.index:019}", *(batch.name for batch in view.batches[count:])])
         unchanged = changed_at(keys("floor"), view.revisions["floor"])
         if not await connection.write([unchanged], [put(keys("floor"), msgspec.json.encode(floor))]):
             return
-        names = sorted(each.name for each in trimmed if each.name < limit)
+        names = sorted(batch.name for batch in trimmed if batch.name < limit)
         for name in [*names[_DELETE_BATCHES::_DELETE_BATCHES], limit]:
             log_range = keys("log/"), keys(f"log/{name}")
             # A delayed write can add a key to this range. The next trim then deletes the range.
@@ -144,6 +145,16 @@ class LogWriter:
             await connection.write([unchanged_after(*log_range, floor.revision)], deletions)
         while view.floor.version < floor.version and await self._follower.changed.wait(CALL_SECONDS):
             pass
+
+    async def _majority_checkpoint(self, connection: EtcdConnection) -> int:
+        """Return the highest index up to which the states of a majority of the voters are durable."""
+        start, end = self._keys.under("checkpoints")
+        reply = await connection.get(api.RangeRequest(key=start, range_end=end))
+        checkpoints = {stored.key: int(stored.value[:19]) for stored in reply.kvs if stored.value.isdigit()}
+
+        voter_keys = [self._keys(f"checkpoints/{voter.id}") for voter in self._view.membership.voters]
+        indexes = sorted(checkpoints.get(key, 0) for key in voter_keys)
+        return indexes[(len(indexes) - 1) // 2] if indexes else 0
 
     async def _commit(
         self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
@@ -167,7 +178,8 @@ class LogWriter:
     async def _send_batches(self) -> None:
         while True:
             await self._has_work.wait()
-            if not (appends := self._take()):
+            appends = self._take()
+            if not appends:
                 self._has_work.clear()
                 continue
             failure: LogError = LogUnavailable("the log is closed")
@@ -200,9 +212,11 @@ def trimmable(batches: Sequence[LogBatch], upto: int, keep_bytes: int) -> int:
     """Return how many of the oldest batches end at or before `upto`, and are not among the newest `keep_bytes`."""
     count = len(batches)
     kept_bytes = 0
-    while count and (
-        batches[count - 1].last_index > upto or (kept_bytes < keep_bytes and len(batches) - count < MAX_KEEP_BATCHES)
-    ):
+    while count:
+        is_needed = batches[count - 1].last_index > upto
+        is_retained = kept_bytes < keep_bytes and len(batches) - count < MAX_KEEP_BATCHES
+        if not is_needed and not is_retained:
+            break
         count -= 1
         kept_bytes += batches[count].size_bytes
     return count

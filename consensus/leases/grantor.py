@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.messages import LeaseGrant, LeaseRequest
@@ -108,6 +108,11 @@ class _MemberState:
     reason: str = ""
 
 
+class _Confirmation(NamedTuple):
+    confirmed_at: float
+    commit: int
+
+
 class Grantor:
     """The grantor of one term.
 
@@ -126,9 +131,9 @@ class Grantor:
         self._margin = drift_margin(duration)
         self._leader_proof: LeaderProofView | None = None
         # Confirmations whose commit index is not yet applied on this node, at most _MAX_PENDING_PROOFS.
-        self._pending_proofs: deque[tuple[float, int]] = deque()
-        # (time, commit index) of the latest confirmation whose commit index is applied on this node.
-        self._applied_proof: tuple[float, int] | None = None
+        self._pending_proofs: deque[_Confirmation] = deque()
+        # The latest confirmation whose commit index is applied on this node.
+        self._applied_proof: _Confirmation | None = None
         self._applied = 0
         self._roster: Roster | None = None
         self._members: dict[str, _MemberState] = {}
@@ -148,15 +153,16 @@ class Grantor:
         if now - self._last_tick_at > _PAUSE_THRESHOLD_SECONDS:
             self._running_since = now
         self._last_tick_at = now
-        if leader_proof.term != self.term or (
-            self._leader_proof is not None and leader_proof.confirmed_at < self._leader_proof.confirmed_at
-        ):
+
+        previous = self._leader_proof
+        is_older = previous is not None and leader_proof.confirmed_at < previous.confirmed_at
+        if leader_proof.term != self.term or is_older:
             return
-        is_newer = self._leader_proof is None or leader_proof.confirmed_at > self._leader_proof.confirmed_at
-        if (
-            is_newer and len(self._pending_proofs) < _MAX_PENDING_PROOFS
-        ):  # If the queue is full, keep waiting for the older confirmations.
-            self._pending_proofs.append((leader_proof.confirmed_at, leader_proof.commit))
+
+        is_newer = previous is None or leader_proof.confirmed_at > previous.confirmed_at
+        # If the queue is full, keep waiting for the older confirmations.
+        if is_newer and len(self._pending_proofs) < _MAX_PENDING_PROOFS:
+            self._pending_proofs.append(_Confirmation(leader_proof.confirmed_at, leader_proof.commit))
         self._leader_proof = leader_proof
         self._commits.record(now, leader_proof.commit)
         self._advance_applied_proof()
@@ -308,11 +314,8 @@ class Grantor:
         member.wants_lease = request.wants_lease
         member.applied = max(member.applied, request.applied)
         if member.lease_until > now:
-            if (
-                was_stalled
-                or self._is_slow(now, request)
-                or (request.releases_lease and self._is_blocking(now, member))
-            ):
+            releases_late = request.releases_lease and self._is_blocking(now, member)
+            if was_stalled or self._is_slow(now, request) or releases_late:
                 self._penalty(request.node).penalize(now)
             if request.releases_lease:
                 member.lease_until = 0.0
@@ -334,11 +337,8 @@ class Grantor:
             advice = ": it must release its lease" if member.lease_until > now else ""
             return f"slow, suspended for {until - now:.0f} s{advice}"
         assert self._leader_proof is not None
-        return (
-            "not caught up"
-            if self._is_behind(request.applied, self._leader_proof.term_start_index) or self._is_slow(now, request)
-            else ""
-        )
+        is_behind = self._is_behind(request.applied, self._leader_proof.term_start_index)
+        return "not caught up" if is_behind or self._is_slow(now, request) else ""
 
     def _grant_lease(self, now: float, request: LeaseRequest, member: _MemberState) -> float | None:
         """Count the node as a holder and return its lease duration (rule 4).
@@ -365,7 +365,7 @@ class Grantor:
     def _lease_seconds(self, now: float, request: LeaseRequest) -> float:
         """Return the duration of a lease granted now: D minus the age of the confirmation (rule 4)."""
         assert self._applied_proof is not None
-        return self._duration - (now - self._applied_proof[0])
+        return self._duration - (now - self._applied_proof.confirmed_at)
 
     def _lease_deadline(self, now: float, lease_seconds: float) -> float:
         """Return when the grantor considers a lease expired, allowing for clock drift (rule 4)."""
@@ -396,7 +396,7 @@ class Grantor:
         return (
             self._roster is not None
             and self._applied_proof is not None
-            and self._roster.mod_index <= self._applied_proof[1]
+            and self._roster.mod_index <= self._applied_proof.commit
         )
 
     def _min_applied(self, now: float, excluding: _MemberState | None = None) -> int:
@@ -478,7 +478,7 @@ class Grantor:
         Leases are bounded by that confirmation, because the roster at that index is known. A node that was removed from
         the roster therefore holds a lease for at most D after the removal was committed.
         """
-        while self._pending_proofs and self._pending_proofs[0][1] <= self._applied:
+        while self._pending_proofs and self._pending_proofs[0].commit <= self._applied:
             self._applied_proof = self._pending_proofs.popleft()
 
     def _expire_leases(self, now: float) -> None:
@@ -504,15 +504,14 @@ class Grantor:
 
     def _member_status(self, now: float, name: str, in_roster: bool) -> MemberLeaseStatus:
         member = self._members.get(name) or _MemberState(0)
+        has_lease = member.lease_until > now and member.applied >= member.required_index
         return MemberLeaseStatus(
             node=name,
             in_roster=in_roster,
             incarnation=member.incarnation,
             applied=member.applied,
             requested_at=member.requested_at,
-            lease_until=member.lease_until
-            if member.lease_until > now and member.applied >= member.required_index
-            else 0.0,
+            lease_until=member.lease_until if has_lease else 0.0,
             suspended_until=self._penalty(name).suspended_until if self._is_suspended(now, name) else 0.0,
             delays_writes=member.lease_until > now and self._is_blocking(now, member),
             reason=member.reason,

@@ -7,8 +7,6 @@ leases must already be true for its gateways. `applied` is always the index that
 
 from __future__ import annotations
 
-from itertools import takewhile
-
 from consensus.leases import LEASE_SECONDS, NEVER
 from consensus.leases.messages import LeaseGrant, LeaseRequest, StableIndex
 from consensus.leases.slow_members import CommitHistory, allowed_lag
@@ -50,9 +48,8 @@ class LeaseHolder:
         self.round_trip = 0.0
         self.draining = False  # The node requests no lease, because it is about to stop.
         self.is_eligible = True  # Whether the membership allows this node to hold a lease.
-        self.is_releasing = (
-            False  # The grantor has not confirmed the release yet, so a request should be sent immediately.
-        )
+        # The grantor has not confirmed the release yet, so a request should be sent immediately.
+        self.is_releasing = False
 
     def has_lease(self, now: float) -> bool:
         """Return whether the node has an unexpired lease."""
@@ -92,9 +89,11 @@ class LeaseHolder:
         if self.has_lease(now) and (self.draining or not self.is_eligible or self._is_lagging(now, applied)):
             self.release()
         self._nonce += 1
-        for nonce in [
-            *takewhile(lambda nonce: now - self._pending_requests[nonce][0] >= self._duration, self._pending_requests)
-        ]:
+        while self._pending_requests:
+            nonce = next(iter(self._pending_requests))  # The oldest request.
+            requested_at, _, _ = self._pending_requests[nonce]
+            if now - requested_at < self._duration:
+                break
             del self._pending_requests[nonce]
         self._pending_requests[self._nonce] = (now, applied, self.is_releasing)
         wants_lease = self.is_eligible and not (self.draining or self.is_releasing)

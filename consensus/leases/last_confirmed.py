@@ -46,13 +46,15 @@ class LastConfirmedFile:
         boot, confirmed_at, confirmed_ms, confirmed_index = _RECORD.unpack(record)
         if boot == self._boot:
             return confirmed_at, confirmed_index
-        return (now - (wall_ms - confirmed_ms) / 1000, confirmed_index) if wall_ms >= confirmed_ms else (NEVER, 0)
+        if wall_ms < confirmed_ms:
+            return NEVER, 0
+        age_seconds = (wall_ms - confirmed_ms) / 1000
+        return now - age_seconds, confirmed_index
 
     def write(self, confirmed_at: float, confirmed_index: int, now: float, wall_ms: int) -> None:
         """Overwrite the record. Raises OSError on failure."""
-        record = _RECORD.pack(
-            self._boot, confirmed_at, max(0, wall_ms - round(1000 * (now - confirmed_at))), confirmed_index
-        )
+        confirmed_ms = max(0, wall_ms - round(1000 * (now - confirmed_at)))
+        record = _RECORD.pack(self._boot, confirmed_at, confirmed_ms, confirmed_index)
         descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             os.pwrite(descriptor, record + _CHECKSUM.pack(crc32(record)), 0)

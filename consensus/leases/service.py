@@ -77,9 +77,8 @@ class TickLoop:
 
 
 SAVE_INTERVAL_SECONDS = 1.0  # The time between two saves of the last confirmation.
-DRAIN_TIMEOUT_SECONDS = (
-    1.5  # Enough to connect to the next leader and get its reply, which takes five and a half round trips.
-)
+# Enough to connect to the next leader and get its reply, which takes five and a half round trips.
+DRAIN_TIMEOUT_SECONDS = 1.5
 TRANSFER_TIMEOUT_SECONDS = 1.5
 
 log = logging.getLogger(__name__)
@@ -217,6 +216,7 @@ class LeaseService:
         now = clock.boottime()
         grantor = self._ticker.grantor
         members = {self._local_name, *self._authenticator.peers}
+        statuses = grantor.member_statuses(now) if grantor else []
         return LeaseServiceReport(
             now,
             self._ticker.lease_status(now),
@@ -224,9 +224,7 @@ class LeaseService:
             reason=self._ticker.reason,
             leader_proof=self._log.leader_proof,
             is_waiting_for_old_leases=grantor is not None and grantor.stable_index(now) is None,
-            member_statuses=tuple(each for each in grantor.member_statuses(now) if each.node in members)
-            if grantor
-            else (),
+            member_statuses=tuple(status for status in statuses if status.node in members),
             transitions=tuple(self._log.transitions),
         )
 

@@ -119,7 +119,8 @@ class LeaseStatusReader:
         """Return the newest status that has a valid checksum and is from this boot and version, or None."""
         content = bytes(self._buffer[: 2 * _SLOT_BYTES])
         if content != self._cached_bytes:
-            self._cached_bytes, self._cached_status = content, self._parse_newest(content)
+            self._cached_status = self._parse_newest(content)
+            self._cached_bytes = content
         return self._cached_status
 
     def _parse_newest(self, content: bytes) -> LeaseStatus | None:

@@ -9,9 +9,8 @@ from consensus.system.backoff import Backoff
 
 MIN_ALLOWED_LAG_SECONDS = 0.5
 
-_MAX_ROUND_TRIP_SECONDS = (
-    1.0  # Round-trip times are capped at this, because a slower reply does not reflect network distance.
-)
+# Round-trip times are capped at this, because a slower reply does not reflect network distance.
+_MAX_ROUND_TRIP_SECONDS = 1.0
 _RESOLUTION_SECONDS = 0.02
 _MAX_SAMPLES = 512
 MIN_SUSPENSION_SECONDS = 10.0  # The length of the first suspension.

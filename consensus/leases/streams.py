@@ -142,7 +142,8 @@ class LeaseClient:
                 self._message_ready.clear()
                 call = channel.stream_stream(_PATH, None, None)(None, metadata=self._metadata)
                 await call.initial_metadata()
-                if connected := not call.done():  # If the call has already failed, reading from it raises the reason.
+                connected = not call.done()
+                if connected:  # If the call has already failed, reading from it raises the reason.
                     self._on_connected()
                 await self._run_stream(leader, call)
         except TimeoutError:
@@ -162,10 +163,12 @@ class LeaseClient:
         writer = asyncio.create_task(self._write(call), name="lease-stream")
         try:
             self._reset_idle_timeout()
-            while isinstance(message := await call.read(), bytes):
+            while True:
+                message = await call.read()
+                if not isinstance(message, bytes):
+                    raise StreamRejected.bad_frame("the leader closed the lease stream")
                 self._reset_idle_timeout()
                 self._on_message(leader, message)
-            raise StreamRejected.bad_frame("the leader closed the lease stream")
         finally:
             writer.cancel()
             await asyncio.gather(writer, return_exceptions=True)

@@ -198,7 +198,10 @@ class LeaseTicker:
             self.grantor = Grantor(self._local_name, leader_proof.term, now)
             self.grantor.on_expired = self._io.on_expired
             self.request_now()
-        requests = [*self._io.take_requests(), *([own_request] if own_request else [])]
+
+        requests = list(self._io.take_requests())
+        if own_request:
+            requests.append(own_request)
         # Read the clock again, so that the grantor counts each lease from a time after its request, however long this
         # tick takes.
         now = self._io.boottime()
@@ -207,11 +210,16 @@ class LeaseTicker:
         for request in requests:
             self._handle_request(now, self.grantor, request)
         self._publish(now, self.grantor, leader_proof)
+
         members = state.membership.members if state.membership else ()
-        for node in self._roster.names - {each.name for each in members if each.lease} if members else ():
-            self._change_roster(RemoveLeaseHolder(node))
-        learners = [each.name for each in members if not each.voter]
-        if (successor := self.grantor.successor(now, learners)) and not self._transfer_backoff.is_suspended(now):
+        if members:
+            eligible = {member.name for member in members if member.lease}
+            for node in self._roster.names - eligible:
+                self._change_roster(RemoveLeaseHolder(node))
+
+        learners = [member.name for member in members if not member.voter]
+        successor = self.grantor.successor(now, learners)
+        if successor and not self._transfer_backoff.is_suspended(now):
             self._transfer_backoff.penalize(now)
             self._io.transfer_leadership(successor)
 
@@ -222,7 +230,9 @@ class LeaseTicker:
         elif self._renewals.should_send(now, request, grant):
             self._io.send_to_holder(request.node, grant)
         membership = self._replica.applied_state.membership
-        is_eligible = membership is None or any(each.lease and each.name == request.node for each in membership.members)
+        is_eligible = membership is None or any(
+            member.lease and member.name == request.node for member in membership.members
+        )
         if request.wants_lease and is_eligible and request.node not in self._roster.names:
             self._change_roster(AddLeaseHolder(request.node))
 
@@ -263,7 +273,9 @@ class LeaseTicker:
         if lease_status != self._lease_status:
             self._lease_status = lease_status
             self._io.write_status(lease_status)
-        if (has_lease := self.holder.has_lease(now)) != self._has_lease:
+
+        has_lease = self.holder.has_lease(now)
+        if has_lease != self._has_lease:
             self._has_lease = has_lease
             self._io.on_lease_change(has_lease)
         if read_rules.is_partitioned(lease_status, now) and state.durable < state.applied:

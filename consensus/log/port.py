@@ -51,6 +51,16 @@ class Transition(msgspec.Struct, frozen=True):
     member: str = ""
 
 
+def leader_transitions(time_ms: int, old: str | None, new: str | None) -> list[Transition]:
+    """Return the transitions that record a change of the leader. None stands for no known leader."""
+    transitions = []
+    if old:
+        transitions.append(Transition(time_ms, "leader_lost", old))
+    if new:
+        transitions.append(Transition(time_ms, "leader_elected", new))
+    return transitions
+
+
 @dataclass(frozen=True, slots=True)
 class LogStatus:
     """The current status of a log engine.

@@ -74,9 +74,11 @@ class _Automaton:
         any_character = self._entered_by["?"]
         for character in f"/{name}":
             if character == "/":
-                states = (states << 1 | (states & self._skips) << 2) & slash | states & self._loops_on_slash
+                advanced = (states << 1) | ((states & self._skips) << 2)
+                states = (advanced & slash) | (states & self._loops_on_slash)
             else:
-                states = states << 1 & (self._entered_by.get(character, 0) | any_character) | states & self._loops
+                entered = self._entered_by.get(character, 0) | any_character
+                states = ((states << 1) & entered) | (states & self._loops)
         return bool(states & self._accept)
 
     def _add(self, token: str, state: int) -> int:

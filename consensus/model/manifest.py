@@ -136,7 +136,9 @@ class _DeclaredType(msgspec.Struct, rename="camel"):
         """Return the OCI type that the other fields imply, or "". Only OCI manifests may omit `mediaType`."""
         if bytes(self.schema_version) != b"2":
             return ""
-        return OCI_INDEX if bytes(self.manifests) != b"null" else OCI_MANIFEST if bytes(self.config) != b"null" else ""
+        if bytes(self.manifests) != b"null":
+            return OCI_INDEX
+        return OCI_MANIFEST if bytes(self.config) != b"null" else ""
 
 
 _DECODE_TYPE = msgspec.json.Decoder(_DeclaredType).decode
@@ -170,7 +172,8 @@ def parse_manifest(content: bytes, media_type: str) -> ParsedManifest:
     references = _References()
     if document.config:
         references.add_blob(document.config)
-    for layer in (document.blobs if isinstance(document, _Artifact) else document.layers) or ():
+    layers = document.blobs if isinstance(document, _Artifact) else document.layers
+    for layer in layers or ():
         references.add_blob(layer)
     for child in document.manifests or ():
         references.add_child(child)
@@ -258,8 +261,8 @@ def _decode(kind: type[_Document], content: bytes) -> _Document:
         if name in ("config", "subject") and getattr(document, name):
             unique_fields(value, _DESCRIPTOR_FIELDS)
         elif name in ("layers", "manifests", "blobs") and getattr(document, name):
-            for item in _DECODE_ITEMS(value):
-                unique_fields(item, _DESCRIPTOR_FIELDS)
+            for descriptor in _DECODE_ITEMS(value):
+                unique_fields(descriptor, _DESCRIPTOR_FIELDS)
     return document
 
 
@@ -269,9 +272,9 @@ def _check_kind(document: _Document, media_type: str) -> None:
         raise InvalidManifest("mediaType does not match the Content-Type of the request")
     if media_type != OCI_ARTIFACT and document.schema_version != 2:
         raise InvalidManifest("schemaVersion must be 2")
-    allowed = ("config", "layers") if media_type in _IMAGES else ("manifests",) if media_type in _INDEXES else ()
-    for name in ("config", "layers", "manifests"):
-        if name not in allowed and getattr(document, name) is not None:
+
+    for name, allowed_types in (("config", _IMAGES), ("layers", _IMAGES), ("manifests", _INDEXES)):
+        if media_type not in allowed_types and getattr(document, name) is not None:
             raise InvalidManifest(f"{name} is not allowed in this kind of manifest")
     if bytes(document.fs_layers) != b"null":
         raise InvalidManifest("fsLayers is not allowed in this kind of manifest")

@@ -92,7 +92,9 @@ def _without_unpaired_surrogates(content: bytes) -> bytes:
 def _without_deep_values(content: bytes) -> bytes:
     """Validate the values that are nested at least _DEPTH_STEP levels deep, and replace them with null."""
     unescaped = content.replace(b"\\\\", b"__").replace(b'\\"', b"__")
-    pieces, depth, position = [bytearray()], 0, 0  # One unfinished piece for every _DEPTH_STEP open levels.
+    pieces = [bytearray()]  # One unfinished piece for every _DEPTH_STEP open levels.
+    depth = 0
+    position = 0
     for token in _TOKEN.finditer(unescaped):
         start = token.start()
         if content[start] in b"[{":

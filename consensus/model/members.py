@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import Annotated, Literal
 
 import msgspec
@@ -138,7 +139,9 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def engine(self) -> EngineName:
         """The name of the engine that orders the log, for status output."""
-        return "etcd" if self.uses_etcd else "migrating" if self.etcd else "raft"
+        if self.uses_etcd:
+            return "etcd"
+        return "migrating" if self.etcd else "raft"
 
     def needed_voters(self, voters: int) -> int:
         """Return how many of `voters` must be running for writes to succeed.
@@ -158,11 +161,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def last_removed(self, name: str) -> RemovedMember | None:
         """Return the most recently removed member with this name, or None."""
-        return next((each for each in reversed(self.removed) if each.member.name == name), None)
+        return next((removed for removed in reversed(self.removed) if removed.member.name == name), None)
 
     def is_removed(self, member_id: str) -> bool:
         """Return whether the member with this id has been removed."""
-        return any(each.member.id == member_id for each in self.removed)
+        return any(removed.member.id == member_id for removed in self.removed)
 
     def is_revoked(self, name: str, not_before: float) -> bool:
         """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
@@ -170,20 +173,21 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def with_member(self, member: Member) -> Membership:
         """Return the next version, in which `member` is added, or takes the place of the member with its name."""
-        members = [*(each for each in self.members if each.name != member.name), member]
-        return replace(self, version=self.version + 1, members=tuple(sorted(members, key=lambda each: each.name)))
+        others = [other for other in self.members if other.name != member.name]
+        members = sorted([*others, member], key=attrgetter("name"))
+        return replace(self, version=self.version + 1, members=tuple(members))
 
     def without(self, name: str, *, replaced: bool = False, revoke_ms: int = 0) -> Membership:
         """Return the next version, in which a member is removed.
 
         If `revoke_ms` is the current Unix time in milliseconds, all certificates that exist for its name are revoked.
         """
-        removed = [RemovedMember(each, replaced) for each in self.members if each.name == name]
+        removed = [RemovedMember(member, replaced) for member in self.members if member.name == name]
         revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
         return replace(
             self,
             version=self.version + 1,
-            members=tuple(each for each in self.members if each.name != name),
+            members=tuple(member for member in self.members if member.name != name),
             removed=(*self.removed, *removed)[-MAX_REMOVED:],
             revoked=self.revoked | revoked,
         )
@@ -211,15 +215,21 @@ def change_refusal(old: Sequence[Member], new: Membership) -> str:
     Any majority of the old voters overlaps any majority of the new ones if the two differ in at most one voter
     (Ongaro's thesis, section 4.1).
     """
-    old_voters, new_voters = ({(each.name, each.id) for each in group if each.voter} for group in (old, new.members))
-    addresses = [address for each in new.members for address in (each.raft_address, each.peer_address) if address]
+    old_voters = {(member.name, member.id) for member in old if member.voter}
+    new_voters = {(member.name, member.id) for member in new.voters}
     if len(old_voters ^ new_voters) > 1:
         return "only one voter can be added or removed at a time"
-    if new_voters - {(each.name, each.id) for each in old}:
+    if new_voters - {(member.name, member.id) for member in old}:
         return "a new member must join as a learner"
-    if len({each.name for each in new.members}) < len(new.members) or len(set(addresses)) < len(addresses):
+
+    names = {member.name for member in new.members}
+    addresses = [member.raft_address for member in new.members if member.raft_address]
+    addresses += [member.peer_address for member in new.members if member.peer_address]
+    if len(names) < len(new.members) or len(set(addresses)) < len(addresses):
         return "two members would have the same name or address"
-    if len(new.members) > MAX_MEMBERS or sum(each.voter or each.promote for each in new.members) > MAX_VOTERS:
+
+    eventual_voters = sum(member.voter or member.promote for member in new.members)
+    if len(new.members) > MAX_MEMBERS or eventual_voters > MAX_VOTERS:
         return f"a cluster can have at most {MAX_MEMBERS} members, of which at most {MAX_VOTERS} are voters"
     return ""
 

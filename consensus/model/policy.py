@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -163,9 +164,14 @@ class ReplicationPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
     @property
     def named_regions(self) -> set[str]:
         """All regions that the policy mentions."""
-        lists = [self.pull_only, *(rule.regions for rule in self.rules), *(rule.regions for rule in self.residency)]
-        lists += [regions for limit in self.limits for regions in (limit.sources, limit.targets)]
-        return {region for regions in lists for region in regions}
+        regions = set(self.pull_only)
+        for rule in self.rules:
+            regions.update(rule.regions)
+        for residency in self.residency:
+            regions.update(residency.regions)
+        for limit in self.limits:
+            regions.update(limit.sources, limit.targets)
+        return regions
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,16 +208,17 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
     try:
         for kind, name, spec in sorted(resources):
             specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
+
+        pull_only = chain.from_iterable(rule.regions for rule in specs["PullOnlyRule"].values())
+        prefetch = chain.from_iterable(rule.repositories for rule in specs["PrefetchRule"].values())
         return ReplicationPolicy(
             rules=tuple(
                 ReplicationRule(name=name, **msgspec.structs.asdict(spec))
                 for name, spec in specs["ReplicationRule"].items()
             ),
             residency=tuple(specs[RESIDENCY_KIND].values()),
-            pull_only=tuple(dict.fromkeys(each for rule in specs["PullOnlyRule"].values() for each in rule.regions)),
-            prefetch=tuple(
-                dict.fromkeys(each for rule in specs["PrefetchRule"].values() for each in rule.repositories)
-            ),
+            pull_only=tuple(dict.fromkeys(pull_only)),
+            prefetch=tuple(dict.fromkeys(prefetch)),
             limits=tuple(specs["BandwidthLimit"].values()),
             durability=tuple(specs["DurabilityRule"].values()),
         )

@@ -90,8 +90,11 @@ class TagNamingRule(ScopedSpec, frozen=True):
 
     def accepts(self, tag: str) -> bool:
         """Return whether a tag satisfies the rule."""
-        is_allowed = globs.matches(self.allow, tag) or (self.allow_versions and parse_version(tag) is not None)
-        return (is_allowed or not (self.allow or self.allow_versions)) and not globs.matches(self.deny, tag)
+        if globs.matches(self.deny, tag):
+            return False
+        if not self.allow and not self.allow_versions:
+            return True
+        return globs.matches(self.allow, tag) or (self.allow_versions and parse_version(tag) is not None)
 
     def accepts_attachment(self, tag: str) -> bool:
         """Return whether an attachment can have a tag. Only the globs in `deny` that start with `sha256-` apply."""
@@ -182,7 +185,9 @@ class RuleIndex(Generic[S]):
     """The resources of one kind. `of(repository)` returns those that apply to a repository, sorted by name."""
 
     def __init__(self, rows: Iterable[tuple[str, str, bytes]], kind: str, spec_type: type[S]) -> None:
-        self.all = {name: msgspec.json.decode(spec, type=spec_type) for of, name, spec in sorted(rows) if of == kind}
+        self.all = {
+            name: msgspec.json.decode(spec, type=spec_type) for row_kind, name, spec in sorted(rows) if row_kind == kind
+        }
         self._prefixes = {name: (*map(globs.literal_prefix, spec.repositories),) for name, spec in self.all.items()}
         self.of = lru_cache(maxsize=4096)(self._select)
 
@@ -221,7 +226,8 @@ class Rules:
         """
         if change != "create" and not holds_attachment:
             for name, rule in self.immutability.of(repository).items():
-                if not (rule.allow_move if change == "move" else rule.allow_delete) and rule.protects(tag):
+                is_allowed = rule.allow_move if change == "move" else rule.allow_delete
+                if not is_allowed and rule.protects(tag):
                     return Violation(change, name, repository, tag)
         if change != "delete":
             for name, naming in self.naming.of(repository).items():

@@ -152,7 +152,9 @@ class RaftBase(SyncObjAdapter):
             recipient = self.peers[peer].id if peer in self.peers else ""
             if message["type"] not in _ADDRESSED_BY_MEMBERSHIP:
                 recipient = self._requester_ids.get(peer, recipient)
-            message = message | {"from": own_id} | ({"to": recipient} if recipient else {})
+            message = message | {"from": own_id}
+            if recipient:
+                message["to"] = recipient
         return self._send(peer, message)
 
     def history(self) -> Message:
@@ -167,7 +169,7 @@ class RaftBase(SyncObjAdapter):
 
     def record_position(self, member_id: str, term: int, index: int) -> None:
         """Remember that a member has reached `term`, and has the committed entries up to `index` on its disk."""
-        if member_id and any(each.id == member_id for each in self.peers.values()):
+        if member_id and any(member.id == member_id for member in self.peers.values()):
             known_term, known_index = self.positions.get(member_id, (0, 0))
             self.positions[member_id] = max(term, known_term), max(index, known_index)
 
@@ -209,10 +211,8 @@ class RaftBase(SyncObjAdapter):
         timestamp = now()
         self._last_leader_contact = min(timestamp, self._last_leader_contact + seconds)
         self.election_deadline += seconds
-        last_response = self.last_response_at
-        last_response.update(
-            {node: min(timestamp, responded_at + seconds) for node, responded_at in last_response.items()}
-        )
+        for node, responded_at in list(self.last_response_at.items()):
+            self.last_response_at[node] = min(timestamp, responded_at + seconds)
 
     def tick(self) -> None:
         """Run pysyncobj's tick, which starts an election when one is due.

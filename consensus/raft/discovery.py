@@ -10,7 +10,7 @@ Every node sends a hello when a link comes up, and periodically after that. It s
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -45,11 +45,18 @@ class Hello(msgspec.Struct, frozen=True):
     max_cluster_version: int = 0
 
 
+class ReceivedHello(NamedTuple):
+    """A hello, and the time of its arrival in seconds on the monotonic clock."""
+
+    hello: Hello
+    time: float
+
+
 class Discovery(RaftBase):
     """The part of a member that sends and receives hello messages."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._hellos: dict[tuple[str, str], tuple[Hello, float]] = {}  # By (name, id), with the time of arrival.
+        self._hellos: dict[tuple[str, str], ReceivedHello] = {}  # By name and id.
         self._next_hello_at = 0.0
         super().__init__(*args, **kwargs)
 
@@ -61,7 +68,7 @@ class Discovery(RaftBase):
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
         cutoff = now() - max_age_seconds
-        return [hello for _, (hello, received_at) in sorted(self._hellos.items()) if received_at > cutoff]
+        return [received.hello for _, received in sorted(self._hellos.items()) if received.time > cutoff]
 
     def links(self) -> dict[str, Member]:
         """Return the nodes to which this one needs a connection, by name.
@@ -69,7 +76,7 @@ class Discovery(RaftBase):
         Learners need none to each other. Any node that describes itself as a voter may be the leader, even if an
         uncommitted entry in this log has removed it. A record without an address stands for the configured address.
         """
-        links = {name: each for name, each in self.peers.items() if self.is_voter or each.voter}
+        links = {name: member for name, member in self.peers.items() if self.is_voter or member.voter}
         if self.local_member is None:
             links = {name: Member(name, "") for name in self.configured_peers} | links
         version = self.membership.version if self.membership else 0
@@ -90,7 +97,9 @@ class Discovery(RaftBase):
         if now() < self._next_hello_at or self.has_fixed_voters:
             return
         self._next_hello_at = now() + (HELLO_SECONDS if self.local_member else JOINING_HELLO_SECONDS)
-        self._hellos = {key: each for key, each in self._hellos.items() if each[1] > now() - EXPIRY_SECONDS}
+
+        cutoff = now() - EXPIRY_SECONDS
+        self._hellos = {key: received for key, received in self._hellos.items() if received.time > cutoff}
         for name in sorted(node.id for node in self.connected_nodes):
             self._send_hello(name)
 
@@ -129,7 +138,7 @@ class Discovery(RaftBase):
     def _store_hello(self, hello: Hello) -> None:
         key = hello.member.name, hello.member.id
         if key in self._hellos or len(self._hellos) < 4 * MAX_MEMBERS:
-            self._hellos[key] = hello, now()
+            self._hellos[key] = ReceivedHello(hello, now())
 
     def _is_same_cluster(self, hello: Hello) -> bool:
         return self.membership is None or hello.cluster_id in {"", self.membership.cluster_id}

@@ -59,9 +59,8 @@ class Election(RaftBase):
         if message["term"] < self.term:
             self.send(node.id, {"type": "stale", "term": self.term})
         elif candidate_entry_id >= self._last_entry_id and not self.has_recent_leader:
-            self.send(
-                node.id, {"type": "pre_vote_granted", "term": message["term"], "last_log_index": candidate_entry_id[1]}
-            )
+            grant = {"type": "pre_vote_granted", "term": message["term"], "last_log_index": message["last_log_index"]}
+            self.send(node.id, grant)
             self._defer_election(node, has_newer_log=candidate_entry_id > self._last_entry_id)
 
     def on_pre_vote_granted(self, node: Node, message: Message) -> None:
@@ -100,9 +99,8 @@ class Election(RaftBase):
         """
         leaderless_period = (self.term, self._last_leader_contact)
         deadline = self.election_deadline
-        if leaderless_period != self._last_deferral and (
-            has_newer_log or deadline >= now() or node.id < self.local_name
-        ):
+        sender_goes_first = has_newer_log or deadline >= now() or node.id < self.local_name
+        if sender_goes_first and leaderless_period != self._last_deferral:
             self._last_deferral = leaderless_period
             delay = (1 + self._random_fraction()) * self._timing.election_min / 3
             self.election_deadline = max(deadline, now() + delay)
@@ -130,11 +128,14 @@ class Election(RaftBase):
         self._transferring = self.is_transfer_target
         if self._transferring or not self.other_voters:
             return True
-        term, index, last_term = key = (self.term, self.storage.last_index, self.storage[-1][2])
+
+        last_term, index = self._last_entry_id
+        key = (self.term, index, last_term)
         if key != self._pre_vote_key or now() - self._pre_vote_sent_at > self._timing.election_min / 2:
-            self._pre_vote_key, self._pre_vote_sent_at = key, now()
+            self._pre_vote_key = key
+            self._pre_vote_sent_at = now()
             self._pre_votes = set()
-            request = {"type": "pre_vote", "term": term, "last_log_index": index, "last_log_term": last_term}
+            request = {"type": "pre_vote", "term": self.term, "last_log_index": index, "last_log_term": last_term}
             for node in sorted(self.other_voters, key=lambda node: str(node.id)):
                 self.send(node.id, request | self.history())
         return self.is_majority(self._pre_votes)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Self
 
 from consensus.errors import InvalidCommand, LogError, LogFull, LogUnavailable, MemberHalted
-from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition
+from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition, leader_transitions
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
 from consensus.model.members import Member, Membership
@@ -29,6 +29,7 @@ from consensus.raft.identity import Fingerprint, Position, RaftIdentity
 from consensus.raft.inbox import RaftInbox
 from consensus.raft.node import RaftNode
 from consensus.raft.pysyncobj_pin import now
+from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.system import clock, entropy
 from consensus.transport.port import Transport
@@ -54,10 +55,6 @@ MembersCallback = Callable[[Mapping[str, Member], Membership | None], None]
 """Receives the nodes to which links are needed, and the committed membership. It runs on the Raft thread."""
 
 _logger = logging.getLogger(__name__)
-
-_LeadershipState = tuple[
-    int, str | None, LeaderProof | None, bool
-]  # (term, leader, leadership confirmation, has quorum)
 
 
 class RaftLog:
@@ -90,10 +87,10 @@ class RaftLog:
         self._catching_up: dict[str, int] = {}  # Used on the Raft thread. See `_update_catching_up`.
         self._commit = node.core.commit
         self._published_commit = self._commit  # Used on the Raft thread.
-        self._published_leadership: _LeadershipState = (0, None, None, True)  # Used on the Raft thread.
+        self._published_leadership = LeadershipState()  # Used on the Raft thread.
         self._leader_proof: LeaderProof | None = None
         self._quorum = True
-        self._counts = (0, 0, 0)  # Written on the Raft thread. See `_count_members`.
+        self._counts = MemberCounts()  # Written on the Raft thread.
         self._next_timing_update = 0.0
         self._last_step_at = clock.monotonic()  # Used on the Raft thread.
         self._batch_window_seconds = self._batch_window_end = 0.0
@@ -219,7 +216,7 @@ class RaftLog:
 
     async def compact(self, upto: int, *, keep_bytes: int = 0) -> None:
         """Delete whole segments of entries up to `upto`, but never the active segment (see `Log.compact`)."""
-        await self._call_on_raft_thread(lambda done: done(self._compact(upto, keep_bytes)))
+        await self._run_on_raft_thread(partial(self._compact, upto, keep_bytes))
 
     async def wait_snapshot_needed(self) -> str:
         """Wait until this member needs a snapshot, and return the name of the leader that should have one."""
@@ -242,19 +239,17 @@ class RaftLog:
 
     async def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if the log does not contain it."""
-        return await self._call_on_raft_thread(lambda done: done(self._node.core.storage.term(index) or 0)) or None
+        storage = self._node.core.storage
+        term = await self._call_on_raft_thread(lambda done: done(storage.term(index) or 0))
+        return term or None
 
     async def expect_snapshot(self, base: tuple[int, int]) -> None:
         """Record durably that a snapshot with this base is about to be installed."""
-        await self._call_on_raft_thread(
-            lambda done: done(_capture_error(lambda: self._node.core.storage.set_snapshot_base(base)))
-        )
+        await self._run_on_raft_thread(partial(self._node.core.storage.set_snapshot_base, base))
 
     async def apply_snapshot(self, base: tuple[int, int], membership: Membership | None = None) -> None:
         """Continue the log from a newly installed snapshot (see `SnapshotTarget.apply_snapshot`)."""
-        await self._call_on_raft_thread(
-            lambda done: done(_capture_error(lambda: self._node.apply_snapshot(*base, membership)))
-        )
+        await self._run_on_raft_thread(partial(self._node.apply_snapshot, *base, membership))
 
     async def transfer_leadership(self, peer: str | None = None) -> bool:
         """Start a leadership transfer to `peer` as soon as it has caught up, and return True.
@@ -292,6 +287,7 @@ class RaftLog:
         """The current status of the log."""
         core = self._node.core
         members, voters, tolerated_failures = self._counts
+        _, committed = self._published_members or ({}, None)
         return LogStatus(
             term=core.storage.getCurrentTerm(),  # Report the persisted term. Callers rely on it surviving a restart.
             leader=core.leader,
@@ -299,7 +295,7 @@ class RaftLog:
             first_index=min(core.storage.first_index, self._commit + 1),
             commit=self._commit,
             quorum=self._quorum,
-            joining=_joining(core, self._published_members[1] if self._published_members else None),
+            joining=describe_joining(core, committed),
             members=members,
             voters=voters,
             tolerated_failures=tolerated_failures,
@@ -331,7 +327,8 @@ class RaftLog:
         core = self._node.core
         renewed_for = core.term, self._commit, dict(core.positions)
         while True:
-            if (progress := (core.term, self._commit, dict(core.positions))) != renewed_for:
+            progress = core.term, self._commit, dict(core.positions)
+            if progress != renewed_for:
                 renewed_for = progress
                 await self._renew_fingerprint()
                 await asyncio.sleep(_FINGERPRINT_SECONDS)
@@ -364,6 +361,10 @@ class RaftLog:
             self._operations.append(lambda: operation(done))
         self._wake.set()
         return await future
+
+    async def _run_on_raft_thread(self, action: Callable[[], None]) -> None:
+        """Run `action` on the Raft thread. Its LogError is raised here."""
+        await self._call_on_raft_thread(lambda done: done(_capture_error(action)))
 
     def _check_usable(self) -> None:
         if self._closing.is_set():
@@ -418,7 +419,8 @@ class RaftLog:
         inbox_drained_at = now()
         previous_step_at = self._last_step_at
         self._last_step_at = clock.monotonic()
-        if (elapsed := self._last_step_at - previous_step_at) > _PAUSE_THRESHOLD_SECONDS:
+        elapsed = self._last_step_at - previous_step_at
+        if elapsed > _PAUSE_THRESHOLD_SECONDS:
             self._node.core.on_pause(elapsed)
         if not self._node.has_work:  # While the node has a backlog, leave messages in the bounded inbox.
             for peer, message in self._inbox.take():
@@ -478,44 +480,41 @@ class RaftLog:
             self._on_members(*members)
 
     def _publish_transitions(self) -> None:
-        previous = self._followed
-        self._followed = (self._node.core.term, self._node.core.followed_leader)
-        if previous != self._followed:
-            time_ms = clock.wall_ms()
-            old = previous[1]
-            new = self._followed[1]
-            changes = [Transition(time_ms, "leader_lost", old)] if old else []
-            changes += [Transition(time_ms, "leader_elected", new)] if new else []
+        old_term, old_leader = self._followed
+        term = self._node.core.term
+        leader = self._node.core.followed_leader
+        if (term, leader) != (old_term, old_leader):
+            self._followed = (term, leader)
+            changes = leader_transitions(clock.wall_ms(), old_leader, leader)
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.transitions.extend, changes)
 
     def _publish_leadership(self) -> None:
         core = self._node.core
-        state = _, _, leader_proof, quorum = core.term, core.leader, core.leader_proof, core.is_quorum_connected
+        state = LeadershipState(core.term, core.leader, core.leader_proof, core.is_quorum_connected)
         if state != self._published_leadership:
             self._published_leadership = state
             with contextlib.suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(partial(self._on_leadership_change, leader_proof, quorum=quorum))
+                self._loop.call_soon_threadsafe(
+                    partial(self._on_leadership_change, state.proof, quorum=state.has_quorum)
+                )
 
-    def _compact(self, upto: int, keep_bytes: int) -> int | LogError:
+    def _compact(self, upto: int, keep_bytes: int) -> None:
         storage = self._node.core.storage
         # Retain one committed entry. On startup the first entry is assumed to be committed, and it serves as the
         # previous entry in the log matching check.
         upto = min(upto, self._node.core.commit, storage.wal.last_index) - 1
         self._update_catching_up(upto)
 
-        def compact() -> None:
-            # New members cannot use entries from before the initial cluster version, so those are not retained.
-            has_old_start = not self._node.core.has_fixed_voters and storage.has_old_start
-            retained_bytes = 0 if has_old_start else keep_bytes
-            first_needed = min(self._catching_up.values(), default=upto + 1)
-            storage.wal.compact(first_needed - 1, keep_bytes=retained_bytes)
-            storage.wal.compact(upto, keep_bytes=retained_bytes + CATCH_UP_BYTES)
-            if has_old_start:
-                with contextlib.suppress(LogFull):
-                    storage.wal.end_segment()  # The next checkpoint can then delete it.
-
-        return _capture_error(compact)
+        # New members cannot use entries from before the initial cluster version, so those are not retained.
+        has_old_start = not self._node.core.has_fixed_voters and storage.has_old_start
+        retained_bytes = 0 if has_old_start else keep_bytes
+        first_needed = min(self._catching_up.values(), default=upto + 1)
+        storage.wal.compact(first_needed - 1, keep_bytes=retained_bytes)
+        storage.wal.compact(upto, keep_bytes=retained_bytes + CATCH_UP_BYTES)
+        if has_old_start:
+            with contextlib.suppress(LogFull):
+                storage.wal.end_segment()  # The next checkpoint can then delete it.
 
     def _update_catching_up(self, upto: int) -> None:
         """Record the match index of each connected follower that needed a snapshot and has not passed `upto` since.
@@ -523,12 +522,14 @@ class RaftLog:
         If the leader compacted the entries that follow the snapshot, the follower would need another one.
         """
         core = self._node.core
-        self._catching_up = {
-            node.id: match_index
-            for node, match_index in core.match_indexes.items()
-            if core.is_leader and node in core.connected_nodes and match_index <= upto
-            if node.id in self._catching_up or core.next_indexes[node] <= core.storage.first_index
-        }
+        catching_up = {}
+        for node, match_index in core.match_indexes.items():
+            if not core.is_leader or node not in core.connected_nodes or match_index > upto:
+                continue
+            needs_snapshot = core.next_indexes[node] <= core.storage.first_index
+            if needs_snapshot or node.id in self._catching_up:
+                catching_up[node.id] = match_index
+        self._catching_up = catching_up
 
     def _update_timing(self) -> None:
         """Periodically count the members, and adapt the Raft timeouts and the batching window to the round trips."""
@@ -536,34 +537,13 @@ class RaftLog:
         if current_time < self._next_timing_update:
             return
         self._next_timing_update = current_time + _TIMING_UPDATE_SECONDS
-        self._counts = _count_members(self._node.core)
+        self._counts = count_members(self._node.core)
         voters = [name for name, member in self._node.core.peers.items() if member.voter]
         round_trips = [seconds for seconds in map(self._transport.round_trip_seconds, voters) if seconds]
         self._node.core.set_timing(RaftTiming.for_round_trip(max(round_trips, default=0.0)))
-        self._batch_window_seconds = min(
-            _MAX_BATCH_WINDOW_SECONDS, min(round_trips, default=0.0) / _BATCH_WINDOW_DIVISOR
-        )
 
-
-def _count_members(core: RaftCore) -> tuple[int, int, int]:
-    """Return the values of `members`, `voters` and `tolerated_failures` in `LogStatus`."""
-    other_voters = [name for name, peer in core.peers.items() if peer.voter]
-    voters = len(other_voters) + core.is_voter
-    responding = 1 + sum(map(core.is_responding, other_voters)) if core.is_leader else 0
-    return len(core.peers) + (core.local_member is not None), voters, max(responding - voters // 2 - 1, 0)
-
-
-def _joining(core: RaftCore, committed: Membership | None) -> str:
-    """Return the value of `LogStatus.joining`."""
-    if core.has_fixed_voters:
-        return ""
-    member = committed.get(core.local_name) if committed else None
-    if member and member.id == core.identity.member.id:
-        return "this learner is catching up before it becomes a voter" if member.promote else ""
-    if not core.is_empty:
-        return "this node is receiving the log as a new member"
-    peers = ", ".join(core.configured_peers) or "any member"
-    return f"this node has no log, and is waiting to join the cluster through {peers}, which needs a quorum"
+        nearest_seconds = min(round_trips, default=0.0)
+        self._batch_window_seconds = min(_MAX_BATCH_WINDOW_SECONDS, nearest_seconds / _BATCH_WINDOW_DIVISOR)
 
 
 def _decode_committed(raw_entries: tuple[Entry, ...], after: int, commit: int) -> tuple[tuple[Entry, ...], int]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,6 +26,11 @@ _MAX_BATCHES_PER_PEER = 16  # Batches sent to one member before the leader moves
 _MAX_UNCONFIRMED_ROUNDS = 4096  # The number of rounds whose start times are kept.
 
 
+class _RoundStart(NamedTuple):
+    round: int
+    started_at: float
+
+
 class Leader(RaftBase):
     """The leader role.
 
@@ -37,8 +42,8 @@ class Leader(RaftBase):
     def __init__(self, *args: Any, boottime: Callable[[], float] = clock.boottime, **kwargs: Any) -> None:
         self.round = 0
         self._boottime = boottime
-        # (round, start time) of the latest confirmed round and of the unconfirmed rounds after it.
-        self._round_starts: deque[tuple[int, float]] = deque()
+        # The starts of the latest confirmed round and of the unconfirmed rounds after it.
+        self._round_starts: deque[_RoundStart] = deque()
         self._acked_round: dict[str, int] = {}
         self._confirmed_round = 0  # A confirmed round stays confirmed when a voter is added.
         self._message_number = 0  # Numbers the AppendEntries messages, across all followers.
@@ -112,12 +117,12 @@ class Leader(RaftBase):
         if not terms or terms[-1].term != self.term:
             start = TermStart(self.storage.last_index + 1, self.term, int(self._random_fraction() * 2**52))
             terms = (*terms, start)[-MAX_TERMS:]
-        entry_id = self.add(MEMBERSHIP + replace(membership, terms=terms).encode())
+        index, term = self.add(MEMBERSHIP + replace(membership, terms=terms).encode())
         self.update_membership()
         for name, member in self.peers.items():
             if name not in previous or previous[name].id != member.id:
-                self._reset_progress(name, entry_id[0])
-        return entry_id
+                self._reset_progress(name, index)
+        return index, term
 
     def broadcast(self) -> None:
         """Start a new round: send each follower its missing entries, or a heartbeat if it has them all."""
@@ -222,7 +227,7 @@ class Leader(RaftBase):
         self.next_heartbeat_at = now() + self._timing.heartbeat
         self.round += 1
         if len(self._round_starts) < _MAX_UNCONFIRMED_ROUNDS:
-            self._round_starts.append((self.round, self._boottime()))  # Record the time before any message is sent.
+            self._round_starts.append(_RoundStart(self.round, self._boottime()))  # This precedes the first message.
         self._prune_round_starts()
         for node in self._followers():
             self._replicate(node)
@@ -239,11 +244,14 @@ class Leader(RaftBase):
 
     def _prune_round_starts(self) -> None:
         """Discard the start times of the rounds before the latest confirmed round."""
-        while len(self._round_starts) > 1 and self.is_round_confirmed(self._round_starts[1][0]):
+        while len(self._round_starts) > 1 and self.is_round_confirmed(self._round_starts[1].round):
             self._round_starts.popleft()
-            self._confirmed_round = self._round_starts[0][0]
-        if self._round_starts and self._confirmed_round < (oldest := self._round_starts[0][0]):
-            self._confirmed_round = oldest if self.is_round_confirmed(oldest) else self._confirmed_round
+            self._confirmed_round = self._round_starts[0].round
+
+        if self._round_starts:
+            oldest = self._round_starts[0].round
+            if oldest > self._confirmed_round and self.is_round_confirmed(oldest):
+                self._confirmed_round = oldest
 
     def _replicate(self, node: Node, *, quiet: bool = False) -> None:
         """Send a follower as many of its missing entries as fit in the send queue, or a heartbeat."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,11 +41,20 @@ _MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
 _logger = logging.getLogger(__name__)
 
 
+class WantedChange(NamedTuple):
+    """The membership that the node `name` needs next, or else the reason why that node must wait."""
+
+    name: str
+    membership: Membership | None = None
+    reason: str = ""
+
+
 class MembershipChanges(Leader, Discovery):
     """The part of a member that changes the membership."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        self._committed_since = (-1, 0.0)  # The committed version, and when this member first saw it as the leader.
+        self._committed_version = -1
+        self._committed_at = 0.0  # When this member first saw that version as the leader.
         self._throttled_log = ThrottledLogger(_logger)
         super().__init__(*args, **kwargs)
 
@@ -78,12 +87,15 @@ class MembershipChanges(Leader, Discovery):
         if self.membership is None or not self.can_change_membership:
             return False
 
-        if self._committed_since[0] != self.membership.version:
-            self._committed_since = self.membership.version, now()
-        for name, change in self._wanted_changes(self.membership):
-            if reason := change if isinstance(change, str) else self._refusal(self.membership, change):
+        if self._committed_version != self.membership.version:
+            self._committed_version = self.membership.version
+            self._committed_at = now()
+
+        for name, change, waiting_for in self._wanted_changes(self.membership):
+            reason = self._refusal(self.membership, change) if change else waiting_for
+            if reason:
                 self._throttled_log.warning("membership_change_waiting", name, member=name, reason=reason)
-            elif isinstance(change, Membership):
+            elif change:
                 self.add_membership(replace(change, time_ms=clock.cluster_ms(), actor="system:membership"))
                 return True
         return False
@@ -91,7 +103,7 @@ class MembershipChanges(Leader, Discovery):
     def _refusal(self, old: Membership, new: Membership) -> str:
         if reason := change_refusal(old.members, new):
             return reason
-        voters = [each.name for each in new.voters]
+        voters = [voter.name for voter in new.voters]
         if self.local_name not in voters:
             return f"{self.local_name} is the leader: move the leadership to another voter first"
         for name in voters:
@@ -109,11 +121,11 @@ class MembershipChanges(Leader, Discovery):
         needed = max(self.storage.membership_index, self.commit - MAX_PROMOTION_LAG)
         return self.is_responding(name) and self.match_index(name) >= needed
 
-    def _wanted_changes(self, membership: Membership) -> Iterator[tuple[str, Membership | str]]:
-        """Yield the name of each node that needs a change, with that change or the reason why it must wait."""
+    def _wanted_changes(self, membership: Membership) -> Iterator[WantedChange]:
+        """Yield the next step for each node that is joining."""
         for member in membership.members:
             if member.promote and self._has_caught_up(member.name):
-                yield member.name, membership.with_member(replace(member, voter=True, promote=False))
+                yield WantedChange(member.name, membership.with_member(replace(member, voter=True, promote=False)))
         for hello in self._empty_nodes():
             name = hello.member.name
             member_id = hello.member.id
@@ -121,14 +133,16 @@ class MembershipChanges(Leader, Discovery):
             if membership.is_removed(member_id) or (existing and existing.id == member_id):
                 continue
             if hello.max_cluster_version < self.cluster_version():
-                yield name, f"its release does not support cluster version {self.cluster_version()}"
+                yield WantedChange(
+                    name, reason=f"its release does not support cluster version {self.cluster_version()}"
+                )
             elif existing is None:
-                if not membership.last_removed(name) or now() - self._committed_since[1] >= NAME_REUSE_SECONDS:
-                    yield name, membership.with_member(new_member(membership, hello))
+                if not membership.last_removed(name) or now() - self._committed_at >= NAME_REUSE_SECONDS:
+                    yield WantedChange(name, membership.with_member(new_member(membership, hello)))
             elif name == self.local_name or self.is_responding(name):
-                yield name, "another node with this name is a running member"
+                yield WantedChange(name, reason="another node with this name is a running member")
             elif self.silent_seconds(name) >= REPLACE_AFTER_SECONDS:
-                yield name, membership.without(name, replaced=True)
+                yield WantedChange(name, membership.without(name, replaced=True))
 
     def _empty_nodes(self) -> list[Hello]:
         return [hello for hello in self.recent_hellos(_MAX_HELLO_AGE_SECONDS) if hello.is_empty]
@@ -138,14 +152,15 @@ class MembershipChanges(Leader, Discovery):
 
         A replacement of this node never gets here, because its peers are either unreachable or not empty.
         """
-        if self.identity.bootstrap != self.local_name or not all(each.is_empty for each in self.recent_hellos()):
+        if self.identity.bootstrap != self.local_name or not all(hello.is_empty for hello in self.recent_hellos()):
             return False
-        agreeing = {each.member.name: each for each in self._empty_nodes() if each.bootstrap == self.local_name}
+        agreeing = {hello.member.name: hello for hello in self._empty_nodes() if hello.bootstrap == self.local_name}
         if not agreeing.keys() >= set(self.configured_peers):
             return False
-        first = replace(self.identity.member, voter=True)
-        membership = Membership(self._random_id() + self._random_id(), 1, (first,), time_ms=clock.cluster_ms())
-        membership = replace(membership, etcd=self.identity.etcd)
+
+        founder = replace(self.identity.member, voter=True)
+        cluster_id = self._random_id() + self._random_id()
+        membership = Membership(cluster_id, 1, (founder,), time_ms=clock.cluster_ms(), etcd=self.identity.etcd)
         for name in self.configured_peers:
             membership = membership.with_member(new_member(membership, agreeing[name]))
         self.storage.add(FIRST_MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
@@ -163,13 +178,15 @@ def new_member(membership: Membership, hello: Hello) -> Member:
     described = hello.member
     previous = membership.last_removed(hello.member.name)
     addresses = described.raft_address, described.peer_address
-    voters = sum(each.voter or each.promote for each in membership.members)
+    voters = sum(member.voter or member.promote for member in membership.members)
     promote = hello.role == "voter" or (hello.role == "auto" and voters < DEFAULT_VOTERS)
     lease = True
     if previous and previous.replaced:
         promote = previous.member.voter or previous.member.promote
         lease = previous.member.lease
-    moved = previous is not None and (
-        previous.member.moved or addresses != (previous.member.raft_address, previous.member.peer_address)
-    )
+
+    moved = False
+    if previous:
+        previous_addresses = previous.member.raft_address, previous.member.peer_address
+        moved = previous.member.moved or addresses != previous_addresses
     return Member(described.name, described.id, described.region, *addresses, promote=promote, lease=lease, moved=moved)

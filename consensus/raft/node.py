@@ -232,9 +232,8 @@ class RaftNode:
         read = _PendingRead(done, now() + REQUEST_TIMEOUT_SECONDS, core.round + 1, requester=requester)
         if not core.has_committed_in_term:
             read.round = core.round
-        elif core.is_round_confirmed(
-            read.round, requester
-        ):  # With three members, the leader and the requester are a majority.
+        elif core.is_round_confirmed(read.round, requester):
+            # With three members, the leader and the requester are a majority.
             done(core.commit)
             return
         else:
@@ -273,11 +272,9 @@ class RaftNode:
         reply: Message = {"type": "proposed", "term": self.core.term, "request": request_id, "index": 0}
         if type(payload) is not bytes:
             raise ValueError("the proposal's payload is not a byte string")
-        if (
-            self.core.accepts_proposals
-            and self._pending_count < MAX_PENDING
-            and self.core.is_from_member(peer, message)
-        ):
+
+        has_capacity = self.core.accepts_proposals and self._pending_count < MAX_PENDING
+        if has_capacity and self.core.is_from_member(peer, message):
             try:
                 is_change = message["type"] == "change_membership"
                 reply["index"], reply["term"] = self._append(Membership.decode(payload) if is_change else payload)
@@ -291,7 +288,9 @@ class RaftNode:
         waiter = self._forwarded_proposals.get(message["request"])
         if waiter is None or waiter.leader != peer:
             return
-        waiter.term, index = int(message["term"]), int(message["index"])
+
+        index = int(message["index"])
+        waiter.term = int(message["term"])
         del self._forwarded_proposals[message["request"]]
         if "refused" in message:
             waiter.done(MembershipRefused(str(message["refused"])))
@@ -386,9 +385,12 @@ class RaftNode:
     def _fail_matching(self, matches: Callable[[_PendingRequest], bool], reason: str) -> None:
         pending: tuple[dict[int, _PendingRequest], ...] = (self._forwarded_proposals, self._forwarded_reads)
         for requests in pending:
-            for request_id in [request_id for request_id, waiter in requests.items() if matches(waiter)]:
+            failed_ids = [request_id for request_id, waiter in requests.items() if matches(waiter)]
+            for request_id in failed_ids:
                 requests.pop(request_id).done(LogUnavailable(reason))
-        for index in [index for index, waiter in self._awaiting_commit.items() if any(map(matches, waiter))]:
+
+        failed_indexes = [index for index, waiters in self._awaiting_commit.items() if any(map(matches, waiters))]
+        for index in failed_indexes:
             for waiter in self._awaiting_commit.pop(index):
                 waiter.done(LogUnavailable(reason))
 

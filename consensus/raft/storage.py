@@ -163,7 +163,7 @@ class RaftStorage:
 
     def recent(self, start: int, stop: int) -> tuple[Entry, ...]:
         """Return the cached entries with `start` <= index < `stop`, encoded as in the write-ahead log."""
-        oldest = self._recent[0][1] if self._recent else self.last_index + 1
+        oldest = self._oldest_cached_index()
         entries = self._recent[max(start, oldest) - oldest : max(0, stop - oldest)]
         return tuple(Entry(index, _TERM.pack(term) + command) for command, index, term in entries)
 
@@ -272,8 +272,14 @@ class RaftStorage:
         """
         self._hard_state.set_snapshot_base(base)
 
+    def _oldest_cached_index(self) -> int:
+        if not self._recent:
+            return self.last_index + 1
+        _, index, _ = self._recent[0]
+        return index
+
     def _entry(self, index: int) -> RaftEntry:
-        oldest = self._recent[0][1] if self._recent else self.last_index + 1
+        oldest = self._oldest_cached_index()
         if index >= oldest:
             return self._recent[index - oldest]
         return self._read(index, index + 1)[0]
@@ -286,7 +292,7 @@ class RaftStorage:
         stop = min(stop, self.last_index + 1)
         if start >= stop:
             return []
-        oldest = self._recent[0][1] if self._recent else self.last_index + 1
+        oldest = self._oldest_cached_index()
         if start >= oldest:
             return self._recent[start - oldest : stop - oldest]
         return self._read(start, stop)
@@ -301,11 +307,11 @@ class RaftStorage:
         return entries
 
     def _cache_entry(self, entry: RaftEntry) -> None:
-        _, index, term = entry
+        command, index, term = entry
         if not self._term_starts or self._term_starts[-1][1] != term:
             self._term_starts.append((index, term))
         self._recent.append(entry)
-        self._recent_bytes += len(entry[0]) + _OVERHEAD_BYTES
+        self._recent_bytes += len(command) + _OVERHEAD_BYTES
 
     def _drop_cached_after(self, after: int) -> None:
         while self._recent and self._recent[-1][1] > after:
@@ -344,11 +350,11 @@ class RaftStorage:
         last_index = self.wal.last_index
         if first_index <= last_index:
             (newest,) = self._read(last_index, last_index + 1)
-            oldest = self._read(first_index, first_index + 1)[0][2]
-            self._term_starts = [
-                (first_index, oldest),
-                *self._find_term_starts(first_index, oldest, last_index, newest[2]),
-            ]
+            (oldest,) = self._read(first_index, first_index + 1)
+            _, _, first_term = oldest
+            _, _, last_term = newest
+            later_starts = self._find_term_starts(first_index, first_term, last_index, last_term)
+            self._term_starts = [(first_index, first_term), *later_starts]
             self._cache_entry(newest)
 
     def _find_term_starts(self, low: int, low_term: int, high: int, high_term: int) -> list[tuple[int, int]]:
@@ -361,7 +367,7 @@ class RaftStorage:
         if low + 1 == high:
             return [(high, high_term)]
         middle = (low + high) // 2
-        term = self._read(middle, middle + 1)[0][2]
+        _, _, term = self._read(middle, middle + 1)[0]
         return [
             *self._find_term_starts(low, low_term, middle, term),
             *self._find_term_starts(middle, term, high, high_term),

@@ -100,11 +100,9 @@ class PartialSnapshot:
         self._metadata.verify_chunk(self._offset, chunk)
         try:
             check_free_space(self._directory, len(chunk), self._free_bytes)
-            remaining = memoryview(chunk)
-            while remaining:
-                remaining = remaining[
-                    os.pwrite(self._descriptor, remaining, self._offset + len(chunk) - len(remaining)) :
-                ]
+            written = 0
+            while written < len(chunk):
+                written += os.pwrite(self._descriptor, memoryview(chunk)[written:], self._offset + written)
             if (self._offset + len(chunk)) % disk.WRITEBACK_CHUNK_BYTES == 0:
                 disk.writeback(self._descriptor)
         except OSError as error:

@@ -182,7 +182,8 @@ class SnapshotFetcher:
             progressed = self._partial.offset > 0 and before != (self._partial.name, self._partial.offset)
             stalled_attempts = 0 if progressed else stalled_attempts + 1
             if stalled_attempts:
-                sender += stalled_attempts % _SAME_SENDER_ATTEMPTS == 0 or not self._partial.offset
+                if stalled_attempts % _SAME_SENDER_ATTEMPTS == 0 or not self._partial.offset:
+                    sender += 1
                 backoff = backoff_seconds(stalled_attempts, _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
                 self._cancelled.wait(max(0.0, min(backoff, deadline - clock.monotonic())))
             self._raise_if_cancelled()

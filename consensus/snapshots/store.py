@@ -54,9 +54,7 @@ class SnapshotStore:
         # The previous process may have been killed between its last rename and the fsync. Make that rename durable
         # before removing older snapshots.
         disk.sync_directory(directory)
-        snapshots = [
-            metadata for path in directory.glob(f"*{META_SUFFIX}") if (metadata := _read_metadata(path)) is not None
-        ]
+        snapshots = filter(None, map(_read_metadata, directory.glob(f"*{META_SUFFIX}")))
         newest = max(snapshots, key=lambda metadata: metadata.applied, default=None)
         _remove_all_but(directory, newest)
         return cls(directory, free_bytes, newest)
@@ -257,7 +255,10 @@ def _read_metadata(path: Path) -> SnapshotMeta | None:
 
 
 def _remove_all_but(directory: Path, retained: SnapshotMeta | None, *names: str) -> None:
-    keep = {*names, *(f"{retained.name}{suffix}" for suffix in (DATABASE_SUFFIX, META_SUFFIX) if retained is not None)}
+    keep = set(names)
+    if retained is not None:
+        keep |= {f"{retained.name}{DATABASE_SUFFIX}", f"{retained.name}{META_SUFFIX}"}
+
     # Remove metadata files first, because a database file without one is recognized as a leftover.
     for path in sorted(directory.iterdir(), key=lambda path: path.suffix):
         if path.name not in keep:

@@ -161,7 +161,10 @@ class GrpcTransport:
             maximum_concurrent_rpcs=MAX_MEMBERS * MAX_STREAMS_PER_PEER + MAX_OTHER_SERVICE_CALLS,
         )
         self._heartbeat_thread = threading.Thread(target=self._heartbeat_loop, name="raft-heartbeat", daemon=True)
-        self.address = f"{address.rpartition(':')[0]}:{_listen(self._server, address, lambda: self.credentials)}"
+
+        host, _, _ = address.rpartition(":")
+        port = _listen(self._server, address, lambda: self.credentials)
+        self.address = f"{host}:{port}"
 
     def start(self, receive: ReceiveCallback, on_link_change: LinkCallback) -> None:
         """Start serving and connecting to the peers (see `Transport.start`). Call this only once."""

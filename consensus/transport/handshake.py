@@ -71,11 +71,14 @@ def member_from_certificate(names: Iterable[bytes], cluster_id: str) -> str:
         StreamRejected: the names do not include exactly one member name, or it belongs to another cluster.
     """
     member_names = [name.decode("ascii", "replace") for name in names if name.endswith(SUFFIX.encode())]
-    if len(member_names) != 1 or not (match := _NAME.fullmatch(member_names[0])):
+    match = _NAME.fullmatch(member_names[0]) if len(member_names) == 1 else None
+    if match is None:
         raise StreamRejected(RejectReason.NO_IDENTITY, "the certificate does not name exactly one member")
-    if match[2] != cluster_id:
+
+    member, member_cluster_id = match.groups()
+    if member_cluster_id != cluster_id:
         raise StreamRejected(RejectReason.OTHER_CLUSTER, "the certificate belongs to another cluster")
-    return match[1]
+    return member
 
 
 @dataclass(frozen=True, slots=True)

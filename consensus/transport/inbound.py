@@ -250,7 +250,7 @@ class InboundStreams:
             if self._receive is None:
                 raise StreamRejected(RejectReason.CLOSED, "this member is shutting down")
             if len(self._peer_streams) >= _MAX_PEERS:
-                self._peer_streams = {key: each for key, each in self._peer_streams.items() if not each.is_idle}
+                self._peer_streams = {key: stream for key, stream in self._peer_streams.items() if not stream.is_idle}
             peer_stream = self._peer_streams.setdefault((caller.name, caller.member_id), PeerStream())
             peer_stream.attach(handshake, context)
             return peer_stream, self._receive

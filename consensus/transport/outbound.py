@@ -36,9 +36,8 @@ QUEUE_MESSAGES = 8192
 MIN_BACKOFF_SECONDS = 0.05
 MAX_BACKOFF_SECONDS = 1.0
 DEAD_HEARTBEATS = 4  # The link is down after this many heartbeat intervals without a reply.
-CONNECT_TIMEOUT_HEARTBEATS = (
-    6  # Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips.
-)
+# Heartbeat intervals allowed for DNS, TCP, TLS and the handshake, which take four round trips.
+CONNECT_TIMEOUT_HEARTBEATS = 6
 
 HEARTBEAT_BYTES = 1024 * 1024
 
@@ -108,7 +107,10 @@ class _Attempt:
         delay = self._delay()
         if delay in (0, CUT):
             return delay
-        return 0.0 if self._needs_ping() else self._queue[0][0] + delay - clock.monotonic()
+        if self._needs_ping():
+            return 0.0
+        queued_at, _ = self._queue[0]
+        return queued_at + delay - clock.monotonic()
 
     def _needs_ping(self) -> bool:
         return self._ping_due or self._bytes_since_ping >= HEARTBEAT_BYTES
@@ -217,7 +219,8 @@ class OutboundLink:
         """Send a heartbeat if one is due, and end the stream if the peer has stopped replying."""
         attempt = self._attempt
         heartbeat = self._config.heartbeat_seconds
-        if now - attempt.last_reply_at > heartbeat * (DEAD_HEARTBEATS if attempt.up else CONNECT_TIMEOUT_HEARTBEATS):
+        allowed_heartbeats = DEAD_HEARTBEATS if attempt.up else CONNECT_TIMEOUT_HEARTBEATS
+        if now - attempt.last_reply_at > heartbeat * allowed_heartbeats:
             attempt.timed_out = True
             self._mark_down(attempt)
         elif attempt.up and now - self._last_ping_at >= heartbeat * 0.9:

@@ -95,7 +95,7 @@ _original_on_start = SimulatedMetadataServer.on_start
 _WAIT_FOR_STABLE = "await self._return_once_stable(result, ReadMode.LEASE, _new_wait_limit())"
 _HAS_LEASE = "clock.boottime() < before.lease_until"
 _LEASE_END = "min(before.lease_until, after.lease_until)"
-_LEASE_SECONDS = "self._duration - (now - self._applied_proof[0])"
+_LEASE_SECONDS = "self._duration - (now - self._applied_proof.confirmed_at)"
 _KEEP_STATE_OF_EARLIER_INCARNATION = edited(
     Grantor,
     "_record_request",
@@ -204,7 +204,9 @@ RULES: dict[str, RuleMutation] = {
         ETCD,
         "partitioned_leader",
         1,
-        _edit(Grantor, "_lease_seconds", "proof[0])", "proof[0]) * (request.node != self._local_name)"),
+        _edit(
+            Grantor, "_lease_seconds", "proof.confirmed_at)", "proof.confirmed_at) * (request.node != self._local_name)"
+        ),
     ),
     "rule 4: a lease counts from its request": RuleMutation(
         RAFT, "late_grant", 1, _edit(LeaseHolder, "on_grant", "requested_at + grant", "now + grant")

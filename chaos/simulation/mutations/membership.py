@@ -67,7 +67,7 @@ MEMBERSHIP_GUARDS: dict[str, tuple[Edit, ...]] = {
     ),
     "a snapshot sets the membership": ((RaftStorage, "apply_snapshot", "[(base, membership)]", "self._memberships"),),
     "bootstrap needs all peers to be empty": (
-        (MembershipChanges, "_bootstrap", " or not all(each.is_empty for each in self.recent_hellos())", ""),
+        (MembershipChanges, "_bootstrap", " or not all(hello.is_empty for hello in self.recent_hellos())", ""),
         (MembershipChanges, "_bootstrap", "self._empty_nodes()", "self.recent_hellos()"),
     ),
 }

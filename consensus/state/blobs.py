@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, StoreId
@@ -26,6 +28,12 @@ from consensus.state.context import (
 from consensus.state.events import EventType
 
 
+class _KnownBlob(NamedTuple):
+    id: int
+    size_bytes: int
+    mod_index: int
+
+
 def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     """Record that a store has the blobs, and link them to the repository.
 
@@ -40,16 +48,16 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     for blob in command.blobs:
         if sizes.setdefault(blob.digest.packed, blob.size_bytes) != blob.size_bytes:
             return ctx.rejected(ResultReason.SIZE_MISMATCH, [blob.digest], mod_index=0)
-    query = "SELECT digest, id, size_bytes, mod_index FROM blobs WHERE digest IN"
-    known = {digest: row for digest, *row in select_in(ctx.connection, query, (), list(sizes))}
-    mismatched = [digest for digest in sizes if digest in known and known[digest][1] != sizes[digest]]
+
+    known = _find_blobs(ctx, list(sizes))
+    mismatched = [digest for digest in sizes if digest in known and known[digest].size_bytes != sizes[digest]]
     if mismatched:
-        mod_index = max(known[digest][2] for digest in mismatched)
+        mod_index = max(known[digest].mod_index for digest in mismatched)
         return ctx.rejected(ResultReason.SIZE_MISMATCH, list(map(Digest.from_bytes, mismatched)), mod_index=mod_index)
-    blobs = [known[digest][0] if digest in known else _add_blob(ctx, digest, sizes[digest]) for digest in sizes]
+    blobs = [known[digest].id if digest in known else _add_blob(ctx, digest, sizes[digest]) for digest in sizes]
     part_updates = [(blob.parts, ctx.index, blob.digest.packed) for blob in command.blobs if blob.parts]
     ctx.write_many("UPDATE blobs SET parts = ?, mod_index = ? WHERE digest = ? AND parts = x''", part_updates)
-    _add_location(ctx, command.store, blobs, [blob for blob, *_ in known.values()])
+    _add_location(ctx, command.store, blobs, [blob.id for blob in known.values()])
     repository = get_or_create_repository(ctx, command.repository)
     before = ctx.connection.total_changes
     ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, blob, ctx.index) for blob in blobs])
@@ -107,24 +115,31 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
     )
     if link is None:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=ctx.index)
+
+    blob, link_mod_index = link
     referencing = ctx.rows(
         "SELECT c.digest, m.mod_index FROM manifest_blobs n CROSS JOIN contents c ON c.id = n.content"
         " CROSS JOIN manifests m ON m.content = n.content AND m.repository = n.repository"
         " WHERE n.repository = ? AND n.blob = ? ORDER BY n.content LIMIT ?",
         repository,
-        link[0],
+        blob,
         MAX_RESULT_DIGESTS,
     )
     if referencing:
-        mod_index = max(link[1], *(mod_index for _, mod_index in referencing))
+        mod_index = max(link_mod_index, *(mod_index for _, mod_index in referencing))
         return ctx.rejected(
             ResultReason.BLOB_IN_USE, [Digest.from_bytes(digest) for digest, _ in referencing], mod_index=mod_index
         )
-    ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, link[0])
-    gc.unmark(ctx, repository, [link[0]])
+    ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
+    gc.unmark(ctx, repository, [blob])
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)
     events.record(ctx, EventType.BLOB_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)
+
+
+def _find_blobs(ctx: ApplyContext, packed_digests: list[bytes]) -> dict[bytes, _KnownBlob]:
+    query = "SELECT digest, id, size_bytes, mod_index FROM blobs WHERE digest IN"
+    return {packed: _KnownBlob(*columns) for packed, *columns in select_in(ctx.connection, query, (), packed_digests)}
 
 
 def _add_blob(ctx: ApplyContext, digest: bytes, size_bytes: int) -> int:

@@ -47,11 +47,16 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     """Store the membership in a membership entry, and record an event for each member that has changed."""
     old = stored_membership(ctx.connection)
     new = Membership.decode(payload)
-    ctx.proposed_ms, ctx.actor, ctx.region = min(new.time_ms, MAX_TIME_MS), Actor(new.actor), ""
+    ctx.proposed_ms = min(new.time_ms, MAX_TIME_MS)
+    ctx.actor = Actor(new.actor)
+    ctx.region = ""
+
     row = (MEMBERSHIP_KIND, "cluster", payload, ctx.index, "", ctx.proposed_ms, new.actor)
     ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
     ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", MEMBERSHIP_KIND, ctx.index, ctx.proposed_ms)
-    before, after = ({each.id: each for each in group} for group in (old.members if old else (), new.members))
+
+    before = {member.id: member for member in old.members} if old else {}
+    after = {member.id: member for member in new.members}
     for member in before.values():
         if member.id not in after:
             _record(ctx, EventType.MEMBER_REMOVED, member)
@@ -64,8 +69,11 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
 
 
 def _record(ctx: ApplyContext, event_type: EventType, member: Member) -> None:
-    flags = ("" if member.lease else ", without a read lease") + (", leaving" if member.leaving else "")
-    detail = f"{member.role} {member.id} in {member.region} at {member.raft_address}{flags}"
+    detail = f"{member.role} {member.id} in {member.region} at {member.raft_address}"
+    if not member.lease:
+        detail += ", without a read lease"
+    if member.leaving:
+        detail += ", leaving"
     events.record(ctx, event_type, resource=f"Member/{member.name}", detail=detail)
 
 

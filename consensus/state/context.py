@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
@@ -17,7 +17,38 @@ IN_CHUNK_SIZE = 100  # Values per IN (...) clause. This bounds the length and th
 
 T = TypeVar("T")
 ResourceRows = list[tuple[str, str, bytes]]  # The kind, name and JSON spec of each resource.
-CompiledCache = dict[object, tuple[int, Any]]  # Maps kinds and a function to a mod index and the function's result.
+
+
+class LastEvent(NamedTuple):
+    """The cursor, the Unix time and the chain hash of the newest event."""
+
+    cursor: int
+    time_ms: int
+    hash: bytes
+
+
+class StoredRepository(NamedTuple):
+    """A repository, and the id by which other tables refer to it."""
+
+    id: int
+    name: RepositoryName
+
+
+class StoredContent(NamedTuple):
+    """The row of `contents` that holds the bytes of a manifest."""
+
+    id: int
+    size_bytes: int
+
+
+class CompiledResources(NamedTuple):
+    """The result of a function of some kinds of resources, and the mod index of those kinds at that time."""
+
+    mod_index: int
+    value: Any
+
+
+CompiledCache = dict[object, CompiledResources]  # The key consists of the kinds and the function.
 
 
 class ApplyContext:
@@ -42,7 +73,7 @@ class ApplyContext:
         self.actor = SYSTEM
         self.region = ""
         self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
-        self.last_event: tuple[int, int, bytes] | None = None  # Its cursor, time and hash, once they have been read.
+        self.last_event: LastEvent | None = None  # It is cached here once it has been read.
         self.enforces_tag_rules = False  # Whether `tags.write_tag` enforces the rules for the current command.
 
     def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
@@ -50,10 +81,10 @@ class ApplyContext:
         changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
         mod_index = max((index for (index,) in changes), default=0)
         cached = self._cache.get((kinds, build))
-        if cached is None or cached[0] != mod_index:
+        if cached is None or cached.mod_index != mod_index:
             rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
-            cached = self._cache[kinds, build] = mod_index, build([*rows])
-        result: T = cached[1]
+            cached = self._cache[kinds, build] = CompiledResources(mod_index, build(list(rows)))
+        result: T = cached.value
         return result
 
     def rules(self) -> Rules:
@@ -109,8 +140,19 @@ class ApplyContext:
 
 def find_repository(ctx: ApplyContext, name: RepositoryName) -> int | None:
     """Return the id of a repository, or None if it does not exist."""
-    row = ctx.row("SELECT id FROM repositories WHERE name = ?", name.value)
+    return repository_id_of(ctx.connection, name.value)
+
+
+def repository_id_of(connection: sqlite3.Connection, name: str) -> int | None:
+    """Return the id of a repository, or None. Unlike `find_repository`, this also works in a read transaction."""
+    row = connection.execute("SELECT id FROM repositories WHERE name = ?", (name,)).fetchone()
     return row[0] if row else None
+
+
+def repository_by_id(ctx: ApplyContext, repository_id: int) -> StoredRepository:
+    """Return a repository that exists."""
+    (name,) = ctx.row("SELECT name FROM repositories WHERE id = ?", repository_id)
+    return StoredRepository(repository_id, RepositoryName(name))
 
 
 def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
@@ -128,10 +170,10 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     return repository_id
 
 
-def find_content(ctx: ApplyContext, digest: Digest) -> tuple[int, int] | None:
+def find_content(ctx: ApplyContext, digest: Digest) -> StoredContent | None:
     """Return the id and size of a stored manifest's content, or None if it is not stored."""
-    row: tuple[int, int] | None = ctx.row("SELECT id, size_bytes FROM contents WHERE digest = ?", digest.packed)
-    return row
+    row = ctx.row("SELECT id, size_bytes FROM contents WHERE digest = ?", digest.packed)
+    return StoredContent(*row) if row else None
 
 
 def select_in(

@@ -19,7 +19,7 @@ import msgspec
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
-from consensus.state.context import ApplyContext
+from consensus.state.context import ApplyContext, LastEvent
 from consensus.state.view import ReadTxn
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
@@ -94,6 +94,13 @@ class Event(NamedTuple):
     hash: bytes
 
 
+class EventTime(NamedTuple):
+    """The cursor and the Unix time of an event."""
+
+    cursor: int
+    time_ms: int
+
+
 class EventBatch(NamedTuple):
     """Events in order, the cursor from which to continue, and whether the table has rows beyond that cursor."""
 
@@ -113,7 +120,7 @@ def event_time(ctx: ApplyContext) -> int:
     This is the proposer's `clock.cluster_ms`, moved up to the previous event if that is slightly later. Times therefore
     decrease only if the majority's clocks are set back, and the correction of a fast clock then takes effect at once.
     """
-    previous_ms = last_event(ctx)[1]
+    previous_ms = last_event(ctx).time_ms
     return previous_ms if 0 < previous_ms - ctx.proposed_ms <= _MAX_ADJUSTMENT_MS else ctx.proposed_ms
 
 
@@ -137,7 +144,7 @@ def record(
     event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail))
     packed = (digest.packed if digest else b"", previous.packed if previous else b"")
     ctx.write(_INSERT, *head_fields, *packed, resource, detail, event_hash)
-    ctx.last_event = cursor, time_ms, event_hash
+    ctx.last_event = LastEvent(cursor, time_ms, event_hash)
 
 
 def anchor(txn: ReadTxn) -> Event:
@@ -181,9 +188,11 @@ def read_events(
     upto = min(latest, after + (MAX_SCANNED if is_filtered else limit))
     if is_filtered:
         rows = txn.rows(_CANDIDATES, after, upto, globs.literal_prefix(repositories), globs.literal_prefix(types))
-        rows = [row for row in rows if is_visible(row[1])] if is_visible else rows
+        if is_visible:
+            rows = [(cursor, name, type_) for cursor, name, type_ in rows if is_visible(name)]
         selected = [cursor for cursor, name, type_ in rows if _matches(repositories, name) and _matches(types, type_)]
-        upto = selected[limit - 1] if len(selected) > limit else upto
+        if len(selected) > limit:
+            upto = selected[limit - 1]
         found = txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])
     else:
         found = txn.rows(f"{_SELECT} WHERE cursor > ? AND cursor <= ?", after, upto)
@@ -213,14 +222,18 @@ def recent_events(
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
     for _ in range(10):
         start = max(oldest, upto - MAX_SCANNED)
-        rows = sorted(msgspec.json.decode(txn.rows(_CANDIDATES_AS_JSON, start, upto, *filters)[0][0]), reverse=True)
+        ((encoded,),) = txn.rows(_CANDIDATES_AS_JSON, start, upto, *filters)
+        rows = sorted(msgspec.json.decode(encoded), reverse=True)
         matches = (cursor for cursor, name, type_ in rows if is_wanted(name) and _matches(types, type_))
         selected += islice(matches, limit + 1)
         upto = start
         if len(selected) > limit or upto == oldest:
             break
     found = sorted(map(_event, txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])), reverse=True)
-    return found, selected[limit - 1] if len(selected) > limit else upto + 1 if upto > oldest else None
+    if len(selected) > limit:
+        return found, selected[limit - 1]
+    next_before = upto + 1 if upto > oldest else None
+    return found, next_before
 
 
 def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:
@@ -229,10 +242,10 @@ def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, lim
         f"{_SELECT} WHERE repository = ? AND tag = ? AND tag <> '' AND type GLOB 'tag.*' AND cursor > ? AND cursor < ?"
         " ORDER BY cursor DESC LIMIT ?"
     )
-    end = latest_cursor(txn) + 1
-    return [
-        *map(_event, txn.rows(query, repository, tag, anchor(txn).cursor, end if before is None else before, limit))
-    ]
+    latest = latest_cursor(txn)  # This also records the mod index of the result.
+    end = latest + 1 if before is None else before
+    rows = txn.rows(query, repository, tag, anchor(txn).cursor, end, limit)
+    return [_event(row) for row in rows]
 
 
 def cursor_at(txn: ReadTxn, time_ms: int, now_ms: int) -> int:
@@ -282,9 +295,10 @@ def targets_at(txn: ReadTxn, repository: str, cursor: int) -> dict[str, Digest |
     return {tag: Digest.from_bytes(previous) if previous else None for tag, previous, _ in rows}
 
 
-def event_times(txn: ReadTxn, after: int, limit: int) -> list[tuple[int, int]]:
+def event_times(txn: ReadTxn, after: int, limit: int) -> list[EventTime]:
     """Return the cursor and the time of up to `limit` events that follow the cursor `after`."""
-    return txn.query("SELECT cursor, time_ms FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?", after, limit)
+    rows = txn.query("SELECT cursor, time_ms FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?", after, limit)
+    return [EventTime(*row) for row in rows]
 
 
 def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
@@ -293,11 +307,11 @@ def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
     return rows[0][0] if rows else None
 
 
-def last_event(ctx: ApplyContext) -> tuple[int, int, bytes]:
+def last_event(ctx: ApplyContext) -> LastEvent:
     """Return the cursor, the time and the hash of the newest event."""
-    last = ctx.last_event or ctx.row("SELECT cursor, time_ms, hash FROM events ORDER BY cursor DESC LIMIT 1")
-    ctx.last_event = last
-    return last
+    if ctx.last_event is None:
+        ctx.last_event = LastEvent(*ctx.row("SELECT cursor, time_ms, hash FROM events ORDER BY cursor DESC LIMIT 1"))
+    return ctx.last_event
 
 
 def _matches(pattern: str, text: str) -> bool:
@@ -306,5 +320,8 @@ def _matches(pattern: str, text: str) -> bool:
 
 def _event(row: Sequence[object]) -> Event:
     event = Event._make(row)
-    digest, previous = (str(Digest.from_bytes(each)) if isinstance(each, bytes) and each else "" for each in row[9:11])
-    return event._replace(digest=digest, previous=previous)
+    return event._replace(digest=_unpack_digest(event.digest), previous=_unpack_digest(event.previous))
+
+
+def _unpack_digest(packed: object) -> str:
+    return str(Digest.from_bytes(packed)) if isinstance(packed, bytes) and packed else ""

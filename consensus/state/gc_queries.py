@@ -29,6 +29,14 @@ class RecordedBlob(NamedTuple):
     in_store: bool
 
 
+class MarkedBlob(NamedTuple):
+    """A blob that is marked for garbage collection in a repository."""
+
+    cursor: LinkCursor
+    repository: RepositoryName
+    digest: Digest
+
+
 class LinkedBlob(NamedTuple):
     """A blob that has been linked to a repository since entry `mod_index`.
 
@@ -66,7 +74,11 @@ def orphaned_blobs(txn: ReadTxn, store: StoreId, after: int, limit: int) -> tupl
     of `after`, which is None at the end of the scan.
     """
     rows = txn.query(queries.ORPHANS, store, after, limit)
-    return [Digest.from_bytes(packed) for _, packed in rows if packed], rows[-1][0] if len(rows) == limit else None
+    orphans = [Digest.from_bytes(packed) for _, packed in rows if packed]
+    if len(rows) < limit:
+        return orphans, None
+    last_id, _ = rows[-1]
+    return orphans, last_id
 
 
 def linked_blobs(txn: ReadTxn, after: LinkCursor, limit: int) -> list[LinkedBlob]:
@@ -87,12 +99,10 @@ def linked_blobs(txn: ReadTxn, after: LinkCursor, limit: int) -> list[LinkedBlob
     ]
 
 
-def marked_blobs(
-    txn: ReadTxn, before_ms: int, after: LinkCursor, limit: int
-) -> list[tuple[LinkCursor, RepositoryName, Digest]]:
+def marked_blobs(txn: ReadTxn, before_ms: int, after: LinkCursor, limit: int) -> list[MarkedBlob]:
     """Return up to `limit` links that follow the cursor `after` and were marked at or before `before_ms`."""
     return [
-        ((repository, blob), RepositoryName(name), Digest.from_bytes(packed))
+        MarkedBlob((repository, blob), RepositoryName(name), Digest.from_bytes(packed))
         for repository, blob, name, packed in txn.query(queries.MARKED, *after, before_ms, limit)
     ]
 
@@ -127,7 +137,10 @@ def unlinked_and_unknown_blobs(txn: ReadTxn, digests: Sequence[Digest]) -> tuple
     linked = dict[bytes, int]()
     for statement, parameters in in_chunks(queries.ARE_LINKED, (), keys):
         linked.update(txn.query(statement, *parameters))
-    return [packed[key] for key in keys if linked.get(key) == 0], [packed[key] for key in keys if key not in linked]
+
+    unlinked = [packed[key] for key in keys if linked.get(key) == 0]
+    unknown = [packed[key] for key in keys if key not in linked]
+    return unlinked, unknown
 
 
 def recorded_sizes(txn: ReadTxn, digests: Sequence[Digest]) -> dict[Digest, int]:

@@ -27,7 +27,12 @@ from consensus.state.commands import (
     SaveCursor,
     TrimEvents,
 )
-from consensus.state.context import ApplyContext, find_repository
+from consensus.state.context import (
+    ApplyContext,
+    StoredRepository,
+    find_repository,
+    repository_by_id,
+)
 from consensus.state.events import EventType
 from consensus.state.images import removal
 
@@ -45,7 +50,6 @@ _EXPIRE_REMOVED_TAGS = (
     "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
     " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
 )
-_LIVE = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
 _ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
 _DELETED = (
     "SELECT id, media_type, artifact_type, subject, annotations, children FROM contents"
@@ -87,22 +91,32 @@ def plan_restore(
     stack: list[Digest | manifests.ManifestRows] = [digest]
     examined = 0
     while stack:
-        item = stack.pop()
-        examined = examined + 1
-        if not isinstance(item, Digest):  # Its children have been handled.
-            restores.append(item)
-        elif (repository, item) not in visited and (repository, item) not in seen:
-            seen.add((repository, item))
-            if len(seen) > MAX_TREE_MANIFESTS:
-                return RestorePlan([], item, examined + len(stack))
-            if live := connection.execute(_LIVE, (repository, item.packed)).fetchone():
-                stack += reachability.children_of(connection, repository, live[0])
-            elif isinstance(deleted := _find_deleted(connection, repository, item), manifests.ManifestRows):
-                stack += [deleted, *deleted.facts.manifests]
-            elif item == digest or not sparse:
-                return RestorePlan([], deleted, examined + len(stack))
-            else:  # A sparse index can do without this child, but a tag that points at it cannot.
-                seen.remove((repository, item))
+        manifest = stack.pop()
+        examined += 1
+        if not isinstance(manifest, Digest):  # Its children have been handled.
+            restores.append(manifest)
+            continue
+
+        key = (repository, manifest)
+        if key in visited or key in seen:
+            continue
+        seen.add(key)
+        if len(seen) > MAX_TREE_MANIFESTS:
+            return RestorePlan([], manifest, examined + len(stack))
+
+        live_content = manifests.find_live_content(connection, repository, manifest)
+        if live_content is not None:
+            stack += reachability.children_of(connection, repository, live_content)
+            continue
+
+        deleted = _find_deleted(connection, repository, manifest)
+        if isinstance(deleted, manifests.ManifestRows):
+            stack += [deleted, *deleted.facts.manifests]
+        elif manifest == digest or not sparse:
+            return RestorePlan([], deleted, examined + len(stack))
+        else:  # A sparse index can do without this child, but a tag that points at it cannot.
+            seen.remove(key)
+
     visited |= seen
     return RestorePlan(restores)
 
@@ -129,7 +143,7 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
         checked.append((repository, tag, move.target))
     attachments = _restore_manifests(ctx, restores, command.reason)
     for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
-        _restore_tag(ctx, (repository, move.repository), tag, target, command.reason)
+        _restore_tag(ctx, StoredRepository(repository, move.repository), tag, target, command.reason)
     _restore_steps(ctx, attachments, command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
 
@@ -170,13 +184,13 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
             for tag in existing:
                 # An image comes back with all of its attachments, even if a naming rule would refuse new ones.
                 is_attachment = attachment_subject(tag.name) is not None
-                named = (repository, _name(ctx, repository))
+                named = repository_by_id(ctx, repository)
                 _restore_tag(ctx, named, tag, tag.digest or step.digest, reason, is_exempt=is_attachment)
 
 
 def _restore_tag(
     ctx: ApplyContext,
-    repository: tuple[int, RepositoryName],
+    repository: StoredRepository,
     tag: tags.TagRow,
     target: Digest | None,
     reason: str,
@@ -187,11 +201,11 @@ def _restore_tag(
     tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
     if target and not tag.digest:
         if ctx.cluster_version >= TAG_ORDER_VERSION:
-            ctx.write(_RESTORE_TAG_ORDER, repository[0], tag.name, target.packed)
-        for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository[0], tag.name, target.packed):
+            ctx.write(_RESTORE_TAG_ORDER, repository.id, tag.name, target.packed)
+        for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository.id, tag.name, target.packed):
             # Among tags with the same time, the one that was written last would otherwise count as the newest.
             query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"
-            ctx.write(query, time_ms, repository[0], tag.name)
+            ctx.write(query, time_ms, repository.id, tag.name)
 
 
 def _restore_manifests(
@@ -205,12 +219,9 @@ def _restore_manifests(
             for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
         ]
         manifests.write_manifest(ctx, rows)
-        events.record(ctx, EventType.MANIFEST_RESTORED, _name(ctx, rows.repository), digest=rows.digest, detail=reason)
+        name = repository_by_id(ctx, rows.repository).name
+        events.record(ctx, EventType.MANIFEST_RESTORED, name, digest=rows.digest, detail=reason)
     return attachments
-
-
-def _name(ctx: ApplyContext, repository: int) -> RepositoryName:
-    return RepositoryName(ctx.row("SELECT name FROM repositories WHERE id = ?", repository)[0])
 
 
 def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResult:

@@ -148,9 +148,8 @@ class StateMachine:
     @property
     def size_bytes(self) -> int:
         """The approximate disk space that a copy of the database needs."""
-        (pages,), (page_bytes,) = (
-            self._connection.execute(pragma).fetchone() for pragma in ("PRAGMA page_count", "PRAGMA page_size")
-        )
+        (pages,) = self._connection.execute("PRAGMA page_count").fetchone()
+        (page_bytes,) = self._connection.execute("PRAGMA page_size").fetchone()
         return int(pages * page_bytes)
 
     def apply(self, entries: Sequence[Entry]) -> list[CommandResult]:
@@ -204,7 +203,7 @@ class StateMachine:
 
     def last_event_ms(self) -> int:
         """Return the Unix time in milliseconds of the newest event, or 0 if there has been none."""
-        return events.last_event(ApplyContext(self._connection, self._meta))[1]
+        return events.last_event(ApplyContext(self._connection, self._meta)).time_ms
 
     def checkpoint(self) -> int:
         """Make everything applied so far durable, and return the index up to which the log may be trimmed.
@@ -323,8 +322,10 @@ class StateMachine:
             index = ctx.index = entry.index
             if entry.is_membership:
                 results.append(cluster.apply_membership(ctx, entry.payload))
+            elif envelope:
+                results.append(_apply_envelope(ctx, envelope))
             else:
-                results.append(_apply_envelope(ctx, envelope) if envelope else CommandResult(ResultStatus.DONE, index))
+                results.append(CommandResult(ResultStatus.DONE, index))
             log_hash.add(index, entry.payload, is_membership=entry.is_membership)
             if ctx.checks_state:
                 break

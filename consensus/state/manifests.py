@@ -7,6 +7,7 @@ A row of `manifests` is inserted and deleted together with its rows in `manifest
 from __future__ import annotations
 
 import hashlib
+import sqlite3
 from typing import NamedTuple
 
 import msgpack
@@ -25,7 +26,15 @@ from consensus.state.commands import (
     ResultReason,
     StageContent,
 )
-from consensus.state.context import ApplyContext, find_content, find_repository, get_or_create_repository, select_in
+from consensus.state.context import (
+    ApplyContext,
+    StoredContent,
+    StoredRepository,
+    find_content,
+    find_repository,
+    get_or_create_repository,
+    select_in,
+)
 from consensus.state.events import EventType
 
 # Staged parts of large manifests are kept for an hour of log time, within limits on their total size and count.
@@ -109,7 +118,8 @@ def assemble_staged(ctx: ApplyContext, repository: RepositoryName, digest: Diges
         repository.value,
         digest.packed,
     )
-    if not rows or len(rows) != rows[0][0]:
+    expected_parts = rows[0][0] if rows else None
+    if len(rows) != expected_parts:
         return None
     return b"".join(content for _, content in rows)
 
@@ -124,8 +134,8 @@ def _drop_oldest(ctx: ApplyContext) -> None:
     while total > MAX_STAGED_BYTES or count > MAX_STAGED_PARTS:
         entry, size = ctx.row("SELECT entry, length(content) FROM staged ORDER BY entry LIMIT 1")
         ctx.write("DELETE FROM staged WHERE entry = ?", entry)
-        total = total - size
-        count = count - 1
+        total -= size
+        count -= 1
 
 
 class ManifestRows(NamedTuple):
@@ -136,6 +146,12 @@ class ManifestRows(NamedTuple):
     digest: Digest
     facts: ManifestFacts
     blobs: list[int]
+
+
+class _StoredManifest(NamedTuple):
+    media_type: str
+    subject: bytes | None
+    mod_index: int
 
 
 class _References(NamedTuple):
@@ -152,7 +168,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
         content = assemble_staged(ctx, command.repository, command.digest)
         if content is None:
             return ctx.rejected(ResultReason.STAGE_INCOMPLETE, mod_index=ctx.index)
-    if not _content_matches(command, content, stored[1] if stored else 0):
+    if not _content_matches(command, content, stored.size_bytes if stored else 0):
         drop_staged(ctx, command.repository, command.digest)
         mod_index = 0 if command.content is not None else ctx.index
         return ctx.rejected(ResultReason.SIZE_MISMATCH, [command.digest], mod_index=mod_index)
@@ -160,7 +176,9 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     references = _find_references(ctx, repository, command)
     if references.missing:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, references.missing, mod_index=ctx.index if repository else 0)
-    if repository and (refusal := _check_pullable(ctx, repository, command, stored)):
+
+    refusal = _check_pullable(ctx, repository, command, stored) if repository else None
+    if refusal:
         return refusal
     tag_rows = tags.find_tags(ctx, repository, command.tags)
     for tag in tag_rows:
@@ -169,14 +187,16 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     if command.content is None:
         drop_staged(ctx, command.repository, command.digest)
     repository = repository or get_or_create_repository(ctx, command.repository)
-    content_id = stored[0] if stored else _insert_content(ctx, command.digest, content or b"")
+    content_id = stored.id if stored else _insert_content(ctx, command.digest, content or b"")
     rows = ManifestRows(repository, content_id, command.digest, command.facts, references.blobs)
     mod_index, created = write_manifest(ctx, rows)
     if mod_index == ctx.index:
         events.record(ctx, EventType.MANIFEST_PUSHED, command.repository, digest=command.digest)
     if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
-    tag_indexes = [tags.write_tag(ctx, (repository, command.repository), tag, command.digest) for tag in tag_rows]
+
+    target = StoredRepository(repository, command.repository)
+    tag_indexes = [tags.write_tag(ctx, target, tag, command.digest) for tag in tag_rows]
     return ctx.done(max(mod_index, references.mod_index, *tag_indexes), created=created)
 
 
@@ -200,36 +220,48 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
-    query = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
-    row = ctx.row(query, repository, command.digest.packed)
-    if row is None:
+
+    content = find_live_content(ctx.connection, repository, command.digest)
+    if content is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
     if refusal := _check_not_in_use(ctx, repository, command.digest):
         return refusal
-    remove_manifest(ctx, (repository, command.repository), row[0], command.digest)
+    remove_manifest(ctx, StoredRepository(repository, command.repository), content, command.digest)
     return ctx.done(ctx.index)
 
 
+def find_live_content(connection: sqlite3.Connection, repository: int, digest: Digest) -> int | None:
+    """Return the id of a manifest's content, or None if the repository lacks the manifest or has deleted it."""
+    query = "SELECT id FROM contents CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
+    row = connection.execute(query, (repository, digest.packed)).fetchone()
+    return row[0] if row else None
+
+
+def _find_manifest(ctx: ApplyContext, repository: int, content: int) -> _StoredManifest | None:
+    query = "SELECT media_type, subject, mod_index FROM manifests WHERE content = ? AND repository = ?"
+    row = ctx.row(query, content, repository)
+    return _StoredManifest(*row) if row else None
+
+
 def remove_manifest(
-    ctx: ApplyContext, repository: tuple[int, RepositoryName], content: int, digest: Digest, detail: str = ""
+    ctx: ApplyContext, repository: StoredRepository, content: int, digest: Digest, detail: str = ""
 ) -> None:
-    """Delete a manifest and its tags, and keep it for a rollback. `repository` is the repository's id and name."""
-    repository_id, name = repository
-    key = (content, repository_id)
-    _keep_deleted(ctx, repository_id, content, digest)
+    """Delete a manifest and its tags, and keep it for a rollback."""
+    key = (content, repository.id)
+    _keep_deleted(ctx, repository.id, content, digest)
     query = (
         "SELECT name, mod_index FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? ORDER BY name"
     )
-    for tag, mod_index in ctx.rows(query, repository_id, content):
+    for tag, mod_index in ctx.rows(query, repository.id, content):
         tags.write_tag(ctx, repository, tags.TagRow(tag, digest, mod_index), None)
     ((subject,),) = ctx.rows("DELETE FROM manifests WHERE content = ? AND repository = ? RETURNING subject", *key)
-    _remove_references(ctx, repository_id, content, digest, subject)
-    tombstones.add(ctx, repository_id, tombstones.MANIFEST, digest.packed)
+    _remove_references(ctx, repository.id, content, digest, subject)
+    tombstones.add(ctx, repository.id, tombstones.MANIFEST, digest.packed)
     # The referrers of a deleted manifest are not listed.
-    ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository_id, content)
-    ctx.write(_FORGET_REFERRER, subject, repository_id, digest.packed)  # The record of an earlier removal.
-    _count_manifest(ctx, repository_id, -1, events.event_time(ctx))
-    events.record(ctx, EventType.MANIFEST_DELETED, name, digest=digest, detail=detail)
+    ctx.write(_TOUCH_OWN_REFERRERS, ctx.index, repository.id, content)
+    ctx.write(_FORGET_REFERRER, subject, repository.id, digest.packed)  # The record of an earlier removal.
+    _count_manifest(ctx, repository.id, -1, events.event_time(ctx))
+    events.record(ctx, EventType.MANIFEST_DELETED, repository.name, digest=digest, detail=detail)
 
 
 def record_repeated_push(ctx: ApplyContext, repository: int, content: int, *, by_digest: bool) -> None:
@@ -259,7 +291,7 @@ def _forget_deleted(ctx: ApplyContext, repository: int, content: int) -> bool:
 
 
 def _check_pullable(
-    ctx: ApplyContext, repository: int, command: PutManifest, stored: tuple[int, int] | None
+    ctx: ApplyContext, repository: int, command: PutManifest, stored: StoredContent | None
 ) -> CommandResult | None:
     """Return a refusal if the push would create an image that cannot be pulled, or would break another tag."""
     if command.facts.manifests and not command.sparse:
@@ -270,13 +302,14 @@ def _check_pullable(
             return ctx.not_found(ResultReason.BLOB_UNKNOWN, missing, mod_index=ctx.index)
     if not stored:
         return None
-    row = ctx.row("SELECT media_type FROM manifests WHERE content = ? AND repository = ?", stored[0], repository)
-    if row is None or row[0] == command.facts.media_type:
+
+    existing = _find_manifest(ctx, repository, stored.id)
+    if existing is None or existing.media_type == command.facts.media_type:
         return None
-    if is_opaque(row[0]) and not ctx.rules().immutability.of(command.repository.value):
+    if is_opaque(existing.media_type) and not ctx.rules().immutability.of(command.repository.value):
         return None
     # With another media type, the manifest could lose its references, and clients could reject it.
-    own_tags = reachability.tags_of(ctx.connection, repository, stored[0], len(command.tags) + 1)
+    own_tags = reachability.tags_of(ctx.connection, repository, stored.id, len(command.tags) + 1)
     if other_tags := [tag for tag in own_tags if tag not in command.tags]:
         return _in_use(ctx, other_tags)
     for tag in own_tags:
@@ -301,7 +334,10 @@ def _in_use(ctx: ApplyContext, needed_by: list[Tag]) -> CommandResult:
 def _count_manifest(ctx: ApplyContext, repository: int, change: int, time_ms: int) -> None:
     """Count an added or deleted manifest. A repository's first and last manifests change the catalog."""
     ctx.write(_COUNT, change, time_ms, repository)
-    if ctx.row(_REPOSITORY_MANIFESTS, repository)[0] == max(change, 0):
+
+    (count,) = ctx.row(_REPOSITORY_MANIFESTS, repository)
+    was_empty = count == change
+    if was_empty or count == 0:
         ctx.catalog_mod_index = ctx.index
 
 
@@ -310,7 +346,7 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     key = (content, repository)
     rows = ctx.rows("SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child", *key)
     children = msgpack.packb([child for (child,) in rows])
-    time_ms = max(ctx.proposed_ms, events.last_event(ctx)[1])  # A slow clock must not shorten the rollback window.
+    time_ms = max(ctx.proposed_ms, events.last_event(ctx).time_ms)  # A slow clock must not shorten the rollback window.
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
     ctx.write(_SAVE_PULL, *key)
     query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
@@ -353,7 +389,9 @@ def _find_references(ctx: ApplyContext, repository: int | None, command: PutMani
 def _fails_precondition(tag: tags.TagRow, command: PutManifest) -> bool:
     if tag.digest == command.digest:
         return False
-    return tag.digest is not None if command.create_only else command.expected not in (None, tag.digest)
+    if command.create_only:
+        return tag.digest is not None
+    return command.expected not in (None, tag.digest)
 
 
 def _insert_content(ctx: ApplyContext, digest: Digest, content: bytes) -> int:
@@ -369,20 +407,21 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
     the union of the blobs of all those pushes, because some blobs may have been uploaded only in between.
     """
     repository, content, digest, facts, blobs = rows
-    row = ctx.row(
-        "SELECT media_type, subject, mod_index FROM manifests WHERE content = ? AND repository = ?", content, repository
-    )
-    is_known = bool(row) and row[0] == facts.media_type
-    if row and not is_known:
-        _remove_references(ctx, repository, content, digest, row[1])
-    if not _add_references(ctx, repository, content, facts, blobs) and is_known:
-        return row[2], False
+    existing = _find_manifest(ctx, repository, content)
+    if existing and existing.media_type != facts.media_type:
+        _remove_references(ctx, repository, content, digest, existing.subject)
+
+    has_new_references = _add_references(ctx, repository, content, facts, blobs)
+    if existing and existing.media_type == facts.media_type and not has_new_references:
+        return existing.mod_index, False
+
     subject = facts.subject.packed if facts.subject else None
     time_ms = events.event_time(ctx)
     image_bytes = min(sum(size for (size,) in ctx.rows(_SIZES, content, repository)), _MAX_IMAGE_BYTES)
     details = (facts.artifact_type, image_bytes, time_ms, ctx.actor.name)
     ctx.write(_PUT, content, repository, facts.media_type, subject, ctx.index, *details)
-    if row is None:
+
+    if existing is None:
         _count_manifest(ctx, repository, 1, time_ms)
         ctx.write(_RESTORE_PULL, content, repository)
         _forget_deleted(ctx, repository, content)
@@ -391,7 +430,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
         referrer = (repository, subject, digest.packed, content, facts.artifact_type, annotations)
         ctx.write("INSERT OR REPLACE INTO referrers VALUES (?, ?, ?, ?, ?, ?)", *referrer)
         _touch_subject(ctx, repository, subject)
-    return ctx.index, row is None
+    return ctx.index, existing is None
 
 
 def _add_references(ctx: ApplyContext, repository: int, content: int, facts: ManifestFacts, blobs: list[int]) -> bool:

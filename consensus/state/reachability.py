@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgpack
 
@@ -52,6 +53,13 @@ _DELETED_CHILDREN = "SELECT children FROM deleted_manifests WHERE content = ? AN
 _FIRST_CHILDREN = f"{_OWN_CHILDREN} LIMIT ?"
 
 
+class Attachment(NamedTuple):
+    """A manifest that is attached to a subject by its tag, or as a referrer if `tag` is None."""
+
+    tag: Tag | None
+    digest: Digest
+
+
 def children_of(connection: sqlite3.Connection, repository: int | None, content: int) -> list[Digest]:
     """Return the manifests that an index lists, whether or not the repository has them."""
     return [Digest.from_bytes(child) for (child,) in connection.execute(_OWN_CHILDREN, (content, repository))]
@@ -59,13 +67,13 @@ def children_of(connection: sqlite3.Connection, repository: int | None, content:
 
 def attachments(
     connection: sqlite3.Connection, repository: int | None, subject: Digest, limit: int
-) -> list[tuple[Tag | None, Digest]]:
+) -> list[Attachment]:
     """Return up to `limit` tags of the form `sha256-<hex>.sig` with their targets, and up to `limit` referrers."""
     tagged = connection.execute(_ATTACHMENT_TAGS, (repository, f"sha256-{subject.hex}", limit)).fetchall()
     referrers = connection.execute(_REFERRERS, (repository, subject.packed, limit)).fetchall()
     return [
-        *((Tag(name), Digest.from_bytes(packed)) for name, packed in tagged),
-        *((None, Digest.from_bytes(packed)) for (packed,) in referrers),
+        *(Attachment(Tag(name), Digest.from_bytes(packed)) for name, packed in tagged),
+        *(Attachment(None, Digest.from_bytes(packed)) for (packed,) in referrers),
     ]
 
 
@@ -141,7 +149,8 @@ def missing_descendants(
 
     The result is empty if none is missing, and None if there are more than MAX_REFERENCES references to check.
     """
-    seen = {content for (content,) in select_in(connection, _INDEXES, (repository,), [c.packed for c in children])}
+    packed_children = [child.packed for child in children]
+    seen = {content for (content,) in select_in(connection, _INDEXES, (repository,), packed_children)}
     pending = sorted(seen)
     remaining = MAX_REFERENCES
     while pending:

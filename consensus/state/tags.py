@@ -5,12 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.names import Digest, Tag
 from consensus.model.rules import TagChange, Violation, attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION, UNDATED
 from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
-from consensus.state.context import ApplyContext, find_repository, select_in
+from consensus.state.context import (
+    ApplyContext,
+    StoredRepository,
+    find_repository,
+    select_in,
+)
 from consensus.state.events import EventType
 from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
@@ -72,7 +77,8 @@ def find_tags(ctx: ApplyContext, repository: int | None, tags: Sequence[Tag]) ->
     if len(existing) == len(names):
         return [existing[name] for name in names]
     repository_row = ctx.row("SELECT tags_mod_index FROM repositories WHERE id = ?", repository)
-    return [existing.get(name) or TagRow(name, None, repository_row[0] if repository_row else 0) for name in names]
+    absent_since = repository_row[0] if repository_row else 0
+    return [existing.get(name) or TagRow(name, None, absent_since) for name in names]
 
 
 def check_tag(
@@ -87,7 +93,7 @@ def check_tag(
 
 def write_tag(
     ctx: ApplyContext,
-    repository: tuple[int, RepositoryName],
+    repository: StoredRepository,
     tag: TagRow,
     target: Digest | None,
     detail: str = "",
@@ -97,42 +103,54 @@ def write_tag(
 ) -> int:
     """Point a tag at a manifest of the repository, or delete it if `target` is None. Return the tag's mod index.
 
-    `repository` is the repository's id and name. `detail` is recorded in the event. The former target counts as
-    recently used, which delays its removal by retention policies, unless the change `is_expiry`.
+    `detail` is recorded in the event. The former target counts as recently used, which delays its removal by retention
+    policies, unless the change `is_expiry`.
 
     Raises:
         TagRuleBroken: a rule forbids the change, `ctx.enforces_tag_rules` is set, and `is_exempt` is not.
     """
     if tag.digest == target:
-        if target and _write_source_time(ctx, repository[0], tag, target):
+        if target and _write_source_time(ctx, repository.id, tag, target):
             detail = f"set the time of the tag {tag.name}"
-            events.record(ctx, EventType.MANIFEST_PUSHED, repository[1], digest=target, detail=detail)
+            events.record(ctx, EventType.MANIFEST_PUSHED, repository.name, digest=target, detail=detail)
             return ctx.index
         return tag.mod_index
-    (repository_id, name) = repository
+
+    if ctx.enforces_tag_rules and not is_exempt:
+        violation = check_tag(ctx, repository.name.value, tag.name, _kind_of_change(tag, target), target)
+        if violation:
+            raise TagRuleBroken(violation)
+
     time_ms = events.event_time(ctx)
-    change: TagChange = "delete" if target is None else "move" if tag.digest else "create"
-    is_checked = ctx.enforces_tag_rules and not is_exempt
-    if is_checked and (violation := check_tag(ctx, name.value, tag.name, change, target)):
-        raise TagRuleBroken(violation)
     if tag.digest and not is_expiry:
-        ctx.write(_UNTAG, time_ms, ctx.index, repository_id, tag.digest.packed)
+        ctx.write(_UNTAG, time_ms, ctx.index, repository.id, tag.digest.packed)
     if subject := attachment_subject(tag.name):
-        ctx.write(_FORGET_ATTACHMENT, subject.packed, repository_id, tag.name)  # A rollback must not undo this change.
+        ctx.write(_FORGET_ATTACHMENT, subject.packed, repository.id, tag.name)  # A rollback must not undo this change.
     if target:
         actor = ctx.actor.name + (MIRRORED_SUFFIX if ctx.actor.is_mirror else "")
-        ctx.write(_SET, repository_id, tag.name, ctx.index, time_ms, actor, target.packed)
-        _write_source_time(ctx, repository_id, tag, target)
+        ctx.write(_SET, repository.id, tag.name, ctx.index, time_ms, actor, target.packed)
+        _write_source_time(ctx, repository.id, tag, target)
     else:
         if tag.digest and ctx.cluster_version >= TAG_ORDER_VERSION:
-            ctx.write(_REMEMBER_TAG, tag.digest.packed, ctx.proposed_ms, repository_id, tag.name)
-        ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository_id, tag.name)
-        tombstones.add(ctx, repository_id, tombstones.TAG, tag.name)
-    ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, bool(target) - bool(tag.digest), repository_id)
+            ctx.write(_REMEMBER_TAG, tag.digest.packed, ctx.proposed_ms, repository.id, tag.name)
+        ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository.id, tag.name)
+        tombstones.add(ctx, repository.id, tombstones.TAG, tag.name)
+
+    count_change = bool(target) - bool(tag.digest)
+    ctx.write(_TOUCH_REPOSITORY, time_ms, ctx.index, count_change, repository.id)
+
     event_type = EventType.TAG_SET if target else EventType.TAG_DELETED
     detail = MIRRORED_DETAIL if ctx.actor.is_mirror else detail
-    events.record(ctx, event_type, name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail)
+    events.record(
+        ctx, event_type, repository.name, tag=tag.name, digest=target or tag.digest, previous=tag.digest, detail=detail
+    )
     return ctx.index
+
+
+def _kind_of_change(tag: TagRow, target: Digest | None) -> TagChange:
+    if target is None:
+        return "delete"
+    return "move" if tag.digest else "create"
 
 
 def _write_source_time(ctx: ApplyContext, repository: int, tag: TagRow, target: Digest) -> bool:
@@ -157,4 +175,4 @@ def delete_tag(ctx: ApplyContext, command: DeleteTag) -> CommandResult:
         return ctx.not_found(ResultReason.TAG_UNKNOWN, mod_index=tag.mod_index)
     if command.expected and tag.digest != command.expected:
         return ctx.conflict(tag.mod_index, (tag.digest,))
-    return ctx.done(write_tag(ctx, (repository, command.repository), tag, None))
+    return ctx.done(write_tag(ctx, StoredRepository(repository, command.repository), tag, None))

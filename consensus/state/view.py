@@ -47,7 +47,7 @@ from consensus.model.rules import (
     attachment_subject,
 )
 from consensus.state import queries, tombstones
-from consensus.state.context import CompiledCache, select_in
+from consensus.state.context import CompiledCache, CompiledResources, select_in
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
 from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
@@ -206,9 +206,9 @@ class ReadTxn:
         row = self._row(queries.REPOSITORY, repository.value)
         if row is None:
             return None
-        self.observe(row[1])
-        repository_id: int = row[0]
-        return repository_id
+        repository_id, mod_index, _ = row
+        self.observe(mod_index)
+        return int(repository_id)
 
     def blob(self, repository: RepositoryName, digest: Digest) -> BlobView | None:
         """Return the blob if it is linked to the repository, otherwise None."""
@@ -251,8 +251,9 @@ class ReadTxn:
         row = self._row(queries.BLOB_METADATA, digest.packed)
         if row is None:
             return None
-        self.observe(row[3])
-        return BlobMetadata(*row[:3])
+        size_bytes, pushed_ms, parts, mod_index = row
+        self.observe(mod_index)
+        return BlobMetadata(size_bytes, pushed_ms, parts)
 
     def repositories_with(self, digest: Digest, limit: int) -> list[str]:
         """Return up to `limit` repositories to which a blob is linked."""
@@ -284,12 +285,11 @@ class ReadTxn:
         """
         self.observe(self.applied)
         repository_id = self.repository_id(repository)
-        return [
-            ManifestSelectors(
-                tuple(filter(None, types)), tuple(self._names(queries.MANIFEST_TAGS, repository_id, content_id, limit))
-            )
-            for content_id, *types in self.rows(queries.RELATED_MANIFESTS, repository_id, digest.packed, limit)
-        ]
+        selectors = []
+        for content_id, *types in self.rows(queries.RELATED_MANIFESTS, repository_id, digest.packed, limit):
+            tags = self._names(queries.MANIFEST_TAGS, repository_id, content_id, limit)
+            selectors.append(ManifestSelectors(tuple(filter(None, types)), tuple(tags)))
+        return selectors
 
     def manifest_tags(self, repository: RepositoryName, digest: Digest, limit: int) -> list[str]:
         """Return up to `limit` of the tags that point at a manifest."""
@@ -306,16 +306,23 @@ class ReadTxn:
         self.observe(self.applied)
         matches: set[tuple[int, str, bytes]] = set()
         ascending = (queries.PUSHED_MANIFESTS, queries.PUSHED_TAGS)
-        for query in (queries.LAST_MANIFESTS, queries.LAST_TAGS) if last else ascending:
+        descending = (queries.LAST_MANIFESTS, queries.LAST_TAGS)
+        for query in descending if last else ascending:
             rows = self.rows(query, after, upto, limit)
             # Narrow the range, because results beyond this query's last row would be incomplete.
             if len(rows) == limit:
-                after, upto = (rows[-1][0] - 1, upto) if last else (after, rows[-1][0])
-                rows += self.rows(query, rows[-1][0] - 1, rows[-1][0], -1)
+                boundary, _, _ = rows[-1]
+                if last:
+                    after = boundary - 1
+                else:
+                    upto = boundary
+                rows += self.rows(query, boundary - 1, boundary, -1)
             matches.update(rows)
-        ordered = sorted((row for row in matches if after < row[0] <= upto), reverse=last)
+
         return [
-            PushedManifest(entry, RepositoryName(name), Digest.from_bytes(packed)) for entry, name, packed in ordered
+            PushedManifest(entry, RepositoryName(name), Digest.from_bytes(packed))
+            for entry, name, packed in sorted(matches, reverse=last)
+            if after < entry <= upto
         ]
 
     def sibling_layers(self, repository: RepositoryName, digest: Digest, limit: int) -> list[tuple[Digest, int]]:
@@ -331,8 +338,8 @@ class ReadTxn:
         if not 0 < len(referencing) <= MAX_REFERENCING_MANIFESTS:
             return []
         rows = self.rows(queries.MANIFEST_BLOBS, *referencing[0], limit + 1)
-        blobs = [(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
-        return [blob for blob in blobs if blob[0] != digest][:limit]
+        siblings = [(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows if packed != digest.packed]
+        return siblings[:limit]
 
     def tags(self, repository: RepositoryName, after: str | None, limit: int) -> list[str] | None:
         """Return up to `limit` tags that follow `after` in ASCII order, or None if the repository is unknown."""
@@ -441,9 +448,10 @@ class ReadTxn:
         """
         mod_index = self.kind_mod_index(*kinds)
         cached = self._compiled.get((kinds, build))
-        if cached is None or cached[0] != mod_index:
-            cached = self._compiled[kinds, build] = mod_index, build(self.rows_in(queries.RESOURCE_SPECS, kinds))
-        result: T = cached[1]
+        if cached is None or cached.mod_index != mod_index:
+            rows = self.rows_in(queries.RESOURCE_SPECS, kinds)
+            cached = self._compiled[kinds, build] = CompiledResources(mod_index, build(rows))
+        result: T = cached.value
         return result
 
     def rows(self, query: str, *values: object) -> list[Any]:
@@ -469,9 +477,9 @@ class ReadTxn:
         return self._meta
 
     def _observe_missing(self, repository: RepositoryName, kind: int, key: str | bytes) -> None:
-        self.observe(
-            self._read_meta().compacted_index, *(self._row(queries.TOMBSTONE, repository.value, kind, key) or ())
-        )
+        tombstone = self._row(queries.TOMBSTONE, repository.value, kind, key)
+        deleted_index = tombstone[0] if tombstone else 0
+        self.observe(self._read_meta().compacted_index, deleted_index)
 
     def _sizes(self, repository: int, query: str, kind: int, digests: Sequence[Digest]) -> dict[Digest, int]:
         """Return the sizes of the blobs or manifests that the repository has."""
@@ -504,7 +512,8 @@ class StateReader:
     def __init__(self, directory: Path, commit_count: Callable[[], int | None] = lambda: None) -> None:
         self._directory = directory
         self._reader = DatabaseReader(directory, commit_count)
-        self._compiled: tuple[object, CompiledCache] = (None, {})  # The cache, and the connection that filled it.
+        self._compiled: CompiledCache = {}
+        self._compiled_from: sqlite3.Connection | None = None  # The connection that filled that cache.
         self.version = self._reader.version
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
 
@@ -515,9 +524,10 @@ class StateReader:
         from truncating its WAL.
         """
         connection = self._reader.connection()
-        if self._compiled[0] is not connection:
-            self._compiled = connection, {}
-        return ReadTxn(connection, self._reader.generation, self._compiled[1])
+        if self._compiled_from is not connection:
+            self._compiled = {}
+            self._compiled_from = connection
+        return ReadTxn(connection, self._reader.generation, self._compiled)
 
     def read(self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""

@@ -16,14 +16,19 @@ from consensus.model.policy import POLICY_KINDS
 from consensus.model.rules import DIGEST_TAG_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
-from consensus.state.context import ApplyContext, get_or_create_repository, select_in
+from consensus.state.context import (
+    ApplyContext,
+    StoredRepository,
+    get_or_create_repository,
+    repository_id_of,
+    select_in,
+)
 from consensus.state.events import EventType
 
 MAX_PROMOTED_ROWS = 20_000  # Manifests and their references in one promotion. More would delay all other writes.
 MAX_HASHED_PACKAGES = 50_000
 MAX_HASHED_BYTES = 32 * 1024 * 1024
 
-_REPOSITORY = "SELECT id FROM repositories WHERE name = ?"
 _MANIFEST = (
     "SELECT id, media_type, artifact_type, subject FROM contents"
     " CROSS JOIN manifests ON content = id AND repository = ? WHERE digest = ?"
@@ -50,6 +55,13 @@ class PromotionRefused(Exception):
         super().__init__(reason, digest)
         self.reason = reason
         self.digest = digest
+
+
+class _ManifestRow(NamedTuple):
+    content: int
+    media_type: str
+    artifact_type: str | None
+    subject: bytes | None
 
 
 class CopiedManifest(NamedTuple):
@@ -158,26 +170,28 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return resources.conflict(ctx)
     if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans, command.uncopied_sboms):
         return resources.conflict(ctx)
-    cursor = events.last_event(ctx)[0]
+    cursor = events.last_event(ctx).cursor
     for image, plan in zip(command.images, plans, strict=True):
         _write(ctx, image, plan)
-    return ctx.done(ctx.index, created=events.last_event(ctx)[0] > cursor)
+    return ctx.done(ctx.index, created=events.last_event(ctx).cursor > cursor)
 
 
 def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
     repository = get_or_create_repository(ctx, image.target)
     detail = f"promoted from {image.source}"
-    for each in plan.manifests:
-        ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, b, ctx.index) for b in each.blobs])
-        if manifests.write_manifest(ctx, manifests.ManifestRows(repository, *each))[1]:
-            events.record(ctx, EventType.MANIFEST_PUSHED, image.target, digest=each.digest, detail=detail)
+    for manifest in plan.manifests:
+        links = [(repository, blob, ctx.index) for blob in manifest.blobs]
+        ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", links)
+        _, is_new = manifests.write_manifest(ctx, manifests.ManifestRows(repository, *manifest))
+        if is_new:
+            events.record(ctx, EventType.MANIFEST_PUSHED, image.target, digest=manifest.digest, detail=detail)
         else:
-            manifests.record_repeated_push(ctx, repository, each.content, by_digest=False)
+            manifests.record_repeated_push(ctx, repository, manifest.content, by_digest=False)
     for name, digest in plan.attachment_tags:  # These come first, so that a signature is there when `tag.set` is.
         (tag,) = tags.find_tags(ctx, repository, [name])
-        tags.write_tag(ctx, (repository, image.target), tag, tag.digest or digest, detail)
+        tags.write_tag(ctx, StoredRepository(repository, image.target), tag, tag.digest or digest, detail)
     for tag in tags.find_tags(ctx, repository, image.tags):
-        tags.write_tag(ctx, (repository, image.target), tag, image.digest, detail)
+        tags.write_tag(ctx, StoredRepository(repository, image.target), tag, image.digest, detail)
 
 
 class _Planner:
@@ -191,33 +205,43 @@ class _Planner:
         self._media_types: dict[tuple[RepositoryName, Digest], str] = {}  # Those that the targets will have.
 
     def plan(self, image: Promotion, withheld: set[Digest]) -> PromotionPlan:
-        source = self._repository(image.source)
-        target = self._repository(image.target)
+        source = repository_id_of(self._connection, image.source.value)
+        target = repository_id_of(self._connection, image.target.value)
         plan = PromotionPlan()
         seen = set[Digest]()
         stack: list[Digest | CopiedManifest] = [image.digest]
         while stack:
-            item = stack.pop()
-            if not isinstance(item, Digest):  # Its children have been handled.
-                plan.manifests.append(item)
-                found = reachability.attachments(self._connection, source, item.digest, MAX_PROMOTED_ROWS)
-                self._spend(len(found), image)
-                found = [(tag, digest) for tag, digest in found if digest not in withheld]
-                found = [attached for attached in found if not self._is_image(source, *attached)]
+            current = stack.pop()
+            if isinstance(current, CopiedManifest):  # Its children have been handled.
+                plan.manifests.append(current)
+                found = self._attachments(image, source, current.digest, withheld)
                 plan.attachment_tags += [(tag, digest) for tag, digest in found if tag]
                 plan.attachments.update(digest for _, digest in found)
                 stack[:0] = [digest for tag, digest in found if not (tag and self._has_other(target, tag, digest))]
-            elif item not in seen:
-                seen.add(item)
-                if manifest := self._read(source, target, item):
-                    media_type = manifest.facts.media_type
-                    if self._media_types.setdefault((image.target, item), media_type) != media_type:
-                        raise PromotionRefused(ResultReason.MANIFEST_IN_USE, item)
-                    self._spend(1 + len(manifest.blobs) + len(manifest.facts.manifests), image)
+            elif current not in seen:
+                seen.add(current)
+                if manifest := self._read(source, target, current):
+                    self._reserve(image, manifest)
                     stack += [manifest, *manifest.facts.manifests]
-                elif item == image.digest or not self._sparse:
-                    raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, item)
+                elif current == image.digest or not self._sparse:
+                    raise PromotionRefused(ResultReason.MANIFEST_UNKNOWN, current)
         return plan
+
+    def _attachments(
+        self, image: Promotion, source: int | None, subject: Digest, withheld: set[Digest]
+    ) -> list[reachability.Attachment]:
+        """Return the attachments that are promoted together with a manifest."""
+        found = reachability.attachments(self._connection, source, subject, MAX_PROMOTED_ROWS)
+        self._spend(len(found), image)
+        allowed = [attachment for attachment in found if attachment.digest not in withheld]
+        return [attachment for attachment in allowed if not self._is_image(source, attachment.tag, attachment.digest)]
+
+    def _reserve(self, image: Promotion, manifest: CopiedManifest) -> None:
+        """Count a manifest towards the limit, and check that the target gets it with only one media type."""
+        media_type = manifest.facts.media_type
+        if self._media_types.setdefault((image.target, manifest.digest), media_type) != media_type:
+            raise PromotionRefused(ResultReason.MANIFEST_IN_USE, manifest.digest)
+        self._spend(1 + len(manifest.blobs) + len(manifest.facts.manifests), image)
 
     def _is_image(self, repository: int | None, tag: Tag | None, digest: Digest) -> bool:
         """Return whether a tag is only named like an attachment, and points to an image."""
@@ -233,26 +257,29 @@ class _Planner:
         if self._remaining < 0:
             raise PromotionRefused(ResultReason.TOO_MANY_REFERENCES, image.digest)
 
-    def _repository(self, name: RepositoryName) -> int | None:
-        row = self._connection.execute(_REPOSITORY, (name.value,)).fetchone()
-        return row[0] if row else None
+    def _find(self, repository: int | None, digest: Digest) -> _ManifestRow | None:
+        row = self._connection.execute(_MANIFEST, (repository, digest.packed)).fetchone()
+        return _ManifestRow(*row) if row else None
 
     def _read(self, source: int | None, target: int | None, digest: Digest) -> CopiedManifest | None:
-        execute = self._connection.execute
-        row, existing = (execute(_MANIFEST, (each, digest.packed)).fetchone() for each in (source, target))
-        if row is None:
+        manifest = self._find(source, digest)
+        if manifest is None:
             return None
-        content, media_type, artifact_type, subject = row
-        if existing and existing[1] != media_type:
+        existing = self._find(target, digest)
+        if existing and existing.media_type != manifest.media_type:
             raise PromotionRefused(ResultReason.MANIFEST_IN_USE, digest)
-        annotations = execute(_ANNOTATIONS, (source, subject, digest.packed)).fetchone()
-        self._remaining -= len(annotations[0]) // 1024 if annotations else 0  # They can have megabytes.
+
+        referrer = self._connection.execute(_ANNOTATIONS, (source, manifest.subject, digest.packed)).fetchone()
+        annotations = referrer[0] if referrer else b""
+        self._remaining -= len(annotations) // 1024  # They can have megabytes.
+
         facts = ManifestFacts(
-            media_type=media_type,
-            artifact_type=artifact_type,
-            subject=Digest.from_bytes(subject) if subject else None,
+            media_type=manifest.media_type,
+            artifact_type=manifest.artifact_type,
+            subject=Digest.from_bytes(manifest.subject) if manifest.subject else None,
             blobs=(),
-            manifests=tuple(reachability.children_of(self._connection, source, content)),
-            annotations=msgpack.unpackb(annotations[0], use_list=False) if annotations else (),
+            manifests=tuple(reachability.children_of(self._connection, source, manifest.content)),
+            annotations=msgpack.unpackb(annotations, use_list=False) if annotations else (),
         )
-        return CopiedManifest(content, digest, facts, sorted(blob for (blob,) in execute(_BLOBS, (content, source))))
+        blobs = sorted(blob for (blob,) in self._connection.execute(_BLOBS, (manifest.content, source)))
+        return CopiedManifest(manifest.content, digest, facts, blobs)

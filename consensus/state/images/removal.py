@@ -13,7 +13,13 @@ from consensus.model.rules import DIGEST_TAG_VERSION, PIN_KIND, RETENTION_KIND, 
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
 from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
-from consensus.state.context import ApplyContext, find_content, find_repository
+from consensus.state.context import (
+    ApplyContext,
+    StoredRepository,
+    find_content,
+    find_repository,
+    repository_by_id,
+)
 from consensus.state.events import EventType
 
 MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
@@ -67,7 +73,7 @@ class _Remover:
     def __init__(self, ctx: ApplyContext, repository: int, name: RepositoryName, reason: str) -> None:
         self._ctx = ctx
         self._id = repository
-        self._name = name
+        self._repository = StoredRepository(repository, name)
         self._reason = reason
         self._changes_before = ctx.connection.total_changes
 
@@ -83,11 +89,11 @@ class _Remover:
         return row if row.digest == digest else None
 
     def is_protected(self, tag: Tag) -> bool:
-        return tags.check_tag(self._ctx, self._name.value, tag.value, "delete") is not None
+        return tags.check_tag(self._ctx, self._repository.name.value, tag.value, "delete") is not None
 
     def is_pinned(self, digest: Digest) -> bool:
         expiries = self._ctx.compiled((PIN_KIND,), pin_expiries)
-        return expiries.get((self._name.value, digest.packed), 0) > self._ctx.proposed_ms
+        return expiries.get((self._repository.name.value, digest.packed), 0) > self._ctx.proposed_ms
 
     def is_used_since_plan(self, manifest: _Manifest, command: RemoveImages) -> bool:
         """Return whether a manifest was changed or pulled after the removal was planned."""
@@ -102,12 +108,27 @@ class _Remover:
         return bool(has_tag or self._ctx.row(_HAS_PARENT, self._id, digest.packed))
 
     def remove_tag(self, tag: tags.TagRow) -> None:
-        tags.write_tag(self._ctx, (self._id, self._name), tag, None, self._reason, is_expiry=True)
+        tags.write_tag(self._ctx, self._repository, tag, None, self._reason, is_expiry=True)
         if tag.digest and (subject := attachment_subject(tag.name)):
             self._ctx.write(_REMEMBER_ATTACHMENT, tag.name, tag.digest.packed, self._id, subject.packed)
 
+    def remove_tag_if_unused(self, name: Tag, digest: Digest, planned_index: int) -> None:
+        """Remove a tag unless it has changed since the plan, or its subject, a rule or a pin keeps it."""
+        tag = self.find_tag(name, digest)
+        if tag is None or tag.mod_index > planned_index:
+            return
+
+        subject = attachment_subject(tag.name)
+        has_subject = subject and subject != digest and self.find(subject.packed)
+        if has_subject or self.is_protected(name) or self.is_pinned(digest):
+            return
+
+        if self._ctx.cluster_version < TAG_ORDER_VERSION:  # Later versions remember every deleted tag.
+            self._ctx.write(_REMEMBER_TAG_V10, digest.packed, self._ctx.proposed_ms, self._id, tag.name)
+        self.remove_tag(tag)
+
     def remove_manifest(self, digest: Digest, manifest: _Manifest) -> None:
-        manifests.remove_manifest(self._ctx, (self._id, self._name), manifest.content, digest, self._reason)
+        manifests.remove_manifest(self._ctx, self._repository, manifest.content, digest, self._reason)
         if manifest.subject:
             self._ctx.write(_REMEMBER_ATTACHMENT, "", digest.packed, self._id, manifest.subject)
 
@@ -136,13 +157,8 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
             continue
         if step.tag is None:
             remover.remove_if_unused(step.digest, manifest)
-        elif (tag := remover.find_tag(step.tag, step.digest)) and tag.mod_index <= command.planned_index:
-            subject = attachment_subject(tag.name)
-            has_subject = subject and subject != step.digest and remover.find(subject.packed)
-            if not (has_subject or remover.is_protected(step.tag) or remover.is_pinned(step.digest)):
-                if ctx.cluster_version < TAG_ORDER_VERSION:  # Later versions remember every deleted tag.
-                    ctx.write(_REMEMBER_TAG_V10, step.digest.packed, ctx.proposed_ms, repository, tag.name)
-                remover.remove_tag(tag)
+        else:
+            remover.remove_tag_if_unused(step.tag, step.digest, command.planned_index)
     return ctx.done(ctx.index)
 
 
@@ -159,11 +175,15 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
             if tag and (command.force or not remover.is_protected(step.tag)):
                 remover.remove_tag(tag)
             continue
-        if (manifest := remover.find(step.digest.packed)) and not remover.is_referenced(step.digest, manifest):
+
+        manifest = remover.find(step.digest.packed)
+        if manifest and not remover.is_referenced(step.digest, manifest):
             remover.remove_manifest(step.digest, manifest)
-        if not command.delete_only and (content := find_content(ctx, step.digest)):
-            blobs += [Digest.from_bytes(packed) for (packed,) in ctx.rows(_DELETED_BLOBS, content[0], repository)]
-            if manifests.expire_deleted(ctx, repository, content[0]):
+
+        content = None if command.delete_only else find_content(ctx, step.digest)
+        if content:
+            blobs += [Digest.from_bytes(packed) for (packed,) in ctx.rows(_DELETED_BLOBS, content.id, repository)]
+            if manifests.expire_deleted(ctx, repository, content.id):
                 events.record(ctx, EventType.MANIFEST_PURGED, command.repository, digest=step.digest)
     for digest in dict.fromkeys(blobs):
         for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
@@ -176,9 +196,8 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
 
 def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
     """Delete the unused attachments of a deleted manifest that is about to expire. Return the number examined."""
-    (name,) = ctx.row("SELECT name FROM repositories WHERE id = ?", repository)
     subject = Digest.from_bytes(ctx.row("SELECT digest FROM contents WHERE id = ?", content)[0])
-    remover = _Remover(ctx, repository, RepositoryName(name), SUBJECT_EXPIRED_REASON)
+    remover = _Remover(ctx, repository, repository_by_id(ctx, repository).name, SUBJECT_EXPIRED_REASON)
     found = reachability.attachments(ctx.connection, repository, subject, MAX_EXPIRED_ATTACHMENTS)
     is_checked = ctx.cluster_version >= DIGEST_TAG_VERSION
     for tag, digest in found:
@@ -190,7 +209,8 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
             remover.remove_tag(row)
     pending = [digest for _, digest in found]
     while pending and not remover.is_exhausted():
-        if manifest := remover.find((digest := pending.pop()).packed):
+        digest = pending.pop()
+        if manifest := remover.find(digest.packed):
             pending += remover.remove_if_unused(digest, manifest)
     return len(found)
 

@@ -34,7 +34,7 @@ def write_webhook(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec
         ctx.write("DELETE FROM webhooks WHERE name = ?", name)
         ctx.write("DELETE FROM webhook_attempts WHERE webhook = ?", name)
     elif old_spec is None:
-        ctx.write("INSERT INTO webhooks VALUES (?, ?, ?, 0, '')", name, events.last_event(ctx)[0], ctx.index)
+        ctx.write("INSERT INTO webhooks VALUES (?, ?, ?, 0, '')", name, events.last_event(ctx).cursor, ctx.index)
 
 
 def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandResult:
@@ -44,7 +44,7 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
     if (row := ctx.row(query, name, command.generation)) is None:
         return ctx.done(ctx.index)
     saved, failing_since_ms, error = row
-    cursor = max(saved, min(command.cursor, events.last_event(ctx)[0]))
+    cursor = max(saved, min(command.cursor, events.last_event(ctx).cursor))
     if cursor > saved:
         failing_since_ms = 0
         error = ""
@@ -64,7 +64,7 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
 def move_cursor(ctx: ApplyContext, command: MoveWebhookCursor) -> CommandResult:
     """Set a webhook's cursor, at most to the newest event, and start a new generation."""
     update = "UPDATE webhooks SET (cursor, generation, failing_since_ms, error) = (?, ?, 0, '') WHERE name = ?"
-    ctx.write(update, min(command.cursor, events.last_event(ctx)[0]), ctx.index, command.webhook)
+    ctx.write(update, min(command.cursor, events.last_event(ctx).cursor), ctx.index, command.webhook)
     return ctx.done(ctx.index)
 
 

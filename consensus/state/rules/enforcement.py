@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from consensus.model.rules import Violation
+from consensus.model.rules import Quota, Violation
 from consensus.state import commands
 from consensus.state.commands import Command, CommandResult, ResultReason
 from consensus.state.context import ApplyContext
@@ -25,19 +25,20 @@ def apply_within_rules(
 ) -> CommandResult:
     """Run a command's handler, and undo its changes if they break a rule."""
     repositories = _checked_repositories(command)
-    if not repositories or not (rules := ctx.rules()):
+    rules = ctx.rules() if repositories else None
+    if not rules:
         return handler(ctx, command)
-    limits = {name: quota for each in sorted(repositories) for name, quota in rules.quotas.of(each).items()}
+
+    limits: dict[str, Quota] = {}
+    for repository in sorted(repositories):
+        limits.update(rules.quotas.of(repository))
     before = {name: quotas.usage(ctx.connection, name) for name in limits}
     saved = ctx.last_event, ctx.catalog_mod_index
     ctx.write("SAVEPOINT command")
     ctx.enforces_tag_rules = True
     try:
         result = handler(ctx, command)
-        excesses = (
-            quotas.excess(name, limits[name], old, quotas.usage(ctx.connection, name)) for name, old in before.items()
-        )
-        violation = next(filter(None, excesses), None)
+        violation = _first_excess(ctx, limits, before)
     except TagRuleBroken as error:
         violation = error.violation
     ctx.enforces_tag_rules = False
@@ -52,6 +53,14 @@ def apply_within_rules(
 def refusal(ctx: ApplyContext, violation: Violation) -> CommandResult:
     """Return the result of a command that breaks a rule."""
     return replace(ctx.rejected(ResultReason.RULE_VIOLATED, mod_index=ctx.index), violation=violation)
+
+
+def _first_excess(ctx: ApplyContext, limits: dict[str, Quota], before: dict[str, quotas.Usage]) -> Violation | None:
+    for name, quota in limits.items():
+        after = quotas.usage(ctx.connection, name)
+        if violation := quotas.excess(name, quota, before[name], after):
+            return violation
+    return None
 
 
 def _checked_repositories(command: Command) -> set[str]:

@@ -1,7 +1,7 @@
 """The usage of each quota: the distinct manifests in its repositories, the blobs that they reference, and the tags.
 
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
-(see `consensus.db.upgrades`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
+(see `consensus/db/schema.sql`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
 Gateways limit those blobs separately, with `pending_blobs`.
 """
 
@@ -92,7 +92,8 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
 
     The time taken is proportional to the content of the repositories. A change to the limits alone takes none.
     """
-    old, new = (msgspec.json.decode(spec, type=Quota).repositories if spec else () for spec in (old_spec, new_spec))
+    old = msgspec.json.decode(old_spec, type=Quota).repositories if old_spec else ()
+    new = msgspec.json.decode(new_spec, type=Quota).repositories if new_spec else ()
     if old == new:
         return
     for (quota,) in ctx.rows("DELETE FROM quotas WHERE name = ? RETURNING id", name):
@@ -102,7 +103,10 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
         return
     quota = ctx.insert("INSERT INTO quotas (name) VALUES (?)", name)
     query = "SELECT id, name, tags FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
-    candidates = {row for prefix in {*map(globs.literal_prefix, new)} for row in ctx.rows(query, prefix)}
+    candidates = set()
+    for prefix in {globs.literal_prefix(glob) for glob in new}:
+        candidates.update(ctx.rows(query, prefix))
+
     for repository, repository_name, tags in sorted(candidates):
         if globs.matches(new, repository_name):
             ctx.write("INSERT INTO quota_repositories VALUES (?, ?)", repository, quota)

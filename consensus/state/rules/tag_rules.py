@@ -8,9 +8,9 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.model.rules import COSIGN_SUFFIXES, DIGEST_TAG_VERSION, Rules, TagChange, Violation, attachment_subject
 from consensus.state import reachability
+from consensus.state.context import repository_id_of
 
 _CURRENT_TARGET = "SELECT digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name = ?"
-_REPOSITORY = "SELECT id FROM repositories WHERE name = ?"
 
 
 class ChangedTag(NamedTuple):
@@ -33,8 +33,8 @@ def check_digest_tag(
     """
     if cluster_version < DIGEST_TAG_VERSION:
         return None
-    repository = _repository_id(connection, tag.repository)
-    source = _repository_id(connection, tag.source) if tag.source else repository
+    repository = repository_id_of(connection, tag.repository)
+    source = repository_id_of(connection, tag.source) if tag.source else repository
     row = connection.execute(_CURRENT_TARGET, (repository, tag.name)).fetchone()
     current = row[0] if row else None
     target = tag.target.packed if tag.target else None
@@ -45,11 +45,6 @@ def check_digest_tag(
         holds_attachment=_is_exempt(connection, repository, tag.name, current),
         gets_attachment=_is_exempt(connection, source, tag.name, target),
     )
-
-
-def _repository_id(connection: sqlite3.Connection, name: str) -> int | None:
-    row = connection.execute(_REPOSITORY, (name,)).fetchone()
-    return row[0] if row else None
 
 
 def _is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:

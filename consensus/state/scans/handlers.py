@@ -50,13 +50,14 @@ def assign_jobs(ctx: ApplyContext, command: AssignJobs) -> CommandResult:
 def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
     """Store the result, unless the job has been finished already or its manifest no longer exists."""
     job = command.job
-    stored = find_content(ctx, command.job.digest)
-    if ctx.write(_FINISH, *job_key(job)) and stored and command.body is not None:
-        key = (stored[0], job.kind.value, job.scanner)
+    stored = find_content(ctx, job.digest)
+    was_queued = ctx.write(_FINISH, *job_key(job))
+    if was_queued and stored and command.body is not None:
+        key = (stored.id, job.kind.value, job.scanner)
         ctx.write("INSERT OR REPLACE INTO job_results VALUES (?, ?, ?, ?, ?)", *key, command.body, ctx.proposed_ms)
         if job.kind is JobKind.SCAN:
-            _set_packages(ctx, stored[0], set(command.packages))
-        ctx.write(_TOUCH, ctx.index, stored[0])
+            _set_packages(ctx, stored.id, set(command.packages))
+        ctx.write(_TOUCH, ctx.index, stored.id)
         _record(ctx, command.notices)
     return ctx.done(ctx.index)
 
@@ -91,11 +92,12 @@ def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> None:
     ctx.write_many("DELETE FROM image_packages WHERE content = ? AND package = ?", removed)
     added = sorted(urls - old.keys())
     ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in added])
-    ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", [(content, u) for u in added])
+    rows = [(content, url) for url in added]
+    ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", rows)
 
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:
-    for each in notices:
-        event_type = events.EventType(each.type)
-        repository = each.repository or ""
-        events.record(ctx, event_type, repository, digest=each.digest, resource=each.resource, detail=each.detail)
+    for notice in notices:
+        event_type = events.EventType(notice.type)
+        repository = notice.repository or ""
+        events.record(ctx, event_type, repository, digest=notice.digest, resource=notice.resource, detail=notice.detail)

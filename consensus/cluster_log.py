@@ -283,6 +283,7 @@ class ClusterLog:
             self._changed.notify()
             await self._engine.close()
             return
+
         saved = None
         while True:
             if etcd.view.last != saved:
@@ -304,12 +305,14 @@ class ClusterLog:
                 await self._changed.wait()
             for task in running:
                 task.cancel()
+
         membership = self._etcd_membership or self._committed
         assert membership
         stored = _EtcdFile(membership)
         await asyncio.to_thread(_write_file, self._settings.directory, stored)
         if self._position < cut_over.index <= raft.status.commit:
             await self._changed.wait(_DRAIN_SECONDS)
+
         await raft.close()
         self._engine = etcd = self._open_etcd(stored)
         self._changed.notify()
@@ -354,6 +357,7 @@ class ClusterLog:
         """Yield Raft's entries. A leader that is elected after the cut-over adds one more, which is left out."""
         if not isinstance(self._engine, RaftLog):
             return
+
         try:
             async for batch in self._engine.entries(after):
                 target = self._cut_over

@@ -175,6 +175,7 @@ class Replica:
         self._check_running()
         if isinstance(command, RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
             raise InvalidCommand(f"Meridian {RELEASE} does not support cluster version {command.version}")
+
         if command.since > self.cluster_version:
             await self._require_cluster_version(command)
         payload = encode(Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region))
@@ -242,9 +243,11 @@ class Replica:
         unclaimed = self._unclaimed.pop(index, None)
         if unclaimed is not None:
             return unclaimed
+
         self._check_running()
         if index <= self.applied:
             raise LogUnavailable("the command was applied, but its result is no longer in memory; retry the request")
+
         future: asyncio.Future[CommandResult] = asyncio.get_running_loop().create_future()
         self._proposals[index] = future
         try:
@@ -327,6 +330,7 @@ class Replica:
                     self._unclaimed[entry.index] = result
             elif not future.done():
                 future.set_result(result)
+
         while len(self._unclaimed) > _MAX_UNCLAIMED:
             del self._unclaimed[next(iter(self._unclaimed))]
         self._notify_index_waiters()

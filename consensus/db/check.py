@@ -61,6 +61,7 @@ class StateChecker:
         except (StateRejected, sqlite3.Error, OSError) as error:
             log.warning("state_check_failed", extra={"reason": str(error)})
             return
+
         check = StateCheck(index, "", clock.cluster_ms())
         self._store(check)
         self._thread = threading.Thread(target=self._run, args=(connection, check), name="state-check", daemon=True)

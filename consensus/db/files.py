@@ -259,6 +259,7 @@ def open_reader(path: Path) -> sqlite3.Connection:
 def _connect(path: Path, mode: str) -> sqlite3.Connection:
     if sqlite3.sqlite_version_info < _MIN_SQLITE_VERSION:
         raise StateRejected(f"SQLite {sqlite3.sqlite_version} is too old; 3.37 or newer is needed")
+
     connection = sqlite3.connect(
         f"file:{quote(str(path))}?mode={mode}",
         uri=True,

@@ -138,12 +138,14 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
             f"the snapshot has schema {metadata.schema_version}, but this node supports schema {files.SCHEMA_VERSION}: "
             "run the same version of Meridian on all nodes"
         )
+
     size_bytes = 0
     for chunk in _chunks(path):
         metadata.verify_chunk(size_bytes, chunk)
         size_bytes += len(chunk)
     if size_bytes != metadata.size_bytes:
         raise SnapshotDamaged(f"{path} is an incomplete copy of snapshot {metadata.name}")
+
     try:
         with closing(files.open_immutable(path)) as connection:
             (check_result,) = connection.execute("PRAGMA quick_check(1)").fetchone()

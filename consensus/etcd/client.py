@@ -75,12 +75,14 @@ class EtcdConnection:
             ca, key, certificate, password = await asyncio.to_thread(_read_files, paths)
         except OSError as error:
             raise LogUnavailable(f"cannot read the etcd credentials in {error.filename}: {error.strerror}") from error
+
         if scheme == "https":
             self._channel = grpc.aio.secure_channel(
                 address, grpc.ssl_channel_credentials(ca, key, certificate), _OPTIONS
             )
         else:
             self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
+
         if access.username:
             first_line = (password or b"").decode(errors="replace").partition("\n")[0].rstrip("\r")
             request = api.AuthenticateRequest(name=access.username, password=first_line)
@@ -200,6 +202,7 @@ class EtcdConnection:
             raise LogUnavailable("this member is isolated by a drill")
         if self._channel is None:
             raise LogUnavailable(closed)
+
         try:
             yield self._channel
         except grpc.aio.AioRpcError as error:

@@ -157,6 +157,7 @@ class EtcdElection:
             return None
         if self._requested_term == view.term.number:
             return 0.0
+
         has_majority = 2 * self._links.reach > len(view.membership.members)
         if self.leader is not None:
             is_suspect = self._interrupted_term == view.term.number and self.leader not in self._links.connected

@@ -111,6 +111,7 @@ class EtcdLog:
         new = membership.get(leader)
         if old and (new is None or (old.voter and not new.voter)):
             raise MembershipRefused(f"{old.name} is the leader: move the leadership to another voter first")
+
         payload = membership.encode()
         unchanged = changed_at(key, view.revisions["members"])
         batch = await self._writer.write("m", [payload], [unchanged], [put(key, payload)])
@@ -150,6 +151,7 @@ class EtcdLog:
         problem = self._follower.problem or self._writer.problem
         if not self._follower.is_reachable:
             problem = problem or "etcd is unavailable: it has not answered for several seconds"
+
         reaches_leader = clock.monotonic() - self._leader_linked_at < LEADER_UNREACHABLE_SECONDS
         if not reaches_leader:
             problem = problem or f"this member cannot reach {election.leader}, which grants the read leases"

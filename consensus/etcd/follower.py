@@ -184,6 +184,7 @@ class LogFollower:
             except LogError as error:
                 failure = error
                 return
+
             self._round_trip += (clock.monotonic() - started_at - self._round_trip) / 4
             if not answer.done():
                 answer.set_result(reply.kvs[0].mod_revision if reply.kvs else 0)
@@ -318,6 +319,7 @@ class LogFollower:
             )
         if "stopped" in state:
             raise LogUnavailable(state["stopped"].value.decode(errors="replace"))
+
         found = state.pop(names[-1], None)
         floor = msgspec.json.decode(state["floor"].value, type=Floor)
         if last and last.last_index >= floor.index:

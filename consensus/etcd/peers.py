@@ -107,6 +107,7 @@ class MemberLinks:
         is_member = member is not None and member.id == message.get("from")
         if is_member:
             self._heard_at[message["from"]] = clock.monotonic()
+
         try:
             match message.get("type"):
                 case "take_over" if is_member:

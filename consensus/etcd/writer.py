@@ -130,6 +130,7 @@ class LogWriter:
         count = trimmable(view.batches, upto, min(keep_bytes, MAX_KEEP_BYTES))
         if not count:
             return
+
         trimmed = view.batches[:count]
         last = view.batches[count - 1]
         floor = Floor(last.last_index, last.revision, view.floor.version + count)
@@ -137,6 +138,7 @@ class LogWriter:
         unchanged = changed_at(keys("floor"), view.revisions["floor"])
         if not await connection.write([unchanged], [put(keys("floor"), msgspec.json.encode(floor))]):
             return
+
         names = sorted(batch.name for batch in trimmed if batch.name < limit)
         for name in [*names[_DELETE_BATCHES::_DELETE_BATCHES], limit]:
             log_range = keys("log/"), keys(f"log/{name}")
@@ -165,6 +167,7 @@ class LogWriter:
         chunks = keys.chunks(name, len(value))
         for number, key in enumerate(chunks):
             await connection.write(is_usable, [put(key, value[number * CHUNK_BYTES : (number + 1) * CHUNK_BYTES])])
+
         batch = [put(keys(f"log/{name}"), b"" if chunks else value), put(keys("head"))]
         # etcd drops a write silently while its leader changes, so a small write is not given long.
         seconds = min(self._follower.timeout_seconds + len(value) / _MIN_BYTES_PER_SECOND, CALL_SECONDS)

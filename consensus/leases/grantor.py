@@ -163,6 +163,7 @@ class Grantor:
         # If the queue is full, keep waiting for the older confirmations.
         if is_newer and len(self._pending_proofs) < _MAX_PENDING_PROOFS:
             self._pending_proofs.append(_Confirmation(leader_proof.confirmed_at, leader_proof.commit))
+
         self._leader_proof = leader_proof
         self._commits.record(now, leader_proof.commit)
         self._advance_applied_proof()
@@ -189,6 +190,7 @@ class Grantor:
                 reason = "not caught up" if lease_seconds is None else ""
             member.reason = reason
             must_release = member.lease_until > now and self._is_suspended(now, request.node)
+
         stable_index = self.stable_index(now) or 0
         commit = self._leader_proof.commit if self._leader_proof else 0
         others_applied = self.others_applied(now, request.node)
@@ -336,6 +338,7 @@ class Grantor:
             until = self._penalty(request.node).suspended_until
             advice = ": it must release its lease" if member.lease_until > now else ""
             return f"slow, suspended for {until - now:.0f} s{advice}"
+
         assert self._leader_proof is not None
         is_behind = self._is_behind(request.applied, self._leader_proof.term_start_index)
         return "not caught up" if is_behind or self._is_slow(now, request) else ""

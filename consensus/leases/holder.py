@@ -95,6 +95,7 @@ class LeaseHolder:
             if now - requested_at < self._duration:
                 break
             del self._pending_requests[nonce]
+
         self._pending_requests[self._nonce] = (now, applied, self.is_releasing)
         wants_lease = self.is_eligible and not (self.draining or self.is_releasing)
         return LeaseRequest(
@@ -119,14 +120,17 @@ class LeaseHolder:
         self.on_term(grant.term)
         if grant.incarnation != self._incarnation or grant.term != self.term:
             return
+
         self._record_progress(now, grant)
         pending = self._pending_requests.pop(grant.nonce, None)
         if pending is None:
             return
+
         requested_at, applied, was_release = pending
         self.round_trip = min(now - requested_at, self._duration)  # The machine may have been suspended for days.
         if was_release:
             self.is_releasing = False
+
         if grant.lease_seconds is not None:
             self.lease_until = max(self.lease_until, requested_at + grant.lease_seconds)
             self._record_confirmation(requested_at + grant.lease_seconds - self._duration, applied)

@@ -40,9 +40,11 @@ class LastConfirmedFile:
             return NEVER, 0
         if len(data) != _RECORD.size + _CHECKSUM.size:
             return NEVER, 0
+
         record = data[: _RECORD.size]
         if crc32(record) != _CHECKSUM.unpack_from(data, _RECORD.size)[0]:
             return NEVER, 0
+
         boot, confirmed_at, confirmed_ms, confirmed_index = _RECORD.unpack(record)
         if boot == self._boot:
             return confirmed_at, confirmed_index

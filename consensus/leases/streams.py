@@ -221,6 +221,7 @@ class LeaseServer:
         except StreamRejected as error:
             self._log_error("?", error, context)
             context.abort(grpc.StatusCode.PERMISSION_DENIED, str(error))
+
         replies = _ReplyQueue()
         context.add_callback(replies.end)
         self._replace_stream(caller.name, replies)

@@ -159,6 +159,7 @@ class LeaseTicker:
         status = self._log.status
         if state.holders_mod_index != self._roster.mod_index:
             self._roster = Roster(state.holders, state.holders_mod_index, now)
+
         if status.term > self.holder.term:
             self.holder.on_term(status.term)
             self._next_request_at = 0.0
@@ -172,6 +173,7 @@ class LeaseTicker:
         self._run_grantor(now, state, request)
         if request is not None and self.grantor is None:
             self._io.send_request(leader or "", request)
+
         self._write_status(now, state)
         self._replica.allow_tombstone_compaction(self.holder.stable)
         event = self.grantor.next_event(now) if self.grantor else float("inf")
@@ -194,6 +196,7 @@ class LeaseTicker:
         if leader_proof is None:
             self.grantor = None  # Requests that have arrived stay in the inbox and wait for their reply.
             return
+
         if self.grantor is None or self.grantor.term != leader_proof.term:
             self.grantor = Grantor(self._local_name, leader_proof.term, now)
             self.grantor.on_expired = self._io.on_expired
@@ -229,6 +232,7 @@ class LeaseTicker:
             self._deliver_to_holder(now, grant)
         elif self._renewals.should_send(now, request, grant):
             self._io.send_to_holder(request.node, grant)
+
         membership = self._replica.applied_state.membership
         is_eligible = membership is None or any(
             member.lease and member.name == request.node for member in membership.members
@@ -240,6 +244,7 @@ class LeaseTicker:
         """Send the stable index to each member for which the term or `others_applied` has advanced."""
         if (stable := grantor.stable_index(now)) is None:
             return
+
         for member in (self._local_name, *self._io.peers()):
             others_applied = grantor.others_applied(now, member)
             if (grantor.term, others_applied) <= self._published.get(member, (0, 0)):

@@ -124,6 +124,7 @@ def read_salt(file: BinaryIO, path: Path, first_index: int) -> int:
     checksum = content[-_U32.size :]
     if len(content) < HEADER_BYTES or _U32.pack(zlib.crc32(body)) != checksum:
         raise LogCorrupt(corruption_message(path, 0, "the segment header is corrupt"))
+
     magic, version, index, salt, _ = _HEADER.unpack(content)
     if magic != _HEADER_MAGIC or version != VERSION:
         raise LogCorrupt(f"{path}: not a log segment of format {VERSION}; it was written by another version")

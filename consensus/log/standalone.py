@@ -89,12 +89,14 @@ class StandaloneLog:
         """
         if len(payload) > MAX_PAYLOAD_BYTES:
             raise InvalidCommand(f"log entry too large: {len(payload)} bytes, the limit is {MAX_PAYLOAD_BYTES}")
+
         self._check_usable()
         size = len(payload) + OVERHEAD_BYTES
         if self._pending_bytes + size > MAX_PENDING_BYTES:
             raise LogUnavailable(
                 f"the log's write queue is full: {self._pending_bytes} bytes are waiting for the disk; try again later"
             )
+
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._pending_bytes += size
         self._queue.put(_PendingAppend(payload, future))
@@ -213,6 +215,7 @@ class StandaloneLog:
                 future.set_result(index)
             else:
                 future.set_exception(type(error)(*error.args))
+
         if error is not None and not isinstance(error, LogFull) and not self._closing:
             self._failure = error
         self._notify_watchers()

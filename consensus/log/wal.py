@@ -130,6 +130,7 @@ class Wal:
         """
         if self._failure is not None:
             raise LogUnavailable(self._failure)
+
         if self._segments[-1].end >= self._segment_bytes:
             self._start_segment(self._last_index + 1)
         segment = self._segments[-1]
@@ -137,6 +138,7 @@ class Wal:
         for index, payload in enumerate(payloads, start=self._last_index + 1):
             parts.append(segments.encode_record_header(index, payload, durable=segment.end, salt=segment.salt))
             parts.append(payload)
+
         self._write(segment, b"".join(parts))
         first_index = self._last_index + 1
         for payload in payloads:
@@ -165,6 +167,7 @@ class Wal:
             )
         if after >= log_end:
             return ()
+
         position = bisect_right(current_segments, after + 1, key=lambda segment: segment.first_index) - 1
         segment = current_segments[position]
         last_index = current_segments[position + 1].first_index - 1 if position + 1 < len(current_segments) else log_end
@@ -219,6 +222,7 @@ class Wal:
             raise LogUnavailable(self._failure)
         if after >= self._last_index:
             return
+
         with self._segments_lock:
             if after < self.first_index - 1:
                 raise ValueError(f"cannot truncate after entry {after}: the log starts at {self.first_index}")
@@ -249,6 +253,7 @@ class Wal:
         """
         if self._failure is not None:
             raise LogUnavailable(self._failure)
+
         try:
             with self._segments_lock:
                 self._drop_segments(self._segments)
@@ -256,6 +261,7 @@ class Wal:
             raise self.fail(
                 f"cannot reset the log in {self._directory}: {error}; the log has failed permanently"
             ) from error
+
         self._last_index = first_index - 1
         self._start_segment(first_index)
         with self._segments_lock:
@@ -344,6 +350,7 @@ class Wal:
             disk.write_all(descriptor, segments.encode_header(first_index, salt), 0)
         except OSError as error:
             raise self._abort_new_segment(descriptor, temp_path, error) from error
+
         try:
             disk.sync_file(descriptor)
             temp_path.rename(path)
@@ -351,6 +358,7 @@ class Wal:
         except OSError as error:
             os.close(descriptor)
             raise self.fail(f"cannot make {path} durable: {error}; the log has failed permanently") from error
+
         if self._active_fd >= 0:
             os.close(self._active_fd)
         self._active_fd = descriptor
@@ -414,6 +422,7 @@ def _recover(directory: Path) -> tuple[_Segment, ...]:
     disk.sync_directory(directory)
     if paths:
         _sync_and_drop_cache(paths[-1])
+
     # There is at most one marker, and it is for the newest segment, which was just synced.
     segments.remove_truncate_markers(truncate_markers)
     recovered: list[_Segment] = []

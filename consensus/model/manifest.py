@@ -161,22 +161,26 @@ def parse_manifest(content: bytes, media_type: str) -> ParsedManifest:
     """
     if len(content) > MAX_MANIFEST_BYTES:
         raise InvalidManifest(f"the manifest has {len(content)} bytes; at most {MAX_MANIFEST_BYTES} are accepted")
+
     media_type = _resolve_media_type(content, media_type)
     if _DOCKER_SCHEMA_1.fullmatch(media_type):
         raise InvalidManifest("Docker schema 1 manifests are not supported; push a schema 2 or OCI manifest")
     if is_opaque(media_type):
         digests = tuple(Digest.parse(text.decode()) for text in dict.fromkeys(_DIGEST.findall(content)))
         return ParsedManifest(ManifestFacts(media_type, None, None, (), (), ()), {}, frozenset(), digests)
+
     document = decode_document(content, partial(_decode, _Artifact if media_type == OCI_ARTIFACT else _Document))
     _check_kind(document, media_type)
     references = _References()
     if document.config:
         references.add_blob(document.config)
+
     layers = document.blobs if isinstance(document, _Artifact) else document.layers
     for layer in layers or ():
         references.add_blob(layer)
     for child in document.manifests or ():
         references.add_child(child)
+
     subject = _optional_digest(document.subject) if document.subject and media_type in _TYPES_WITH_SUBJECT else None
     annotations = document.annotations if subject and document.annotations else {}
     facts = ManifestFacts(

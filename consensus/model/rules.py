@@ -229,6 +229,7 @@ class Rules:
                 is_allowed = rule.allow_move if change == "move" else rule.allow_delete
                 if not is_allowed and rule.protects(tag):
                     return Violation(change, name, repository, tag)
+
         if change != "delete":
             for name, naming in self.naming.of(repository).items():
                 is_accepted = naming.accepts_attachment(tag) if gets_attachment else naming.accepts(tag)

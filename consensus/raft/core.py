@@ -59,6 +59,7 @@ class RaftCore(MembershipChanges, Follower, Election):
             return
         if not self.accepts(peer, message):
             return
+
         try:
             handler(self, node, message)
         except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:

@@ -112,6 +112,7 @@ class Discovery(RaftBase):
         hello = msgspec.convert(message["hello"], Hello)
         if hello.member.name != node.id:
             raise ValueError("the hello describes another node")
+
         self._store_hello(hello)
         if hello.is_empty and self.leader not in {None, self.local_name}:
             self.send(str(self.leader), {"type": "join", "term": self.term, "hello": message["hello"]})
@@ -121,6 +122,7 @@ class Discovery(RaftBase):
         # has lost. If the rolled-back member halted as well, the cluster would lose its quorum.
         if not self._is_same_cluster(hello) or self.contradicts(message, committed):
             return
+
         self.record_position(hello.member.id, message["term"], int(message["commit_index"]))
         if member_id == self.identity.member.id and (self.term < term or self.storage.last_index < index):
             raise MemberHalted(
@@ -148,6 +150,7 @@ class Discovery(RaftBase):
         membership = self.membership
         if self.has_fixed_voters:
             return
+
         hello = Hello(
             member=self.local_member if membership and self.local_member else identity.member,
             cluster_id=membership.cluster_id if membership else "",

@@ -125,6 +125,7 @@ class Election(RaftBase):
         self._has_timed_out = True
         if not self.is_voter:
             return False
+
         self._transferring = self.is_transfer_target
         if self._transferring or not self.other_voters:
             return True

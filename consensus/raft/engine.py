@@ -311,6 +311,7 @@ class RaftLog:
         await asyncio.to_thread(self._thread.join)
         if self._closed:
             return
+
         self._closed = True
         _notify_watchers(self._watchers)
         self._on_leadership_change(None, quorum=False)
@@ -422,11 +423,13 @@ class RaftLog:
         elapsed = self._last_step_at - previous_step_at
         if elapsed > _PAUSE_THRESHOLD_SECONDS:
             self._node.core.on_pause(elapsed)
+
         if not self._node.has_work:  # While the node has a backlog, leave messages in the bounded inbox.
             for peer, message in self._inbox.take():
                 self._node.receive(peer, message)
         for operation in self._take_operations():
             operation()
+
         self._update_timing()
         self._node.step(inbox_drained_at)
         self._publish_members()
@@ -536,6 +539,7 @@ class RaftLog:
         current_time = clock.monotonic()
         if current_time < self._next_timing_update:
             return
+
         self._next_timing_update = current_time + _TIMING_UPDATE_SECONDS
         self._counts = count_members(self._node.core)
         voters = [name for name, member in self._node.core.peers.items() if member.voter]

@@ -53,6 +53,7 @@ class Follower(RaftBase):
             # them.
             self._known_commit = min(self._known_commit, self.storage.last_index)
             raise
+
         self._advance_commit()
         for peer, ack in acks:
             # An acknowledgement from an older term may refer to entries that have since been truncated.
@@ -89,6 +90,7 @@ class Follower(RaftBase):
             # current leader's log.
             self._queue_ack(node, message, self.commit + 1, success=False, reset=True)
             return
+
         self.snapshot_source = None
         try:
             self._append_entries(node, message, entries)
@@ -145,6 +147,7 @@ class Follower(RaftBase):
         if prev_index > self.commit and self.storage.term(prev_index) != prev_term:
             self._queue_ack(node, message, self._next_index_hint(prev_index), success=False, reset=True)
             return
+
         # Up to the commit index, every leader's log matches this one.
         matched_index = max(prev_index, min(self.commit, prev_index + len(entries)))
         for command, index, term in entries:
@@ -155,6 +158,7 @@ class Follower(RaftBase):
             if index > self.storage.last_index:
                 self.storage.add(command, index, term)
             matched_index = index
+
         if entries or not message.get("quiet"):
             self._queue_ack(node, message, matched_index + 1, success=True, reset=False)
         self._known_commit = max(self._known_commit, min(message["commit_index"], matched_index))

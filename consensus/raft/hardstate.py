@@ -94,6 +94,7 @@ def _decode(path: Path, content: bytes) -> HardStateData:
             term, voted_for, (base, base_term) = msgpack.unpackb(body, use_list=False, raw=False)
             if {type(term), type(base), type(base_term)} == {int} and isinstance(voted_for, str | None):
                 return HardStateData(term, voted_for, (base, base_term))
+
     raise LogCorrupt(
         f"{path} is corrupt. It records this member's Raft vote, which cannot be reconstructed safely. Run "
         "`meridian cluster rejoin` on this node. See docs/how-to/recover-a-node.md."

@@ -117,6 +117,7 @@ class Leader(RaftBase):
         if not terms or terms[-1].term != self.term:
             start = TermStart(self.storage.last_index + 1, self.term, int(self._random_fraction() * 2**52))
             terms = (*terms, start)[-MAX_TERMS:]
+
         index, term = self.add(MEMBERSHIP + replace(membership, terms=terms).encode())
         self.update_membership()
         for name, member in self.peers.items():
@@ -146,6 +147,7 @@ class Leader(RaftBase):
         if not self.is_leader:
             super().tick()
             return
+
         self.storage.flush()
         match_indexes = sorted([*(self.match_indexes[node] for node in self.other_voters), self.storage.last_index])
         quorum_index = match_indexes[-(len(match_indexes) // 2 + 1)]  # The highest index that a majority has stored.
@@ -153,6 +155,7 @@ class Leader(RaftBase):
             self.set_commit(quorum_index)
             for name in self._acked_round.keys() & self.peers.keys():
                 self._record_progress(name)
+
         cutoff = min(now(), self.inbox_drained_at) - self._timing.check_quorum_timeout
         if not self.is_majority(node.id for node, time in self.last_response_at.items() if time > cutoff):
             self.step_down()
@@ -183,6 +186,7 @@ class Leader(RaftBase):
             return
         if not 1 <= message["next_node_idx"] <= self.storage.last_index + 1:
             raise ValueError("the acknowledged index is outside the leader's log")
+
         self._acked_round[node.id] = max(self._acked_round.get(node.id, 0), min(message["round"], self.round))
         self._prune_round_starts()
         self.last_response_at[node] = now()
@@ -218,6 +222,7 @@ class Leader(RaftBase):
         self.last_response_at.clear()
         for name in self.peers:
             self._reset_progress(name, self.storage.last_index + 1)
+
         # The first entry repeats the membership, which adds this leader to its `terms`.
         self.term_start_index, _ = self.add_membership(self.membership) if self.membership else self.add(NO_OP)
         self.start_round()
@@ -259,6 +264,7 @@ class Leader(RaftBase):
         header = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "round": self.round}
         if quiet:
             header["quiet"] = True
+
         if not self.match_indexes[node]:  # The follower must check the history before it accepts anything.
             header |= self.history()
         # The entries are compacted. A message without `prevLogIdx` signals that the follower may need a snapshot.
@@ -266,6 +272,7 @@ class Leader(RaftBase):
             self._message_number += 1
             self.send(node.id, header | {"first": self.storage.first_index, "number": self._message_number})
             return
+
         for _ in range(_MAX_BATCHES_PER_PEER):
             prev_index = next_indexes[node] - 1
             entries = self._next_batch(next_indexes[node])

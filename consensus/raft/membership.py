@@ -103,9 +103,11 @@ class MembershipChanges(Leader, Discovery):
     def _refusal(self, old: Membership, new: Membership) -> str:
         if reason := change_refusal(old.members, new):
             return reason
+
         voters = [voter.name for voter in new.voters]
         if self.local_name not in voters:
             return f"{self.local_name} is the leader: move the leadership to another voter first"
+
         for name in voters:
             if name in self.peers and not self.peers[name].voter and not self._has_caught_up(name):
                 return f"{name} is not responding, or has not caught up with the log"
@@ -154,6 +156,7 @@ class MembershipChanges(Leader, Discovery):
         """
         if self.identity.bootstrap != self.local_name or not all(hello.is_empty for hello in self.recent_hellos()):
             return False
+
         agreeing = {hello.member.name: hello for hello in self._empty_nodes() if hello.bootstrap == self.local_name}
         if not agreeing.keys() >= set(self.configured_peers):
             return False
@@ -163,6 +166,7 @@ class MembershipChanges(Leader, Discovery):
         membership = Membership(cluster_id, 1, (founder,), time_ms=clock.cluster_ms(), etcd=self.identity.etcd)
         for name in self.configured_peers:
             membership = membership.with_member(new_member(membership, agreeing[name]))
+
         self.storage.add(FIRST_MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
         self.storage.flush()
         self.update_membership()

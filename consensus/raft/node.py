@@ -353,6 +353,7 @@ class RaftNode:
             self._fail_matching(
                 lambda waiter: waiter.leader not in {None, leader} and not waiter.term, "the leader has changed"
             )
+
         if current_time >= self._next_deadline:
             self._fail_matching(lambda waiter: waiter.deadline <= current_time, "the Raft request timed out")
             entries = (waiter for waiters in self._awaiting_commit.values() for waiter in waiters)

@@ -97,6 +97,7 @@ class PartialSnapshot:
         """
         if self._metadata is None:
             raise SnapshotDamaged("received a snapshot chunk before the snapshot metadata")
+
         self._metadata.verify_chunk(self._offset, chunk)
         try:
             check_free_space(self._directory, len(chunk), self._free_bytes)

@@ -80,11 +80,13 @@ class SnapshotService:
         except StreamRejected as error:
             yield _header("refused", str(error))
             return
+
         seconds = context.time_remaining()
         fields = _parse_request(request)
         if fields is None or seconds is None or seconds > MAX_STREAM_SECONDS:
             yield _header("invalid", "the snapshot request is malformed, or its deadline is missing or too long")
             return
+
         cluster_id, name, offset, after = fields
         if cluster_id != self._cluster_id:
             yield _header("refused", "this node belongs to another cluster")
@@ -92,6 +94,7 @@ class SnapshotService:
         if not self._streams.acquire(blocking=False):
             yield _header("busy", f"this node is already sending {MAX_STREAMS} snapshots")
             return
+
         try:
             with suppress(StreamRejected):  # The receiver detects that the stream ended early.
                 for message in self._send(name, offset, after):
@@ -108,11 +111,13 @@ class SnapshotService:
             self._on_needed(after)
             yield _header("none", f"this node has no snapshot newer than entry {after}")
             return
+
         try:
             reader, start = self._store.read(name, offset)
         except SnapshotUnavailable as error:
             yield _header("none", str(error))
             return
+
         with closing(reader):
             yield _header("ok", reader.metadata.encode(), start)
             yield from _chunks(reader, start)
@@ -202,6 +207,7 @@ class SnapshotFetcher:
             self._raise_if_cancelled()
             call: Any = read(request, timeout=seconds)
             self._call = call
+
         try:
             self._begin(next(iter(call), b""))
             for chunk in call:
@@ -230,6 +236,7 @@ class SnapshotFetcher:
             raise SnapshotRejected(f"the sender's snapshot belongs to cluster {metadata.cluster_id[:64]}")
         if metadata.applied <= self._after:
             raise SnapshotUnavailable(f"the sender's snapshot is too old: it ends at entry {metadata.applied}")
+
         self._partial.begin(metadata)
         if offset != self._partial.offset:
             raise SnapshotUnavailable(f"the sender resumed at offset {offset} instead of {self._partial.offset}")

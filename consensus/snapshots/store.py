@@ -120,6 +120,7 @@ class SnapshotStore:
             file.write(metadata.encode())
             file.flush()
             disk.sync_data(file.fileno())
+
         with self._lock:
             unfinished.rename(self._directory / f"{metadata.name}{DATABASE_SUFFIX}")
             pending.rename(self._directory / f"{metadata.name}{META_SUFFIX}")

@@ -44,6 +44,7 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
         command = replace(command, blobs=_linked_blobs(ctx, command))
         if not command.blobs:
             return ctx.done(ctx.index)
+
     sizes: dict[bytes, int] = {}
     for blob in command.blobs:
         if sizes.setdefault(blob.digest.packed, blob.size_bytes) != blob.size_bytes:
@@ -54,6 +55,7 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     if mismatched:
         mod_index = max(known[digest].mod_index for digest in mismatched)
         return ctx.rejected(ResultReason.SIZE_MISMATCH, list(map(Digest.from_bytes, mismatched)), mod_index=mod_index)
+
     blobs = [known[digest].id if digest in known else _add_blob(ctx, digest, sizes[digest]) for digest in sizes]
     part_updates = [(blob.parts, ctx.index, blob.digest.packed) for blob in command.blobs if blob.parts]
     ctx.write_many("UPDATE blobs SET parts = ?, mod_index = ? WHERE digest = ? AND parts = x''", part_updates)
@@ -65,6 +67,7 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     gc.unmark(ctx, repository, blobs)
     if is_new:
         return ctx.done(ctx.index, created=True)
+
     query = (
         "SELECT max(l.mod_index, b.mod_index) FROM links l CROSS JOIN blobs b ON b.id = l.blob"
         " WHERE l.repository = ? AND l.blob IN"
@@ -77,10 +80,12 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
     blob_row = ctx.row("SELECT id FROM blobs WHERE digest = ?", command.digest.packed)
     if blob_row is None:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=0)
+
     blob = blob_row[0]
     # A store may delete an unlinked blob at any time, so such a blob cannot be mounted.
     if ctx.row("SELECT 1 FROM links WHERE blob = ? LIMIT 1", blob) is None:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=ctx.index)
+
     target = find_repository(ctx, command.repository)
     link_mod_index = _link_mod_index(ctx, target, blob)
     if target is not None and link_mod_index is not None:
@@ -88,6 +93,7 @@ def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
         return ctx.done(link_mod_index)
     if command.source and _link_mod_index(ctx, find_repository(ctx, command.source), blob) is None:
         return ctx.not_found(ResultReason.BLOB_UNKNOWN, [command.digest], mod_index=ctx.index)
+
     target = get_or_create_repository(ctx, command.repository)
     ctx.write("INSERT INTO links VALUES (?, ?, ?)", target, blob, ctx.index)
     return ctx.done(ctx.index, created=True)
@@ -108,6 +114,7 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+
     link = ctx.row(
         "SELECT id, links.mod_index FROM blobs CROSS JOIN links ON repository = ? AND blob = id WHERE digest = ?",
         repository,
@@ -130,6 +137,7 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
         return ctx.rejected(
             ResultReason.BLOB_IN_USE, [Digest.from_bytes(digest) for digest, _ in referencing], mod_index=mod_index
         )
+
     ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
     gc.unmark(ctx, repository, [blob])
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)

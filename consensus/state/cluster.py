@@ -60,6 +60,7 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     for member in before.values():
         if member.id not in after:
             _record(ctx, EventType.MEMBER_REMOVED, member)
+
     for member in after.values():
         if member != before.get(member.id):
             _record(ctx, EventType.MEMBER_UPDATED if member.id in before else EventType.MEMBER_ADDED, member)

@@ -160,6 +160,7 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     repository_id = find_repository(ctx, name)
     if repository_id is not None:
         return repository_id
+
     ctx.catalog_mod_index = ctx.index
     query = (
         "INSERT INTO repositories (name, mod_index, tags_mod_index, created_ms, updated_ms) VALUES (?1, ?2, ?2, ?3, ?3)"

@@ -184,6 +184,7 @@ def read_events(
         raise CursorExpired(f"cursor {after} has expired: the events up to cursor {oldest} have been trimmed")
     if after > latest:
         raise CursorUnknown(f"cursor {after} does not exist in this cluster: the newest event has cursor {latest}")
+
     is_filtered = bool(repositories or types or is_visible)
     upto = min(latest, after + (MAX_SCANNED if is_filtered else limit))
     if is_filtered:
@@ -229,6 +230,7 @@ def recent_events(
         upto = start
         if len(selected) > limit or upto == oldest:
             break
+
     found = sorted(map(_event, txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])), reverse=True)
     if len(selected) > limit:
         return found, selected[limit - 1]

@@ -125,6 +125,7 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
     """Move all of the tags or none of them."""
     if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+
     checked: list[tuple[int, tags.TagRow, Digest | None]] = []
     visited: set[tuple[int, Digest]] = set()
     restores: list[manifests.ManifestRows] = []
@@ -141,6 +142,7 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
                 return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
             restores += plan.restores
         checked.append((repository, tag, move.target))
+
     attachments = _restore_manifests(ctx, restores, command.reason)
     for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
         _restore_tag(ctx, StoredRepository(repository, move.repository), tag, target, command.reason)
@@ -228,6 +230,7 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
     """Remove a batch of the oldest deleted manifests, which releases their blobs for garbage collection."""
     if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
         return resources.conflict(ctx)
+
     query = (
         "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
         " LIMIT ?"
@@ -265,11 +268,13 @@ def _find_deleted(connection: sqlite3.Connection, repository: int, digest: Diges
     row = connection.execute(_DELETED, (repository, digest.packed)).fetchone()
     if row is None:
         return digest
+
     content, media_type, artifact_type, subject, annotations, children = row
     blobs = connection.execute(_DELETED_BLOBS, (content, repository)).fetchall()
     for _, packed, is_linked in blobs:
         if not is_linked:
             return Digest.from_bytes(packed)
+
     facts = ManifestFacts(
         media_type=media_type,
         artifact_type=artifact_type,

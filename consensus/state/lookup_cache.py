@@ -75,10 +75,12 @@ class LookupCache(Generic[R, T]):
                 self._entries.clear()
             self._reader.read(self._invalidate)
             self._version = version
+
         key = repository.value, str(reference)
         if entry := self._entries.get(key):
             entry.applied = self._applied
             return entry
+
         with self._reader.snapshot() as txn:
             value = self._lookup(txn, repository, reference)
         entry = CachedLookup(value, txn.applied, txn.generation, txn.mod_index)

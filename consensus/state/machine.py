@@ -219,6 +219,7 @@ class StateMachine:
             self._connection.execute("UPDATE meta SET applied = applied")
         finally:
             self._connection.execute("PRAGMA synchronous = NORMAL")
+
         self._connection.execute("PRAGMA busy_timeout = 0")
         try:
             self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
@@ -255,6 +256,7 @@ class StateMachine:
                 f"cannot install a snapshot at entry {snapshot.metadata.applied}: "
                 f"the state is already at entry {self.applied}"
             )
+
         self._abandon_backup()
         with self._commit_counter.changing():
             path = files.install(self._directory, snapshot.path)
@@ -329,6 +331,7 @@ class StateMachine:
             log_hash.add(index, entry.payload, is_membership=entry.is_membership)
             if ctx.checks_state:
                 break
+
         log_hash.store()
         self._connection.execute(
             "UPDATE meta SET applied = ?, log_time_ms = ?, catalog_mod_index = ?, lease_holders_mod_index = ?",
@@ -345,6 +348,7 @@ def _decode_entry(entry: Entry, cluster_version: int) -> Envelope[Command]:
             f"Meridian {RELEASE} cannot decode log entry {entry.index} ({error}), and has stopped applying the log: "
             "install the release that the other members run"
         ) from error
+
     command = envelope.command
     if isinstance(command, commands.RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
         raise files.unsupported_cluster_version(command.version)
@@ -361,12 +365,14 @@ def _apply_envelope(ctx: ApplyContext, envelope: Envelope[Command]) -> CommandRe
     command = envelope.command
     if ctx.now_ms:
         log_time_ms = max(ctx.now_ms, min(log_time_ms, ctx.now_ms + MAX_TIME_STEP_MS))
+
     ctx.now_ms = log_time_ms
     ctx.proposed_ms = envelope.time_ms
     ctx.actor = envelope.actor
     ctx.region = envelope.region
     if isinstance(command, commands.RegisterProposer):
         return sessions.register(ctx.connection, ctx.index, ctx.now_ms, command.name)
+
     result = sessions.check_request(ctx.connection, ctx.index, ctx.now_ms, envelope)
     if result is None:
         result = apply_within_rules(ctx, HANDLERS[type(command)], command)

@@ -172,6 +172,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
         drop_staged(ctx, command.repository, command.digest)
         mod_index = 0 if command.content is not None else ctx.index
         return ctx.rejected(ResultReason.SIZE_MISMATCH, [command.digest], mod_index=mod_index)
+
     repository = find_repository(ctx, command.repository)
     references = _find_references(ctx, repository, command)
     if references.missing:
@@ -180,10 +181,12 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     refusal = _check_pullable(ctx, repository, command, stored) if repository else None
     if refusal:
         return refusal
+
     tag_rows = tags.find_tags(ctx, repository, command.tags)
     for tag in tag_rows:
         if _fails_precondition(tag, command):
             return ctx.conflict(tag.mod_index, (tag.digest,) if tag.digest else ())
+
     if command.content is None:
         drop_staged(ctx, command.repository, command.digest)
     repository = repository or get_or_create_repository(ctx, command.repository)
@@ -192,6 +195,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
     mod_index, created = write_manifest(ctx, rows)
     if mod_index == ctx.index:
         events.record(ctx, EventType.MANIFEST_PUSHED, command.repository, digest=command.digest)
+
     if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
 
@@ -205,6 +209,7 @@ def put_staged_manifest(ctx: ApplyContext, command: PutStagedManifest) -> Comman
     encoded = assemble_staged(ctx, command.repository, command.command_digest)
     if encoded is None:
         return ctx.rejected(ResultReason.STAGE_INCOMPLETE, mod_index=ctx.index)
+
     drop_staged(ctx, command.repository, command.command_digest)
     try:
         put = decode_staged_put(encoded) if hashlib.sha256(encoded).hexdigest() == command.command_digest.hex else None
@@ -254,6 +259,7 @@ def remove_manifest(
     )
     for tag, mod_index in ctx.rows(query, repository.id, content):
         tags.write_tag(ctx, repository, tags.TagRow(tag, digest, mod_index), None)
+
     ((subject,),) = ctx.rows("DELETE FROM manifests WHERE content = ? AND repository = ? RETURNING subject", *key)
     _remove_references(ctx, repository.id, content, digest, subject)
     tombstones.add(ctx, repository.id, tombstones.MANIFEST, digest.packed)
@@ -308,10 +314,12 @@ def _check_pullable(
         return None
     if is_opaque(existing.media_type) and not ctx.rules().immutability.of(command.repository.value):
         return None
+
     # With another media type, the manifest could lose its references, and clients could reject it.
     own_tags = reachability.tags_of(ctx.connection, repository, stored.id, len(command.tags) + 1)
     if other_tags := [tag for tag in own_tags if tag not in command.tags]:
         return _in_use(ctx, other_tags)
+
     for tag in own_tags:
         if violation := tags.check_tag(ctx, command.repository.value, tag.value, "move"):
             raise tags.TagRuleBroken(violation)
@@ -425,6 +433,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
         _count_manifest(ctx, repository, 1, time_ms)
         ctx.write(_RESTORE_PULL, content, repository)
         _forget_deleted(ctx, repository, content)
+
     if subject:
         annotations = msgpack.packb(facts.annotations)
         referrer = (repository, subject, digest.packed, content, facts.artifact_type, annotations)

@@ -86,9 +86,11 @@ def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, ta
     subject = attachment_subject(tag)
     if subject is None or "." in tag:
         return False
+
     row = connection.execute(_LIVE_OR_DELETED, (repository, target)).fetchone()
     if row is None:
         return False
+
     content, media_type, own_subject = row
     if own_subject == subject.packed:
         return False
@@ -98,6 +100,7 @@ def is_ordinary_image(connection: sqlite3.Connection, repository: int | None, ta
     entries = _first_entries(connection, repository, content)
     if subject.packed in entries:
         return True
+
     for entry in entries:
         rows = connection.execute(_LIVE_OR_DELETED, (repository, entry)).fetchall()
         if any(entry_subject == subject.packed for _, _, entry_subject in rows):

@@ -46,6 +46,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
+
     changed = []
     for write in command.writes:
         row = ctx.row("SELECT version, spec, owner FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
@@ -54,6 +55,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
             return conflict(ctx)
         if spec != write.spec or owner != write.owner:
             changed.append((write, spec))
+
     for write, old_spec in changed:
         _write(ctx, write)
         if write.kind in _ON_WRITE:

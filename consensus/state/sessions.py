@@ -48,6 +48,7 @@ def check_request(
     ).fetchone()
     if row is None:
         return CommandResult(ResultStatus.REJECTED, index, reason=ResultReason.PROPOSER_UNKNOWN)
+
     previous_watermark, stored_result = row
     acknowledged = max(previous_watermark, envelope.acknowledged)
     connection.execute(

@@ -179,10 +179,12 @@ class ReadTxn:
             query = queries.BY_DIGEST
             kind = tombstones.MANIFEST
             key = reference.packed
+
         row = self._row(query, repository.value, key)
         if row is None:
             self._observe_missing(repository, kind, key)
             return None
+
         digest, media_type, size_bytes, mod_index, self._applied = row
         self.observe(mod_index)
         return ManifestView(Digest.from_bytes(digest), media_type, size_bytes, mod_index)
@@ -370,9 +372,11 @@ class ReadTxn:
         if artifact_type is not None:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
+
         self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
         if self._row(queries.IS_DELETED, repository.value, subject.packed):
             return []
+
         referrers = list[Referrer]()
         size_bytes = 0
         with closing(self._connection.execute(query, values)) as rows:

@@ -40,6 +40,7 @@ def decode(frame: bytes) -> Message:
     """
     if len(frame) > MAX_FRAME_BYTES:
         raise StreamRejected.bad_frame("the frame is too long")
+
     budget = _ElementBudget()
     try:
         message = msgpack.unpackb(

@@ -226,16 +226,19 @@ class GrpcTransport:
             if self._closed.is_set():
                 return
             self._closed.set()
+
         deadline = clock.monotonic() + CLOSE_TIMEOUT_SECONDS
         self._inbound.close(CLOSE_TIMEOUT_SECONDS)
         for link in self._links.values():
             link.close()
+
         if not self._started:
             self._server.start()  # gRPC releases the address only if the server has been started.
         # Use a grace period of 0. With None, this call would block without a time limit.
         stopped = self._server.stop(0)
         for link in self._links.values():
             link.join(deadline - clock.monotonic())
+
         if self._started:
             self._heartbeat_thread.join(deadline - clock.monotonic())
         stopped.wait(deadline - clock.monotonic())

@@ -115,6 +115,7 @@ class Handshake:
         values = dict(pairs)
         if len(pairs) != len(_KEYS) or len(values) != len(_KEYS):
             raise StreamRejected(RejectReason.BAD_HANDSHAKE, "the handshake has missing or repeated fields")
+
         protocol, cluster, incarnation, generation = (values[key] for key in _KEYS)
         if protocol != str(PROTOCOL):
             raise StreamRejected(

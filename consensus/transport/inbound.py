@@ -161,6 +161,7 @@ class PeerStream:
             self._newest = handshake.order_key
             previous = self._owner
             self._owner = context
+
         if previous is not None:
             cancel: Callable[[], object] = previous.cancel
             cancel()

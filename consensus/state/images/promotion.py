@@ -162,6 +162,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return resources.conflict(ctx)
     if not resources.are_unchanged(ctx, command.unchanged):
         return resources.conflict(ctx)
+
     try:
         plans = plan_promotions(ctx.connection, command, ctx.cluster_version)
     except PromotionRefused as error:
@@ -170,6 +171,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return resources.conflict(ctx)
     if command.scans_digest and command.scans_digest != digest_of_scans(ctx.connection, plans, command.uncopied_sboms):
         return resources.conflict(ctx)
+
     cursor = events.last_event(ctx).cursor
     for image, plan in zip(command.images, plans, strict=True):
         _write(ctx, image, plan)
@@ -187,6 +189,7 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
             events.record(ctx, EventType.MANIFEST_PUSHED, image.target, digest=manifest.digest, detail=detail)
         else:
             manifests.record_repeated_push(ctx, repository, manifest.content, by_digest=False)
+
     for name, digest in plan.attachment_tags:  # These come first, so that a signature is there when `tag.set` is.
         (tag,) = tags.find_tags(ctx, repository, [name])
         tags.write_tag(ctx, StoredRepository(repository, image.target), tag, tag.digest or digest, detail)
@@ -265,6 +268,7 @@ class _Planner:
         manifest = self._find(source, digest)
         if manifest is None:
             return None
+
         existing = self._find(target, digest)
         if existing and existing.media_type != manifest.media_type:
             raise PromotionRefused(ResultReason.MANIFEST_IN_USE, digest)

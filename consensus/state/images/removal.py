@@ -145,9 +145,11 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
     """Delete the listed tags and manifests that nothing has used or protected since they were planned."""
     if resources.kind_mod_index(ctx, RETENTION_KIND) != command.policy_version:
         return resources.conflict(ctx)
+
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.done(0)
+
     remover = _Remover(ctx, repository, command.repository, command.reason)
     for step in command.steps:
         if remover.is_exhausted():
@@ -167,6 +169,7 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.done(0)
+
     remover = _Remover(ctx, repository, command.repository, PURGE_REASON)
     blobs = [*command.blobs]
     for step in command.steps:
@@ -185,6 +188,7 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
             blobs += [Digest.from_bytes(packed) for (packed,) in ctx.rows(_DELETED_BLOBS, content.id, repository)]
             if manifests.expire_deleted(ctx, repository, content.id):
                 events.record(ctx, EventType.MANIFEST_PURGED, command.repository, digest=step.digest)
+
     for digest in dict.fromkeys(blobs):
         for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
             ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
@@ -207,6 +211,7 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
             continue
         if row := remover.find_tag(tag, digest):
             remover.remove_tag(row)
+
     pending = [digest for _, digest in found]
     while pending and not remover.is_exhausted():
         digest = pending.pop()

@@ -43,11 +43,13 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
     query = "SELECT cursor, failing_since_ms, error FROM webhooks WHERE name = ? AND generation = ?"
     if (row := ctx.row(query, name, command.generation)) is None:
         return ctx.done(ctx.index)
+
     saved, failing_since_ms, error = row
     cursor = max(saved, min(command.cursor, events.last_event(ctx).cursor))
     if cursor > saved:
         failing_since_ms = 0
         error = ""
+
     (number,) = ctx.row("SELECT coalesce(max(number), 0) FROM webhook_attempts WHERE webhook = ?", name)
     for attempt in command.attempts:
         number += 1
@@ -55,6 +57,7 @@ def record_deliveries(ctx: ApplyContext, command: RecordDeliveries) -> CommandRe
         if attempt.error and attempt.cursor > cursor:
             failing_since_ms = failing_since_ms or attempt.time_ms
             error = attempt.error
+
     ctx.write("DELETE FROM webhook_attempts WHERE webhook = ? AND number <= ?", name, number - LOG_SIZE)
     update = "UPDATE webhooks SET (cursor, failing_since_ms, error) = (?, ?, ?) WHERE name = ?"
     ctx.write(update, cursor, failing_since_ms, error, name)

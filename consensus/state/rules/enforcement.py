@@ -41,6 +41,7 @@ def apply_within_rules(
         violation = _first_excess(ctx, limits, before)
     except TagRuleBroken as error:
         violation = error.violation
+
     ctx.enforces_tag_rules = False
     if violation:
         ctx.write("ROLLBACK TO command")

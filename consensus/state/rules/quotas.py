@@ -96,11 +96,13 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
     new = msgspec.json.decode(new_spec, type=Quota).repositories if new_spec else ()
     if old == new:
         return
+
     for (quota,) in ctx.rows("DELETE FROM quotas WHERE name = ? RETURNING id", name):
         ctx.write("DELETE FROM quota_repositories WHERE quota = ?", quota)
         ctx.write("DELETE FROM quota_items WHERE quota = ?", quota)
     if not new:
         return
+
     quota = ctx.insert("INSERT INTO quotas (name) VALUES (?)", name)
     query = "SELECT id, name, tags FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
     candidates = set()

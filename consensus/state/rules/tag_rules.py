@@ -33,6 +33,7 @@ def check_digest_tag(
     """
     if cluster_version < DIGEST_TAG_VERSION:
         return None
+
     repository = repository_id_of(connection, tag.repository)
     source = repository_id_of(connection, tag.source) if tag.source else repository
     row = connection.execute(_CURRENT_TARGET, (repository, tag.name)).fetchone()

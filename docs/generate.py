@@ -98,8 +98,6 @@ def kinds_reference() -> Iterator[str]:
             sentences = [schema.get("description", ""), f"Accepts {_describe_schema(schema)}."]
             sentences += ["This field is secret."] if name in kind.secret_fields else []
             sentences += [f"It needs cluster version {schema['x-since']}."] if "x-since" in schema else []
-            for value, version in schema.get("x-items-since", {}).items():
-                sentences.append(f"`{value}` needs cluster version {version}.")
             yield f"| `{name}` | {default} | {' '.join(sentences).strip()} |"
         yield ""
 

@@ -7,40 +7,36 @@ import resource
 import shutil
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from consensus.db import files as generation
+from consensus.db.hash import state_hash
 from consensus.errors import StateRejected
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.model.policy import ReplicationPolicy
 from consensus.state import manifests as staging
 from consensus.state import sessions
 from consensus.state.codec import encode
 from consensus.state.commands import (
-    AddLeaseHolder,
     BlobDescriptor,
     Command,
     CommandResult,
-    DeleteManifest,
     DeleteTag,
     Envelope,
-    MarkBlobs,
     PutManifest,
     RecordBlobs,
     RegisterProposer,
     ResultReason,
     ResultStatus,
-    SaveCursor,
     StageContent,
 )
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
-from tests.support.consensus.policies import write_policy
+from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
 
 REPOSITORY = RepositoryName("team/app")
@@ -380,52 +376,27 @@ def test_sha512_manifest_content_is_verified(state: StateMachine) -> None:
 # State hash
 
 
-def test_hash_covers_every_column_of_every_table(directory: Path, state: StateMachine) -> None:
-    """Changing any column changes the hash.
+def test_hash_covers_every_column_of_every_table(tmp_path: Path) -> None:
+    """The exceptions are the data that is local to each node, and the columns that can have only one value."""
+    excluded = {"meta.one", "matching.one", "meta.compacted_index"}
+    samples = {"INTEGER": (1, 2), "TEXT": ("a", "b"), "BLOB": (b"a", b"b")}
+    with closing(sqlite3.connect(create_state(tmp_path / "own", "cluster"))) as connection:
+        execute = connection.execute
+        execute("BEGIN")
+        for (trigger,) in execute("SELECT name FROM sqlite_schema WHERE type = 'trigger'").fetchall():
+            execute(f"DROP TRIGGER {trigger}")  # It could change the hash through another column.
 
-    The exceptions are manifest bytes, which their digest represents, and data that is local to each node.
-    """
-    facts = ManifestFacts(
-        "application/x", "application/y", typed_digest(b"s"), (typed_digest(b"a"),), (typed_digest(b"m"),), ()
-    )
-    referrer = PutManifest(REPOSITORY, typed_digest(b"r"), 1, b"r", facts, (), None, sparse=False)
-    state.apply(
-        [
-            register(1),
-            record(2, b"a"),
-            put(3, b"m", "t"),
-            entry(4, referrer),
-            entry(5, write_policy(ReplicationPolicy(pull_only=("ap",)))),
-        ]
-    )
-    state.apply([entry(6, DeleteTag(REPOSITORY, Tag("t"), None)), put(7, b"m", "t"), entry(8, AddLeaseHolder("eu"))])
-    state.apply([entry(9, StageContent(REPOSITORY, typed_digest(b"x"), 0, 2, b"x"))])
-    state.apply([record(10, b"unneeded"), entry(11, MarkBlobs(REPOSITORY, (typed_digest(b"unneeded"),), 10))])
-    deleted = PutManifest(REPOSITORY, typed_digest(b"d"), 1, b"d", facts, ())
-    state.apply([entry(12, deleted), entry(13, DeleteManifest(REPOSITORY, deleted.digest))])
-    state.apply([entry(14, SaveCursor("gc", 1))])
-    state.checkpoint()
-    expected, excluded = state.hash(), {"contents.bytes", "meta.one", "meta.schema_version", "meta.compacted_index"}
-    for table, column, kind in list(columns(directory)):
-        if table == "tombstones" or f"{table}.{column}" in excluded:
-            continue
-        copy = directory.parent / f"{table}-{column}"
-        shutil.copytree(directory, copy, ignore=shutil.ignore_patterns("*-wal", "*-shm"))
-        texts = {"INTEGER": "1000 + coalesce({0}, 0)", "TEXT": "coalesce({0}, '') || 'x'"}
-        other = texts.get(kind, "CAST(x'00' || {0} AS BLOB)")
-        if column == "cluster_version":  # A higher version could not be opened.
-            other = "{0} - 1"
-        rows(copy, f"UPDATE {table} SET {column} = {other.format(column)}")
-        reader = StateReader(copy)
-        assert reader.hash()[1] != expected, f"{table}.{column} is not in the hash"
-        reader.close()
-
-
-def columns(directory: Path) -> Iterator[tuple[str, str, str]]:
-    for (table,) in rows(directory, "SELECT name FROM sqlite_schema WHERE type = 'table'"):
-        assert count(directory, str(table)), f"{table} is empty, so its columns cannot be checked"
-        for _, column, kind, *_ in rows(directory, f"PRAGMA table_info({table})"):
-            yield str(table), str(column), str(kind)
+        tables = execute("SELECT name FROM sqlite_schema WHERE type = 'table' AND name <> 'tombstones'").fetchall()
+        for (table,) in tables:
+            columns = execute("SELECT name, type FROM pragma_table_info(?)", (table,)).fetchall()
+            row = [samples[kind][0] for _, kind in columns]
+            execute(f"DELETE FROM {table}")
+            execute(f"INSERT INTO {table} VALUES ({','.join('?' * len(row))})", row)
+            for column, kind in columns:
+                if f"{table}.{column}" not in excluded:
+                    before = state_hash(connection)
+                    execute(f"UPDATE {table} SET {column} = ?", (samples[kind][1],))
+                    assert state_hash(connection) != before, f"{table}.{column} is not in the hash"
 
 
 def test_every_table_is_strict(directory: Path, state: StateMachine) -> None:

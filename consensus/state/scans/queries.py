@@ -17,22 +17,25 @@ class MatchedFeeds(NamedTuple):
 
 def has_jobs(txn: ReadTxn) -> bool:
     """Return whether any job is queued."""
-    return bool(txn.query("SELECT 1 FROM jobs LIMIT 1"))
+    ((first,),) = txn.query("SELECT min(digest) FROM jobs")
+    return first is not None
 
 
 def has_results(txn: ReadTxn) -> bool:
     """Return whether any manifest has been scanned or verified."""
-    return bool(txn.query("SELECT 1 FROM job_results LIMIT 1"))
+    ((first,),) = txn.query("SELECT min(content) FROM job_results")
+    return first is not None
 
 
 def has_unmatched_packages(txn: ReadTxn) -> bool:
     """Return whether any package has not been matched against the advisories yet."""
-    return bool(txn.query("SELECT 1 FROM packages WHERE matches IS NULL LIMIT 1"))
+    ((first,),) = txn.query("SELECT min(url) FROM packages WHERE matches IS NULL")
+    return first is not None
 
 
 def matched_feeds(txn: ReadTxn) -> MatchedFeeds:
     """Return the feeds of the last complete pass over the packages."""
-    (row,) = txn.query("SELECT feeds_version, feeds_digest FROM matching")
+    (row,) = txn.query("SELECT feeds_version, feeds_digest FROM matching WHERE one = 1")
     return MatchedFeeds(*row)
 
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus.model.members import Membership
+from consensus.log.port import Entry
+from consensus.model.members import Member, Membership
 from consensus.state.cluster import get_membership
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
@@ -15,7 +16,6 @@ from consensus.system import clock
 from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.metadata import offline
 from node.runtime.identity import NodeIdentity
-from tests.support.consensus.states import entries
 
 
 @pytest.fixture
@@ -33,10 +33,11 @@ def recover(config: Config) -> Membership:
     return membership
 
 
-def test_members_that_were_never_recorded_are_locked_out(config: Config) -> None:
+def test_the_other_members_are_locked_out(config: Config) -> None:
     issued_at = clock.wall_ms() / 1000
     with closing(StateMachine.open(config.data / "state", NodeIdentity.from_config(config).cluster_id)) as state:
-        state.apply(entries(0, 3))
+        old = Membership("old", 1, (Member("eu", "1", voter=True), Member("us", "2", voter=True)))
+        state.apply([Entry(2, old.encode(), is_membership=True)])
     membership = recover(config)
     assert [(each.name, each.voter) for each in membership.members] == [("eu", True)]
     assert (membership.is_revoked("eu", issued_at), membership.is_revoked("us", issued_at)) == (False, True)

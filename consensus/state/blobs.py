@@ -59,7 +59,10 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     blobs = [known[digest].id if digest in known else _add_blob(ctx, digest, sizes[digest]) for digest in sizes]
     part_updates = [(blob.parts, ctx.index, blob.digest.packed) for blob in command.blobs if blob.parts]
     ctx.write_many("UPDATE blobs SET parts = ?, mod_index = ? WHERE digest = ? AND parts = x''", part_updates)
-    _add_location(ctx, command.store, blobs, [blob.id for blob in known.values()])
+
+    known_ids = [blob.id for blob in known.values()]
+    _add_location(ctx, command.store, blobs, known_ids)
+    gc.touch_unlinked(ctx, known_ids)
     repository = get_or_create_repository(ctx, command.repository)
     before = ctx.connection.total_changes
     ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, blob, ctx.index) for blob in blobs])
@@ -140,6 +143,7 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
 
     ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
     gc.unmark(ctx, repository, [blob])
+    gc.touch_unlinked(ctx, [blob])
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)
     events.record(ctx, EventType.BLOB_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)

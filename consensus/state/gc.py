@@ -19,6 +19,8 @@ from consensus.state.commands import CommandResult, DropBlobLocations, MarkBlobs
 from consensus.state.context import ApplyContext, find_repository, select_in
 
 _REMARK_VERSION = 11  # The cluster version from which a mark that a fast clock has dated is replaced.
+# From this cluster version on, a blob's mod index also covers whether the blob belongs to any repository.
+LINK_CHANGES_VERSION = 11
 _MAX_MARK_SKEW_MS = 60_000
 
 _FUTURE_MARKS = (
@@ -71,6 +73,7 @@ def sweep_blobs(ctx: ApplyContext, command: SweepBlobs) -> CommandResult:
         return ctx.done(0)
     unmark(ctx, repository, swept)
     ctx.write_in("DELETE FROM links WHERE repository = ? AND blob IN", (repository,), swept)
+    touch_unlinked(ctx, swept)
     tombstones.add_links(ctx, repository, swept)
     return ctx.done(ctx.index)
 
@@ -94,6 +97,16 @@ def drop_blob_locations(ctx: ApplyContext, command: DropBlobLocations) -> Comman
 def unmark(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
     """Remove the marks of blobs that are needed again or are being unlinked."""
     ctx.write_in("DELETE FROM gc_marks WHERE repository = ? AND blob IN", (repository,), blobs)
+
+
+def touch_unlinked(ctx: ApplyContext, blobs: Sequence[int]) -> None:
+    """Advance the mod index of those blobs that belong to no repository.
+
+    Call this after removing links, and before adding what may be the first link of a known blob.
+    """
+    if blobs and ctx.cluster_version >= LINK_CHANGES_VERSION:
+        query = "UPDATE blobs SET mod_index = ? WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
+        ctx.write_in(query, (ctx.index,), blobs)
 
 
 def _select_blob_ids(ctx: ApplyContext, query: str, prefix: Sequence[int], digests: Sequence[Digest]) -> list[int]:

@@ -13,6 +13,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
+from consensus.state.gc import LINK_CHANGES_VERSION
 from consensus.state.view import ReadTxn
 
 GRACE_MARGIN_SECONDS = 60.0  # Margin for a push that overruns its deadline, and for the log lagging behind the push.
@@ -56,6 +57,57 @@ class LinkedBlob(NamedTuple):
     def marked(self) -> bool:
         """Whether the blob is marked for garbage collection."""
         return self.marked_ms is not None
+
+
+class BlobCursor(NamedTuple):
+    """A position in a node's state, from which a job follows the changes to blobs by their mod indexes."""
+
+    generation: int
+    cluster_version: int
+    applied: int
+
+    @classmethod
+    def at(cls, txn: ReadTxn) -> BlobCursor:
+        """Return the position that the transaction sees."""
+        return cls(txn.generation, txn.cluster_version, txn.applied)
+
+    def can_resume(self, txn: ReadTxn) -> bool:
+        """Return whether mod indexes show every blob that has since changed its locations or its being linked at all.
+
+        If not, as after the installation of a snapshot, the caller must read all blobs again.
+        """
+        if txn.generation != self.generation or txn.applied < self.applied:
+            return False
+        return txn.applied == self.applied or self.cluster_version >= LINK_CHANGES_VERSION
+
+
+class BlobInStore(NamedTuple):
+    """A packed digest, whether a given store is a recorded location of its blob, and whether a repository has it."""
+
+    packed: bytes
+    is_recorded: bool
+    is_linked: bool
+
+
+def blobs_with_prefix(txn: ReadTxn, store: StoreId, prefix: bytes) -> list[BlobInStore]:
+    """Return all blobs whose packed digest starts with `prefix`."""
+    query = (
+        "SELECT digest, EXISTS (SELECT 1 FROM blob_locations h WHERE h.blob = b.id AND h.store ="
+        " (SELECT id FROM stores WHERE name = ?)), EXISTS (SELECT 1 FROM links l WHERE l.blob = b.id)"
+        " FROM blobs b WHERE digest BETWEEN ? AND ?"
+    )
+    return list(map(BlobInStore._make, txn.query(query, store, prefix, last_with_prefix(prefix))))
+
+
+def last_with_prefix(prefix: bytes) -> bytes:
+    """Return an upper bound of the packed digests that start with `prefix`, which is below all later ones."""
+    return prefix + b"\xff" * 64
+
+
+def changed_prefixes(txn: ReadTxn, after: int, length: int) -> set[bytes]:
+    """Return the first `length` bytes of the packed digests of the blobs that changed after the log index `after`."""
+    rows = txn.query("SELECT DISTINCT substr(digest, 1, ?) FROM blobs WHERE mod_index > ?", length, after)
+    return {prefix for (prefix,) in rows}
 
 
 def recorded_blobs(txn: ReadTxn, store: StoreId, after: int, limit: int) -> list[RecordedBlob]:

@@ -32,6 +32,8 @@ from replication.stores import BlobNotFound, InvalidStore, StoreFailed
 
 _SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
 SHARDS = len(_SHARDS)
+SHARD_PREFIXES = tuple(Digest(algorithm, prefix).packed for algorithm, prefix in _SHARDS)  # Of the packed digests.
+_TIME_RESOLUTION_SECONDS = 2.0  # The coarsest timestamps of any file system.
 QUARANTINE_DIRECTORY = "quarantine"
 _MAX_FUTURE_SECONDS = 300.0  # A file time that is further ahead comes from a wrong clock.
 _LIST_BATCH_SIZE = 1000
@@ -225,6 +227,24 @@ class FilesystemStore(NodeStore):
                 if name.startswith(prefix):
                     found.append(Digest.parse(f"{algorithm}:{name}"))
         return found
+
+    def accessible_blobs(self, shard: int) -> list[Digest]:
+        """Return the result of `list_shard` without the files that the disk cannot look up. Blocks."""
+        return [digest for digest in self.list_shard(shard) if os.access(self._path_string(digest), os.F_OK)]
+
+    def shard_version(self, shard: int) -> int | None:
+        """Return a number that changes whenever a file enters or leaves the shard. Blocks.
+
+        The result is None if the directory is inaccessible, or has changed so recently that a further change could get
+        the same timestamp.
+        """
+        algorithm, prefix = _SHARDS[shard]
+        try:
+            directory = os.stat(f"{self._root}/{algorithm}/{prefix}")
+        except OSError:
+            return None
+        is_recent = abs(clock.wall_ms() / 1000 - directory.st_ctime) < _TIME_RESOLUTION_SECONDS
+        return None if is_recent else directory.st_ctime_ns
 
     def quarantine(self, digest: Digest, inode: int) -> bool:
         """Move a blob's file to the quarantine directory, if the file still has this inode. Blocks.

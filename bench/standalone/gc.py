@@ -15,7 +15,7 @@ import time
 import urllib.request
 from collections import defaultdict
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from itertools import count
 from pathlib import Path
@@ -23,7 +23,7 @@ from pathlib import Path
 from bench.harness import load
 from bench.harness.load import SyntheticBlob
 from bench.harness.run import BenchmarkRun
-from bench.harness.servers import MERIDIAN, ServerSpec, start
+from bench.harness.servers import MERIDIAN, start
 from chaos.harness import oci
 from chaos.harness.images import build_manifest, descriptor, digest_of
 from consensus.system import clock
@@ -135,10 +135,11 @@ class GcResult:
 
 
 def measure(directory: Path, blobs: int) -> GcResult:
-    """Fill a node while garbage collection is disabled, then restart it with collection enabled."""
+    """Fill a node under the default grace period of a day, then restart it and shorten that period."""
     contents = [SyntheticBlob.create(f"unused {number}", BLOB_BYTES) for number in range(blobs)]
-    with start(with_grace_period(0), directory) as server:
-        _disable_rollback_window(server.address)
+    with start(MERIDIAN, directory) as server:
+        # Let garbage collection take the layers of deleted images, so that it competes with the clients' pushes.
+        _put_singleton(server.address, "HistoryPolicy", rollback_window_seconds=0)
         load.run_concurrently(server.address, contents, _push, clients=FILL_CLIENTS)
         with BackgroundClients(server.address) as clients:
             deadline = clock.monotonic() + BASELINE_SECONDS
@@ -148,7 +149,8 @@ def measure(directory: Path, blobs: int) -> GcResult:
                 time.sleep(POLL_SECONDS)
         baseline_p99 = clients.p99s()
 
-    with start(with_grace_period(GRACE_SECONDS), directory) as server:
+    with start(MERIDIAN, directory) as server:
+        _put_singleton(server.address, "ClusterSettings", gc_grace_seconds=GRACE_SECONDS)
         started = clock.monotonic()
         with BackgroundClients(server.address) as clients:
             while _deleted_blob_count(directory) < blobs:
@@ -157,16 +159,10 @@ def measure(directory: Path, blobs: int) -> GcResult:
         return GcResult(blobs, seconds, baseline_p99, clients.p99s())
 
 
-def with_grace_period(seconds: float) -> ServerSpec:
-    """Return a Meridian server with this `gc.grace_seconds`. 0 disables garbage collection."""
-    return replace(MERIDIAN, config=f"{MERIDIAN.config}[gc]\ngrace_seconds = {seconds}\n")
-
-
-def _disable_rollback_window(address: str) -> None:
-    """Let garbage collection take the layers of deleted images, so that it competes with the clients' pushes."""
-    body = json.dumps({"spec": {"rollback_window_seconds": 0}})
+def _put_singleton(address: str, kind: str, **spec: float) -> None:
+    body = json.dumps({"spec": spec})
     with closing(load.connect(address)) as connection:
-        connection.request("PUT", "/api/v1/resources/HistoryPolicy/default", body, {"Content-Type": "application/json"})
+        connection.request("PUT", f"/api/v1/resources/{kind}/default", body, {"Content-Type": "application/json"})
         oci.read_body(connection.getresponse(), 200)
 
 

@@ -24,13 +24,13 @@ from chaos.harness import procfs
 from chaos.harness.client import NO_TLS
 from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
-from consensus.db.files import read_meta
-from consensus.db.reader import open_reader
 from consensus.errors import VersionTooOld
 from consensus.model.policy import ReplicationPolicy
+from consensus.state.view import StateReader
 from consensus.system import linux
 from consensus.system.clock import monotonic
 from consensus.version import MAX_CLUSTER_VERSION
+from node.cluster.settings import initial_settings
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory
@@ -165,16 +165,17 @@ class NodeProcess:
     def is_upgraded(self) -> bool:
         """Return whether the node, which must be serving, has reached the highest cluster version of this build.
 
-        A new cluster raises its version just after it has started, which adds a log entry and an event. Once that has
-        happened, this method no longer reads the node's disk, which may be faulty.
+        A new cluster raises its version and records its initial settings just after it has started, which adds events.
+        Once that has happened, this method no longer reads the node's disk, which may be faulty.
         """
         if not self._is_upgraded:
             # A node of release 0.10 starts below the initial cluster version of this build.
             with (
                 contextlib.suppress(VersionTooOld),
-                contextlib.closing(open_reader(self.data_dir / "state")) as connection,
+                contextlib.closing(StateReader(self.data_dir / "state")) as reader,
+                reader.snapshot() as txn,
             ):
-                self._is_upgraded = read_meta(connection).cluster_version >= MAX_CLUSTER_VERSION
+                self._is_upgraded = txn.cluster_version >= MAX_CLUSTER_VERSION and initial_settings(txn) is not None
         return self._is_upgraded
 
     def kill(self) -> None:

@@ -31,7 +31,7 @@ FULL_LISTING_SECONDS = 6 * 3600.0  # Even an unchanged store is listed this ofte
 BUCKET_SECONDS_PER_BLOB = 0.05  # A bucket shows no changes, so its listing is reused for longer the larger it is.
 BLOBS_PER_READ = 2000  # Shards are compared together until they have this many blobs.
 
-_PREFIX_BYTES = len(SHARD_PREFIXES[0])
+PREFIX_BYTES = len(SHARD_PREFIXES[0])
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +142,7 @@ class StoreListing:
         stored = defaultdict[bytes, set[bytes]](set)
         async for digest in self._blobs.digests():
             packed = digest.packed
-            stored[packed[:_PREFIX_BYTES]].add(packed)
+            stored[packed[:PREFIX_BYTES]].add(packed)
         await self._compare_all(read, (_Contents(prefix, stored[prefix]) for prefix in SHARD_PREFIXES))
 
         blob_count = sum(map(len, stored.values()))
@@ -154,7 +154,7 @@ class StoreListing:
     def _state_changes(self, txn: ReadTxn) -> tuple[BlobCursor, set[bytes]]:
         """Return the current position, and the prefixes of the shards that may have changed since the last one."""
         if self._cursor and self._cursor.can_resume(txn):
-            return BlobCursor.at(txn), changed_prefixes(txn, self._cursor.applied, _PREFIX_BYTES)
+            return BlobCursor.at(txn), changed_prefixes(txn, self._cursor.applied, PREFIX_BYTES)
         return BlobCursor.at(txn), set(SHARD_PREFIXES)
 
     async def _compare_all(self, read: BackgroundReader, remaining: Iterator[_Contents]) -> None:

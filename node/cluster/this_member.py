@@ -25,6 +25,7 @@ from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from node.access import ReadGrant
+from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import ReaderPool
 from node.runtime import threads
 from node.schemas.leases import LeaseReport
@@ -125,6 +126,7 @@ class ThisMember:
         self.member = member
         self.region = region
         self.store_id = blobs.store_id
+        self.listing = StoreListing(blobs)
         # The details that other members last reported. `store` is empty if it is unknown.
         self.known_members: dict[str, MemberReport] = {}
         self.state_dir = state

@@ -333,8 +333,9 @@ class GcConfig(Section, frozen=True):
         float,
         Meta(ge=0, le=10 * 365 * 86400),
         Meta(
-            description="The time, in seconds, after which garbage collection deletes a blob that no manifest "
-            "references. 0 disables garbage collection."
+            description="The initial value of gc_grace_seconds in the ClusterSettings resource. It is read only once, "
+            "when the cluster is created or upgraded from release 0.10. The longest time of any member is taken, and "
+            "0, which disables garbage collection, counts as the longest."
         ),
     ] = 86400.0
 
@@ -464,8 +465,8 @@ class ClusterConfig(Section, frozen=True):
         int,
         Meta(ge=1, le=32),
         Meta(
-            description="The number of regions to which blobs are copied in the background if no CopyRule matches "
-            "their repository. 1 switches default copies off. The leader's value applies, so set it on every member."
+            description="The initial value of default_copies in the ClusterSettings resource. It is read only once, "
+            "when the cluster is created or upgraded from release 0.10. The highest value of any member is taken."
         ),
     ] = 2
     ca: Annotated[str, Meta(description="The path of a PEM file with the certificate of the cluster's CA.")] = ""

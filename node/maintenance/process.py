@@ -31,9 +31,6 @@ from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import CONTROLLERS, KIND_CATALOG
 from node.features.operations.regions.controller import hand_over
-from node.features.placement.gc.collector import run_gc
-from node.features.placement.residency.enforcer import ResidencyEnforcer
-from node.features.placement.scrub.scrub import start_scrub
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
@@ -172,14 +169,8 @@ def _metadata_jobs(
     jobs: dict[str, Work] = {}
     store_jobs: dict[str, Work] = {
         "controllers": partial(run_with_reader, state, control, "controllers"),
-        "garbage collection": partial(run_gc, launch, blobs, metadata, clocks.is_in_sync, guard),
     }
     if config.cluster.members:
-        grace_seconds = config.gc.grace_seconds
-        enforcer = ResidencyEnforcer(
-            state, blobs, proposer, this_member=this_member, members=cluster, min_age_seconds=grace_seconds
-        )
-        store_jobs["residency enforcement"] = enforcer.run
         jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
         avoid_leading = partial(avoid_leading_without_store, guard, cluster, metadata)
         jobs["leadership check"] = partial(run_with_reader, state, avoid_leading, "leadership check")
@@ -203,9 +194,9 @@ def _open_clients(
 
 
 def _start_store_maintenance(config: Config, blobs: NodeStore) -> Callable[[], None]:
-    """Start scrubbing the disk or cleaning up the bucket, and return a function that stops it."""
+    """Start cleaning up the bucket, and return a function that stops it."""
     if isinstance(blobs, FilesystemStore):
-        return start_scrub(config, blobs)
+        return lambda: None
     from node.storage.s3.cleanup import MIN_AGE_SECONDS, BucketCleanup, run_cleanup_loop
     from node.storage.s3.store import S3Store
 

@@ -30,6 +30,7 @@ from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
 from node.access import ReadGrant
+from node.cluster.settings import current_settings
 from node.cluster.stores import is_leaving, member_stores
 from node.config.schema import Config
 from node.errors import (
@@ -154,7 +155,7 @@ class Registry:
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
         self._config = config.registry
-        self._gc_grace_seconds = config.gc.grace_seconds
+        self._read_settings = partial(current_settings, config)
         self._name = config.node.name
         self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
@@ -525,10 +526,9 @@ class Registry:
         This becomes true only halfway through the grace period, so that a slow push does not have to start over on
         every retry. It becomes true earlier if the remaining time would be shorter than a manifest may wait for copies.
         """
+        keep_seconds = self._read_settings(txn).gc_grace_seconds
         push_wait_seconds = grace_seconds(txn, 0.0)
-        threshold_seconds = min(
-            self._gc_grace_seconds / 2, grace_seconds(txn, self._gc_grace_seconds) - push_wait_seconds
-        )
+        threshold_seconds = min(keep_seconds / 2, grace_seconds(txn, keep_seconds) - push_wait_seconds)
         return is_marked(txn, repository, digest, clock.cluster_ms() - int(1000 * threshold_seconds))
 
 

@@ -19,7 +19,7 @@ from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 
 GRACE_SECONDS = 5.0  # A blob is not evicted for this long after it was read.
-CACHE_SETTINGS = {"storage.cache_max_bytes": 3 * MIB, "gc.grace_seconds": GRACE_SECONDS}
+CACHE_SETTINGS = {"storage.cache_max_bytes": 3 * MIB}
 REQUIRED_RULE = {"name": "kept", "repositories": ["team/app"], "tags": ["kept"], "regions": ["us"]}
 
 
@@ -56,6 +56,7 @@ def test_eviction_keeps_required_pushed_and_last_reachable_copies(cluster: Proce
     eventually(lambda: kept in blobs_at(us))
     pull(us, *others)
     assert blobs_at(us) == {kept, own, *others}
+    us.apply({"kind": "ClusterSettings", "name": "default", "spec": {"gc_grace_seconds": GRACE_SECONDS}})
     us.configure(CACHE_SETTINGS)
     us.signal(signal.SIGHUP)
     us.wait_for("node_reloaded")

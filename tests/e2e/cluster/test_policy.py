@@ -230,7 +230,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
 @pytest.mark.chaos
 @pytest.mark.timeout(300)
 def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) -> None:
-    settings = {"ap": {"gc.grace_seconds": 10}}  # Newly stored blobs are kept for this long.
+    settings = {name: {"gc.grace_seconds": 10} for name in ("eu", "us", "ap")}  # New blobs are kept for this long.
     with running_cluster(tmp_path, "eu", "us", "ap", gateways=1, settings=settings) as cluster:
         eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
         with ap.client() as client:

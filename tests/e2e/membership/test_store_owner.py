@@ -129,7 +129,7 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
 
 
 def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStores, tmp_path: Path) -> None:
-    shared = {**node_settings(bucket.config), "node.region": "eu"}
+    shared = {**node_settings(bucket.config), "node.region": "eu", "gc.grace_seconds": 0}
     settings: dict[str, Settings] = {"eu-1": shared, "eu-2": shared, "us": {"gc.grace_seconds": 0}}
     with unattended_nodes(tmp_path, settings) as (first, second, us):
         eventually(first.is_upgraded)

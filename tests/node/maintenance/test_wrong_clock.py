@@ -146,8 +146,7 @@ async def test_mark_from_a_fast_clock_starts_its_grace_period_again(api: Managed
 
 
 async def test_jump_does_not_shorten_the_grace_periods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("node.features.placement.gc.controller", "node.features.placement.gc.collector"):
-        monkeypatch.setattr(f"{module}.round_seconds", lambda _: 0.01)
+    monkeypatch.setattr("node.features.placement.gc.controller.round_seconds", lambda _: 0.01)
     async with store_with_log(tmp_path) as node, node.collecting(3600) as rounds:
         marked, unlinked = await node.push(b"marked", b"unlinked")
         await node.log.propose(DeleteBlob(APP, unlinked))

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
@@ -13,10 +14,14 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.commands import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient
+from node.config.schema import GcConfig
 from node.features.placement.residency.enforcer import ResidencyEnforcer
+from node.management.controllers import create_context
+from node.metadata.watch import StateWatch
 from node.registry.durability import replica
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed
+from tests.support.controllers import in_background
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
 from tests.support.gateway.replication import blob_locations, copy_requests, set_policy, three_regions
 from tests.support.http_server import on_uvloop
@@ -56,20 +61,20 @@ async def run_enforcer(
     if callback:
         assert members._peers
         members = ClusterClient(node.services.this_member, members.others, InterceptingPeers(members._peers, callback))
-    enforcer = ResidencyEnforcer(
-        node.directory / "state",
-        node.blobs,
-        node.proposer,
-        this_member=node.services.this_member,
-        members=members,
-        min_age_seconds=0.2,
-    )
-    task = asyncio.create_task(enforcer.run())
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
+    async with aclosing(StateWatch(node.services.metadata, node.directory / "state")) as state_watch:
+        context = create_context(
+            msgspec.structs.replace(node.services.config, gc=GcConfig(grace_seconds=0.2)),
+            read=node.services.read,
+            metadata=node.services.metadata,
+            state_watch=state_watch,
+            cluster=members,
+            blobs=node.blobs,
+            uploads=Mock(),
+            is_clock_in_sync=Mock(),
+            started_ms=0,
+        )
+        async with in_background(ResidencyEnforcer(context).run()):
+            yield
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -18,7 +18,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, GcConfig, NodeConfig
 from node.features.loaded import KIND_CATALOG
-from node.features.placement.gc.collector import AsyncPredicate, GarbageCollector
+from node.features.placement.gc.collector import GarbageCollector
 from node.features.placement.gc.controller import CONTROLLER
 from node.management.controllers import ControllerContext, create_context
 from node.metadata.consistency import StandaloneConsistency
@@ -28,6 +28,8 @@ from tests.support.registries import APP, standalone_replica
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.file_stores import FileStores
 from tests.support.storage.suite import push
+
+AsyncPredicate = Callable[[], Awaitable[bool]]
 
 
 async def always() -> bool:
@@ -72,14 +74,7 @@ class StoreWithLog:
             rounds[job] += 1
             return await is_clock_in_sync()
 
-        collector = GarbageCollector(
-            self._directory / "state",
-            self.store,
-            Proposer(self.replica, "collector"),
-            is_clock_in_sync=partial(count_round, "collector"),
-            keep_seconds=keep_seconds,
-            started_ms=clock.wall_ms(),
-        )
+        collector = GarbageCollector(self._controller_context(keep_seconds, partial(count_round, "collector")))
         context = self._controller_context(keep_seconds, partial(count_round, "controller"))
         tasks = [asyncio.create_task(collector.run()), asyncio.ensure_future(CONTROLLER.run(context))]
         try:

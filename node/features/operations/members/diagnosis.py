@@ -16,6 +16,7 @@ from node.features.operations.members.links import PORT_NAMES, PortProbe
 from node.features.operations.members.status import ClusterStatus
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
+from node.features.placement.settings.api import SettingsReport
 
 SKEW_WARNING_SECONDS = 5.0
 SKEW_ERROR_SECONDS = 300.0  # Garbage collection stops at this skew.
@@ -176,6 +177,25 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
         yield Finding("warning", "blobs", problem, "See `meridian cluster blobs`. Add a region, or schedule backups.")
+
+
+def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
+    """Report the configuration keys that have no effect, and those with which an election would change behavior."""
+    for ignored in report.ignored_keys:
+        problem = (
+            f"{ignored.key} ({ignored.configured:.10g}) has no effect on {ignored.member}, "
+            f"and the cluster uses {ignored.effective:.10g}"
+        )
+        fix = f"Set {ignored.field} in the ClusterSettings resource, and remove the key from the configuration."
+        yield Finding("hint" if ignored.configured == ignored.effective else "warning", "settings", problem, fix)
+
+    for key in report.differing_keys:
+        problem = f"the members have different values of {key}, and controllers use the leader's"
+        yield Finding("warning", "settings", problem, "Set the same value on every member, unless this is intended.")
+
+    if report.initial is None and report.unchecked_members:
+        problem = f"garbage collection may be waiting for the settings of {', '.join(report.unchecked_members)}"
+        yield Finding("hint", "settings", problem, "Start or upgrade these members.")
 
 
 def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:

@@ -25,7 +25,7 @@ class CopyRule(ResourceSpec, frozen=True, kw_only=True):
     """A rule that keeps the blobs of `repositories` in `copies` regions, by copying them in the background.
 
     With `copies: 1`, blobs stay in the region of their push. If several rules match, the one with the most copies
-    applies. If none matches, the setting `cluster.default_copies` applies. Copies that exist are never deleted.
+    applies. If none matches, `default_copies` of ClusterSettings applies. Copies that exist are never deleted.
     """
 
     repositories: Repositories

@@ -14,6 +14,7 @@ from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains
+from node.cluster.settings import current_settings
 from node.cluster.stores import STORES_KIND, MemberStore, member_stores
 from node.config.schema import Config
 from node.features.placement.copies.plan import COPY_RULE, Holder, Layout, decode_rules
@@ -49,7 +50,7 @@ def read_layout(config: Config, replies: Replies, txn: ReadTxn) -> Layout:
         former={record.store: record.member for record in records if record.store not in current_stores},
         policy=txn.policy().policy,
         rules=txn.compiled((COPY_RULE.name,), decode_rules),
-        default_copies=config.cluster.default_copies,
+        default_copies=current_settings(config, txn).default_copies,
         drained=frozenset(active_drains(txn)),
     )
 

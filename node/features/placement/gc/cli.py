@@ -35,7 +35,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     """Show unreferenced blobs that are due for deletion.
 
     Garbage collection runs automatically, and this command changes nothing. A blob that no manifest references is
-    marked, and is deleted gc.grace_seconds later unless it is pushed, mounted or referenced again before then.
+    marked, and is deleted one grace period later unless it is pushed, mounted or referenced again before then.
     The blobs of a deleted manifest count as referenced until the rollback window of the HistoryPolicy has passed.
 
     A blob that several repositories share is counted in each. Its disk space is freed when the last one drops it.
@@ -54,7 +54,7 @@ def status(client: ApiClient, as_json: bool) -> None:
     suffix = "" if result.complete else " or more"
     click.echo(f"unreferenced blobs: {result.blobs}{suffix}, {format_size(result.size_bytes)}{suffix}")
     if not result.grace_seconds:
-        click.echo("gc.grace_seconds is 0: no blobs are deleted, provided that the leader has the same setting")
+        click.echo("the grace period is 0, so no blobs are deleted: see gc_grace_seconds in ClusterSettings")
     elif result.blobs:
         click.echo(f"grace period: {format_duration(result.grace_seconds)}; marked for deletion: {result.marked}")
     if result.repositories:

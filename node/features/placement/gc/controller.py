@@ -18,11 +18,13 @@ from consensus.state.gc_queries import (
     LinkCursor,
     grace_seconds,
     has_expired_manifests,
-    linked_blobs,
     marked_blobs,
 )
 from consensus.system import clock
+from node.cluster.settings import SETTINGS_KINDS, SettingValues, applied_settings, current_settings, initial_settings
 from node.features.content.history.trimming import history_policy
+from node.features.placement.gc.queries import unreferenced_links
+from node.features.placement.settings.controller import safest_configured
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.background_reads import throttle
 
@@ -36,26 +38,54 @@ log = logging.getLogger(__name__)
 
 def round_seconds(keep_seconds: float) -> float:
     """Return the pause between two rounds of garbage collection, given the grace period."""
-    return min(MAX_ROUND_SECONDS, keep_seconds / 4)
+    return min(MAX_ROUND_SECONDS, keep_seconds / 4) if keep_seconds else MAX_ROUND_SECONDS
+
+
+async def wait_for_round(context: ControllerContext, factor: float = 1.0) -> SettingValues:
+    """Wait for `factor` times the pause between rounds, and return the settings. A change to them adjusts the wait."""
+    started_at = clock.monotonic()
+    changes = context.watch(*SETTINGS_KINDS)
+    while True:
+        settings = await context.read(partial(current_settings, context.config))
+        remaining_seconds = started_at + factor * round_seconds(settings.gc_grace_seconds) - clock.monotonic()
+        if remaining_seconds <= 0:
+            return settings
+        await changes.wait(remaining_seconds)
 
 
 async def collect(context: ControllerContext) -> None:
-    """Run rounds until cancelled, or return immediately if garbage collection is disabled."""
-    keep_seconds = context.config.gc.grace_seconds
-    if not keep_seconds:
-        return
+    """Run rounds until cancelled. They do nothing while garbage collection is disabled."""
     previous_index = await context.read(lambda txn: txn.applied)
     jumps = clock.ClockJumps()
-    async for _ in context.every(round_seconds(keep_seconds)):
+    while True:
+        await wait_for_round(context)
+        await context.metadata.sync()
+        keep_seconds = await _agreed_grace_seconds(context)
+        if not keep_seconds:
+            continue
         if not await context.is_clock_in_sync():
             log.warning("gc_failed", extra={"reason": UNCONFIRMED_CLOCK})
             continue
+
         await _expire_manifests(context)
         if jumps.steady_seconds() >= keep_seconds:  # Marks from a slow clock look older than they are.
             await _sweep_marked(context, keep_seconds)
         index = await context.read(lambda txn: txn.applied)
         await _mark(context, previous_index)
         previous_index = index
+
+
+async def _agreed_grace_seconds(context: ControllerContext) -> float:
+    """Return the grace period, or 0 if it is disabled or depends on the file of a member that has not reported it."""
+    applied = await context.read(applied_settings)
+    if applied.gc_grace_seconds is not None:
+        return applied.gc_grace_seconds
+
+    initial = await context.read(initial_settings) or await safest_configured(context)
+    if initial is None:
+        log.warning("gc_failed", extra={"reason": "the grace period is unknown until all members are up and upgraded"})
+        return 0.0
+    return initial.gc_grace_seconds
 
 
 async def _expire_manifests(context: ControllerContext) -> None:
@@ -76,23 +106,25 @@ async def _mark(context: ControllerContext, previous_index: int) -> None:
     after: LinkCursor | None = START
     while after is not None:
         started = clock.monotonic()
-        page = await context.read(partial(linked_blobs, after=after, limit=PAGE_SIZE))
+        page, after = await context.read(partial(unreferenced_links, after=after, limit=PAGE_SIZE))
         now_ms = clock.cluster_ms()
         unmarked = [blob for blob in page if blob.marked_ms is None or clock.is_future(blob.marked_ms, now_ms)]
-        unreferenced = [blob for blob in unmarked if not blob.referenced and blob.mod_index <= previous_index]
-        for repository, digests in _batch_by_repository((blob.repository, blob.digest) for blob in unreferenced):
+        due = [blob for blob in unmarked if blob.mod_index <= previous_index]
+        for repository, digests in _batch_by_repository((blob.repository, blob.digest) for blob in due):
             await context.propose(MarkBlobs(repository, digests, previous_index))
-        after = page[-1].cursor if len(page) == PAGE_SIZE else None
         await throttle(started)
 
 
 async def _sweep_marked(context: ControllerContext, keep_seconds: float) -> None:
     """Remove from their repositories the blobs that were marked more than the grace period ago."""
-    before_ms = clock.cluster_ms() - int(1000 * await context.read(lambda txn: grace_seconds(txn, keep_seconds)))
+    extended_seconds = await context.read(partial(grace_seconds, keep_seconds=keep_seconds))
+    before_ms = clock.cluster_ms() - int(1000 * extended_seconds)
     after: LinkCursor | None = START
     while after is not None:
         started = clock.monotonic()
         page = await context.read(partial(marked_blobs, before_ms=before_ms, after=after, limit=PAGE_SIZE))
+        if page and await _agreed_grace_seconds(context) != keep_seconds:
+            return  # An operator who extends the grace period must not have to wait for the end of a long sweep.
         for repository, digests in _batch_by_repository((name, digest) for _, name, digest in page):
             await context.propose(SweepBlobs(repository, digests, before_ms))
         after = page[-1][0] if len(page) == PAGE_SIZE else None

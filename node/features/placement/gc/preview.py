@@ -9,6 +9,7 @@ from functools import partial
 from consensus.state.gc_queries import START, LinkCursor, linked_blobs
 from consensus.system import clock
 from node.access import Action
+from node.cluster.settings import current_settings
 from node.cluster.this_member import PLAN_SECONDS
 from node.management.operation import operation
 from node.management.services import Services
@@ -61,9 +62,10 @@ async def get_gc_status(services: Services, _: ApiRequest) -> GcStatus:
         after = page[-1].cursor if len(page) == SCAN_BATCH_SIZE else None
         await asyncio.sleep(clock.monotonic() - started)
 
+    settings = await services.this_member.read(partial(current_settings, services.config))
     largest_first = sorted(sizes, key=lambda name: (-sizes[name], name))
     return GcStatus(
-        grace_seconds=services.config.gc.grace_seconds,
+        grace_seconds=settings.gc_grace_seconds,
         blobs=blobs.total(),
         marked=marked,
         size_bytes=sizes.total(),

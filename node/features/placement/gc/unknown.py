@@ -22,6 +22,8 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
+from node.cluster.settings import SettingValues, current_settings
+from node.cluster.store_listing import StoreListing
 from node.errors import NotFound
 from node.features.placement.gc.erasure import ERASE_SECONDS, BlobEraser, call_member
 from node.features.placement.gc.metrics import UNKNOWN_BLOBS
@@ -35,7 +37,7 @@ from node.storage.base import MAX_UNKNOWN_OBJECTS, time_for_ages
 from node.storage.protection import end_protection, protected_before_ms
 from replication.stores import BlobNotFound, StoreError
 
-BATCH_SIZE = 1000
+BATCH_SIZE = 1000  # Shards are examined together until they have this many candidates.
 MAX_EXAMPLES = 100
 RECENT_SECONDS = 600.0  # A younger blob may belong to a push that is about to be recorded.
 
@@ -94,34 +96,41 @@ class StoreScanRequest(Schema, frozen=True):
 
 
 class UnknownContentScan:
-    """One scan of a node's store. The attributes are those of `UnknownContent`, and grow while the scan runs.
+    """One scan of a node's store. The attributes are those of `UnknownContent`, and grow while the scan runs."""
 
-    `keep_seconds` is the node's `gc.grace_seconds`.
-    """
-
-    def __init__(self, eraser: BlobEraser, keep_seconds: float, *, delete: bool = False) -> None:
+    def __init__(self, eraser: BlobEraser, settings: SettingValues, *, delete: bool = False) -> None:
         self._eraser = eraser
         self._store = eraser.blobs
-        self._recent_seconds = min(RECENT_SECONDS, keep_seconds or RECENT_SECONDS)
+        self._recent_seconds = settings.capped_by_grace(RECENT_SECONDS)
         self._delete = delete
         self.blobs = self.recent_blobs = self.objects = self.size_bytes = self.deleted = 0
         self.examples: list[str] = []
+        self.problem = ""
 
-    async def run(self) -> None:
+    @property
+    def kept(self) -> int:
+        """The number of unknown blobs and objects that remain, apart from those of pushes in progress."""
+        return self.blobs - self.recent_blobs + self.objects - self.deleted
+
+    async def run(self, listing: StoreListing) -> None:
         """Scan the whole store, and set the gauge. Raises LogError and StoreError."""
         protected_ms = await protected_before_ms(self._store, self._eraser.data_dir)
-        batch = []
-        async for digest in self._store.digests():
-            batch.append(digest)
-            if len(batch) == BATCH_SIZE:
+        batch: list[Digest] = []
+        for shard in await listing.shards(self._eraser.read):
+            self.problem = self.problem or shard.problem
+            batch.extend(shard.unknown)
+            if protected_ms:
+                batch.extend(shard.unlinked)
+            if len(batch) >= BATCH_SIZE:
                 await self._scan_blobs(batch, protected_ms)
                 batch = []
         await self._scan_blobs(batch, protected_ms)
         await self._scan_objects()
 
-        if self._delete and protected_ms:
+        # A directory that could not be listed may hold protected blobs that the operator has never seen.
+        if self._delete and protected_ms and not self.problem:
             await end_protection(self._store)
-        UNKNOWN_BLOBS.set(self.blobs - self.recent_blobs + self.objects - self.deleted)
+        UNKNOWN_BLOBS.set(self.kept)
 
     async def _scan_blobs(self, digests: list[Digest], protected_ms: int) -> None:
         started = clock.monotonic()
@@ -149,6 +158,8 @@ class UnknownContentScan:
     async def _scan_objects(self) -> None:
         sizes = await self._store.unknown_objects(self._recent_seconds)
         self.objects = len(sizes)
+        if self.objects == MAX_UNKNOWN_OBJECTS:
+            self.problem = f"the scan stopped after {self.objects} objects"
         self.size_bytes += sum(sizes.values())
         self.examples = [*self.examples, *sizes][:MAX_EXAMPLES]
         if self._delete and sizes:
@@ -160,15 +171,18 @@ async def scan_store(services: Services, request: StoreScanRequest) -> UnknownCo
     """Count the unknown content of the member's store, and optionally delete it."""
     if refusal := services.store_refusal():
         return UnknownContent(services.this_member.member, services.this_member.region, problem=refusal)
-    scan = UnknownContentScan(BlobEraser.of(services), services.config.gc.grace_seconds, delete=request.delete)
+
+    settings = await services.this_member.read(partial(current_settings, services.config))
+    scan = UnknownContentScan(BlobEraser.of(services), settings, delete=request.delete)
     try:
         async with asyncio.timeout(request.timeout_seconds):
-            await scan.run()
-        problem = f"the scan stopped after {scan.objects} objects" if scan.objects == MAX_UNKNOWN_OBJECTS else ""
+            await scan.run(StoreListing(services.this_member.store))  # An operator gets a new listing.
+        problem = scan.problem
     except TimeoutError:
         problem = f"the scan did not finish within {request.timeout_seconds:g} s"
     except (LogError, StoreError) as error:
         problem = str(error)
+
     if scan.deleted:
         log.warning("unknown_blobs_deleted", extra={"blobs": scan.deleted})
     return UnknownContent(

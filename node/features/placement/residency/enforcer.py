@@ -13,32 +13,32 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.proposer import Proposer
 from consensus.state.commands import BlobDescriptor, DropBlobLocations, RecordBlobs
 from consensus.state.gc_queries import grace_seconds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
-from node.cluster.client import ClusterClient, UnreachableMember
-from node.cluster.this_member import ThisMember
+from node.cluster.client import UnreachableMember
+from node.cluster.settings import current_settings
+from node.features.placement.gc.controller import wait_for_round
 from node.features.placement.gc.sweep import sweep
-from node.metadata.background_reads import BackgroundReader, run_with_reader, throttle
+from node.features.placement.residency.queries import blobs_only_in, denied_repository_ids
+from node.management.controllers import Controller, ControllerContext
+from node.metadata.background_reads import throttle
 from node.registry.durability import replica
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest
-from node.storage.base import NodeStore, age_cutoff
+from node.storage.base import age_cutoff
 from replication.placement.rules import denied_regions, durability_of
 from replication.placement.scan import MAX_REPOSITORIES, is_allowed
 
-ROUND_SECONDS = 600.0  # The longest pause between two rounds.
 MIN_AGE_SECONDS = 3600.0  # A blob younger than this may just have been reported as present here.
 
 log = logging.getLogger(__name__)
@@ -55,73 +55,78 @@ class _Blob:
 _BlobGroup = Mapping[Digest, _Blob]  # Blobs with the same durability and residency requirements.
 
 
+async def enforce_residency(context: ControllerContext) -> None:
+    """Run enforcement rounds until cancelled. A standalone node has nowhere to move blobs."""
+    if context.config.cluster.members:
+        await ResidencyEnforcer(context).run()
+
+
 class ResidencyEnforcer:
-    """Enforces residency rules on the store of one node.
+    """Enforces residency rules on the store of one node, as often as garbage collection runs."""
 
-    `state` is the directory of the node's state. A newly stored blob is kept for `min_age_seconds`.
-    """
-
-    def __init__(
-        self,
-        state: Path,
-        blobs: NodeStore,
-        proposer: Proposer,
-        *,
-        this_member: ThisMember,
-        members: ClusterClient,
-        min_age_seconds: float,
-    ) -> None:
-        self._state = state
-        self._blobs = blobs
+    def __init__(self, context: ControllerContext) -> None:
+        self._context = context
+        self._read = context.read
+        self._blobs = context.blobs
+        self._members = context.cluster
+        self._this_member = context.cluster.this_member
         self._jumps = clock.ClockJumps()
-        self._proposer = proposer
-        self._this_member = this_member
-        self._members = members
-        self._min_age_seconds = min(MIN_AGE_SECONDS, min_age_seconds or MIN_AGE_SECONDS)
-        self._round_seconds = min(ROUND_SECONDS, self._min_age_seconds / 4)
         self._rounds = 0
         self._unresponsive: set[str] = set()  # Members that have failed to respond in this round.
 
     async def run(self) -> None:
         """Run enforcement rounds until cancelled."""
-        await run_with_reader(self._state, self._enforce, "residency enforcement")
-
-    async def _enforce(self, read_state: BackgroundReader) -> None:
         while True:
-            await asyncio.sleep(self._round_seconds)
+            await wait_for_round(self._context)
             self._rounds += 1
             self._unresponsive.clear()
+            repository_ids = await self._read(partial(denied_repository_ids, region=self._this_member.region))
+            if not repository_ids or not await self._blobs.is_maintainer():
+                continue
+
             try:
-                is_needed = await read_state(self._has_residency_rule) and await self._blobs.is_maintainer()
-                removed = await sweep(self._blobs.digests(), partial(self._remove, read_state)) if is_needed else 0
+                removed = await sweep(self._stored_only_for(repository_ids), self._remove)
             except LogError as error:
                 log.warning("residency_enforcement_failed", extra={"reason": str(error)})
                 continue
             if removed:
                 log.info("residency_enforced", extra={"blobs": removed})
 
-    def _has_residency_rule(self, txn: ReadTxn) -> bool:
-        return any(self._this_member.region in rule.regions for rule in txn.policy().policy.residency)
+    async def _stored_only_for(self, repository_ids: list[int]) -> AsyncIterator[Digest]:
+        """Yield the blobs in this store that belong only to these repositories."""
+        query = partial(blobs_only_in, repository_ids=repository_ids, store=self._blobs.store_id)
+        for shard in await self._this_member.listing.shards(self._read):
+            cached = set(shard.cached.packed())
+            for blob in await self._read(partial(query, prefix=shard.prefix)):
+                if blob.is_recorded or blob.packed in cached:
+                    yield Digest.from_bytes(blob.packed)
 
-    async def _remove(self, read_state: BackgroundReader, digests: list[Digest]) -> int:
+    def _min_age_seconds(self, txn: ReadTxn) -> float:
+        settings = current_settings(self._context.config, txn)
+        return grace_seconds(txn, settings.capped_by_grace(MIN_AGE_SECONDS))
+
+    async def _remove(self, digests: list[Digest]) -> int:
         """Delete those of `digests` that are denied here and have enough copies. Return their number."""
         started = clock.monotonic()
         store = self._blobs.store_id
-        min_age_seconds = await read_state(partial(grace_seconds, keep_seconds=self._min_age_seconds))
+        min_age_seconds = await self._read(self._min_age_seconds)
         before = age_cutoff(self._jumps, min_age_seconds)
+
         # Query the store only for these, because requests may cost money.
-        denied = await read_state(partial(self._denied_blobs, digests))
+        denied = await self._read(partial(self._denied_blobs, digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, denied, before))
-        policy, groups = await read_state(partial(_group_by_requirements, old))
+        policy, groups = await self._read(partial(_group_by_requirements, old))
         await throttle(started)
+
         replicated = {digest for blobs in groups for digest in blobs}
         for blobs in groups:
-            replicated -= await self._under_replicated(read_state, policy, blobs)
+            replicated -= await self._under_replicated(policy, blobs)
+
         # Check again, because the rule may have been lifted while waiting for the other members.
-        deletable = await read_state(partial(self._denied_blobs, [*replicated]))
+        deletable = await self._read(partial(self._denied_blobs, [*replicated]))
         if deletable:
-            await self._proposer.propose(DropBlobLocations(store, tuple(deletable), denied=True))
-            located = await read_state(lambda txn: txn.blobs_in_store(store, deletable))
+            await self._context.proposer.propose(DropBlobLocations(store, tuple(deletable), denied=True))
+            located = await self._read(lambda txn: txn.blobs_in_store(store, deletable))
             deletable = [digest for digest in deletable if digest not in located]
             await threads.run(self._blobs.writers, partial(self._blobs.remove_older_than, deletable, before))
         return len(deletable)
@@ -131,9 +136,7 @@ class ResidencyEnforcer:
         referenced = (digest for digest in digests if txn.repositories_with(digest, 1))
         return [digest for digest in referenced if not is_allowed(txn, self._this_member.region, digest)]
 
-    async def _under_replicated(
-        self, read_state: BackgroundReader, policy: ReplicationPolicy, blobs: _BlobGroup
-    ) -> set[Digest]:
+    async def _under_replicated(self, policy: ReplicationPolicy, blobs: _BlobGroup) -> set[Digest]:
         """Return the blobs that, according to the log, are not yet in enough other regions.
 
         One more member is requested to fetch them. Each round picks a different member, because one may be out of
@@ -145,17 +148,18 @@ class ResidencyEnforcer:
         for member, region in eligible:
             requested = {
                 digest: blobs[digest]
-                for digest, stored in regions_by_blob.items()
-                if len(stored) < copies and region not in stored
+                for digest, regions in regions_by_blob.items()
+                if len(regions) < copies and region not in regions
             }
-            stored = await self._request_copies(read_state, member, requested) if requested else None
+            stored = await self._request_copies(member, requested) if requested else None
             if stored is None:
                 continue
             for digest in stored:
                 regions_by_blob[digest].add(region)
             if len(stored) < len(requested):
                 fetch_targets.append(member)
-        missing = [digest for digest, stored in regions_by_blob.items() if len(stored) < copies]
+
+        missing = [digest for digest, regions in regions_by_blob.items() if len(regions) < copies]
         if missing and fetch_targets:
             await self._members.request_fetch(missing, [fetch_targets[self._rounds % len(fetch_targets)]])
         return {*missing}
@@ -173,14 +177,13 @@ class ResidencyEnforcer:
             if not is_denied
         ]
         copies = _required_copies(policy, repository)
-        # Otherwise there may be regions that are not known yet.
-        if all(name in peers and peers[name].region for name in self._members.others):
+        knows_all_regions = all(name in peers and peers[name].region for name in self._members.others)
+        if knows_all_regions:
             copies = max(1, min(copies, len({candidate.region for candidate in allowed})))
-        return copies, [
-            (candidate.member, candidate.region) for candidate in sorted(allowed, key=lambda candidate: candidate.rank)
-        ]
+        allowed.sort(key=lambda candidate: candidate.rank)
+        return copies, [(candidate.member, candidate.region) for candidate in allowed]
 
-    async def _request_copies(self, read_state: BackgroundReader, member: str, blobs: _BlobGroup) -> set[Digest] | None:
+    async def _request_copies(self, member: str, blobs: _BlobGroup) -> set[Digest] | None:
         """Request that `member` keep these blobs, and return those that the log now locates there.
 
         Returns None if the member does not respond or its copies do not count.
@@ -195,10 +198,12 @@ class ResidencyEnforcer:
             return None
         if response.denied or response.store_id == self._blobs.store_id:
             return None
+
         store = StoreId(response.store_id)
         names = {*response.stored}
         confirmed = [digest for digest in blobs if str(digest) in names]
-        located = await read_state(lambda txn: txn.blobs_in_store(store, confirmed))
+        located = await self._read(lambda txn: txn.blobs_in_store(store, confirmed))
+
         new_locations = defaultdict[RepositoryName, list[BlobDescriptor]](list)
         for digest in confirmed:
             if digest not in located:
@@ -207,10 +212,9 @@ class ResidencyEnforcer:
             commands = (
                 RecordBlobs(name, store, tuple(facts), create_links=False) for name, facts in new_locations.items()
             )
-            await asyncio.gather(*map(self._proposer.propose, commands))
-            located = await read_state(
-                lambda txn: txn.blobs_in_store(store, confirmed)
-            )  # Excludes blobs that were deleted meanwhile.
+            await asyncio.gather(*map(self._context.proposer.propose, commands))
+            # Read the locations again, which excludes the blobs that were deleted meanwhile.
+            located = await self._read(lambda txn: txn.blobs_in_store(store, confirmed))
         return located
 
 
@@ -241,3 +245,6 @@ def _required_copies(policy: ReplicationPolicy, repository: str) -> int:
     """Return the number of regions in which the policy requires the repository's blobs to be stored."""
     rule = durability_of(policy, repository)
     return rule.copies if rule else 1
+
+
+CONTROLLER = Controller("residency", enforce_residency, on_every_member=True)

@@ -7,6 +7,7 @@ progress of a pass is saved, because the process may not live long enough to com
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import hashlib
@@ -14,7 +15,6 @@ import logging
 import mmap
 import os
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -23,7 +23,7 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
-from node.config.schema import Config
+from node.management.controllers import Controller, ControllerContext
 from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
 from node.storage.filesystem import QUARANTINE_DIRECTORY, SHARDS, FilesystemStore
 from node.telemetry import metrics
@@ -35,6 +35,9 @@ RETRY_SECONDS = 3600.0
 INITIAL_DELAY_SECONDS = 10.0  # Initial delay, because a node that has just started has other work to do.
 SAVE_INTERVAL_SECONDS = 10.0  # How often the progress is saved.
 MIN_SECONDS_PER_BLOB = 0.005  # Small blobs cost disk seeks, which a byte rate does not limit.
+SMALL_SHARD_BLOBS = 16  # A store with no more blobs than this per directory is scrubbed within seconds.
+SPREAD_SECONDS_PER_BLOB = 0.5  # A larger store is scrubbed at this pace, so that an idle node stays idle.
+MAX_SPREAD_SECONDS_PER_SHARD = 600.0  # The pace rises as needed to get through the 256 SHA-256 shards in two days.
 MAX_CONSECUTIVE_FAILURES = 8  # More failures in a row indicate a faulty disk or memory rather than corrupt blobs.
 CLOSE_TIMEOUT_SECONDS = 2.0
 
@@ -45,13 +48,17 @@ _FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 log = logging.getLogger(__name__)
 
 
-def start_scrub(config: Config, blobs: FilesystemStore) -> Callable[[], None]:
-    """Start the scrub if it is enabled, and return a function that stops it."""
-    if not config.storage.scrub_bytes_per_second:
-        return lambda: None
-    scrub = Scrub(blobs, scrub_file(config.data / "state"), config.storage.scrub_bytes_per_second)
+async def scrub_store(context: ControllerContext) -> None:
+    """Run the scrub until cancelled, if it is enabled and the blobs are on a disk."""
+    bytes_per_second = context.config.storage.scrub_bytes_per_second
+    if not bytes_per_second or not isinstance(context.blobs, FilesystemStore):
+        return
+    scrub = Scrub(context.blobs, scrub_file(context.config.data / "state"), bytes_per_second)
     scrub.start()
-    return scrub.close
+    try:
+        await asyncio.Event().wait()
+    finally:
+        scrub.close()
 
 
 class Scrub:
@@ -101,13 +108,15 @@ class Scrub:
         """
         if not self._report.directories:
             self._expire_quarantine()
-            new_report = msgspec.structs.replace(self._report, started_ms=clock.wall_ms(), blobs=0, size_bytes=0)
-            self._report = new_report
-        for digest in self._list_next_shard():
-            due = clock.monotonic() + MIN_SECONDS_PER_BLOB
+            self._report = msgspec.structs.replace(self._report, started_ms=clock.wall_ms(), blobs=0, size_bytes=0)
+
+        digests = self._list_next_shard()
+        for digest in digests:
+            due = clock.monotonic() + _seconds_per_blob(len(digests))
             self._check(digest)
             if self._stopping.wait(due - clock.monotonic()):
                 return
+
         directories = self._report.directories + 1
         if directories == SHARDS:
             self._report = msgspec.structs.replace(self._report, directories=0, ended_ms=clock.wall_ms())
@@ -145,7 +154,8 @@ class Scrub:
             log.warning("blob_unreadable", extra={"digest": str(digest), "reason": str(error)})
             return  # Skip the blob. Otherwise the scrub would never reach the later ones.
         try:
-            size_bytes, reason = os.fstat(descriptor).st_size, self._find_corruption(descriptor, digest)
+            size_bytes = os.fstat(descriptor).st_size
+            reason = self._find_corruption(descriptor, digest)
             self._consecutive_failures = self._consecutive_failures + 1 if reason else 0
             if self._consecutive_failures > MAX_CONSECUTIVE_FAILURES:
                 raise StoreFailed(f"too many corrupt blobs in a row, check the disk and memory: {digest}: {reason}")
@@ -153,6 +163,7 @@ class Scrub:
                 self._report_corrupt(digest, reason)
         finally:
             os.close(descriptor)
+
         report = self._report
         self._report = msgspec.structs.replace(
             report, blobs=report.blobs + 1, size_bytes=report.size_bytes + size_bytes
@@ -250,6 +261,13 @@ class Scrub:
                     log.warning("blob_reverified", extra={"digest": str(digest)})
 
 
+def _seconds_per_blob(blobs_in_shard: int) -> float:
+    if blobs_in_shard <= SMALL_SHARD_BLOBS:
+        return MIN_SECONDS_PER_BLOB
+    spread_seconds = min(SPREAD_SECONDS_PER_BLOB, MAX_SPREAD_SECONDS_PER_SHARD / blobs_in_shard)
+    return max(MIN_SECONDS_PER_BLOB, spread_seconds)
+
+
 def _open(path: Path) -> int:
     """Open a file with O_DIRECT if the file system supports it.
 
@@ -264,3 +282,6 @@ def _open(path: Path) -> int:
         if error.errno != errno.EINVAL:
             raise
         return os.open(path, _FLAGS)
+
+
+CONTROLLER = Controller("scrub", scrub_store, on_every_member=True)

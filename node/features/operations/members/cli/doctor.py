@@ -25,6 +25,7 @@ from node.features.operations.members.links import probe_members
 from node.features.operations.members.status import get_cluster_status
 from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
+from node.features.placement.settings.api import get_cluster_settings
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
@@ -105,6 +106,7 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
     if not client.call(list_resources, ResourcesQuery(kind="BackupSchedule")).items:
         yield Finding("hint", "backup", "no backups are scheduled", "Apply a BackupSchedule: see `meridian backup`.")
     yield from diagnosis.check_unknown_blobs(client.call(get_unknown_blobs, UnknownContentQuery()))
+    yield from diagnosis.check_cluster_settings(client.call(get_cluster_settings, ApiRequest()))
 
 
 def _check_node(config: Config) -> Iterator[Finding]:

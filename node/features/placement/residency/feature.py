@@ -1,0 +1,12 @@
+"""What the `residency` feature adds to a node."""
+
+from node.features.declaration import Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.placement.residency import enforcer
+
+    return ServerParts(controllers=(enforcer.CONTROLLER,))
+
+
+FEATURE = Feature(server_parts=_server_parts)

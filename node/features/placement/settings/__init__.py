@@ -1,0 +1,1 @@
+"""The `ClusterSettings` resource and its initial values. `node.cluster.settings` reads them."""

@@ -15,6 +15,7 @@ from typing import Self
 from urllib.parse import quote
 
 from consensus.model.names import Digest, StoreId
+from consensus.state.gc_queries import last_with_prefix
 from consensus.system import entropy
 from node.config.schema import Config
 from replication.peers.directory import PeerProtocolError
@@ -171,10 +172,10 @@ class Inventory(InventoryReader):
             (last,) = connection.execute("UPDATE meta SET last = last + 1 RETURNING last").fetchall()[0]
             connection.execute("INSERT OR REPLACE INTO local_blobs VALUES (?, ?, 1)", (digest, last))
 
-    def local_digests(self, after: bytes, limit: int) -> list[bytes]:
-        """Return up to `limit` digests that this node advertises, in byte order, starting after `after`."""
-        query = "SELECT digest FROM local_blobs WHERE digest > ? AND present ORDER BY digest LIMIT ?"
-        return [digest for (digest,) in self._connection.execute(query, (after, limit)).fetchall()]
+    def advertised_with_prefix(self, prefix: bytes) -> set[bytes]:
+        """Return the packed digests that this node advertises and that start with `prefix`."""
+        query = "SELECT digest FROM local_blobs WHERE digest BETWEEN ? AND ? AND present"
+        return {digest for (digest,) in self._connection.execute(query, (prefix, last_with_prefix(prefix)))}
 
     def mark_scanned(self) -> None:
         """Record that the whole store has been scanned."""

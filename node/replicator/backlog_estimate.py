@@ -15,7 +15,8 @@ from pathlib import Path
 from consensus.state.gc_queries import recorded_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.metadata.background_reads import BackgroundReader, background_reader
+from node.metadata.jobs import run_with_restarts
 from node.storage.base import NodeStore
 from replication.placement.backlog import MAX_BACKLOG_ENTRIES, Backlog
 from replication.placement.eta import EtaEstimator
@@ -67,7 +68,8 @@ class BacklogEstimator:
     async def run(self) -> None:
         """Count the missing bytes whenever necessary, until cancelled. Most nodes never need a count."""
         await self._count_needed.wait()
-        await run_with_reader(self._state_dir, self._count_loop, "backlog estimate")
+        with background_reader(self._state_dir) as read:
+            await run_with_restarts("backlog-estimate", partial(self._count_loop, read))
 
     async def _count_loop(self, read: BackgroundReader) -> None:
         while True:

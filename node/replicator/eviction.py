@@ -1,7 +1,7 @@
 """Keeps the cached blobs within `storage.cache_max_bytes`, using the rules in `replication.placement.eviction`.
 
-The store is scanned repeatedly, using at most a fifth of a core, and no state is kept between scans. The last read time
-of a cached blob is recorded on its file, so that it survives a restart.
+The cache is measured whenever it may have changed, using at most a fifth of a core. The last read time of a cached blob
+is recorded on its file, so that it survives a restart.
 """
 
 from __future__ import annotations
@@ -12,28 +12,29 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, LogUnavailable
 from consensus.model.names import Digest, StoreId
+from consensus.state.events import latest_cursor
 from consensus.state.gc_queries import grace_seconds, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import build_request
+from node.cluster.settings import current_settings
+from node.cluster.store_listing import Shard, StoreListing
 from node.config.schema import Config
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.metadata.background_reads import BackgroundReader
 from node.metadata.consistency import CatchUpStatus
+from node.replicator.gossip import GossipPeers
 from node.runtime import threads
 from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.base import age_cutoff
-from node.storage.filesystem import SHARDS, FilesystemStore
+from node.storage.filesystem import FilesystemStore
 from node.telemetry import metrics
-from replication.peers.directory import PeerDirectory, PeerError
-from replication.peers.messages import PeerRequest, PeerResponse
+from replication.peers.directory import PeerError
 from replication.placement.eviction import CachedBlob, bytes_to_evict, is_evictable, least_recently_read
 from replication.placement.scan import PolicyScan
 from replication.stores import StoreError, StoreFailed
@@ -48,23 +49,8 @@ RESPONSE_TIMEOUT_SECONDS = 10.0
 log = logging.getLogger(__name__)
 
 
-class EvictionPeers(Protocol):
-    """The operations of the peer client that eviction uses."""
-
-    @property
-    def directory(self) -> PeerDirectory:
-        """The mapping between members and stores."""
-
-    async def request(self, member: str, request: PeerRequest) -> PeerResponse:
-        """Send a request to a member and return the response.
-
-        Raises:
-            PeerError: the request failed.
-        """
-
-
 class CacheEvictor:
-    """Evicts cached blobs from the store of one node. `state_dir` contains the node's metadata.
+    """Evicts cached blobs from the store of one node.
 
     `get_status` reports whether the metadata is caught up, and may raise LogUnavailable. Eviction requires that,
     because a push in another region may be relying on a copy that this node confirmed. `on_required_evicted` is called
@@ -74,30 +60,33 @@ class CacheEvictor:
     def __init__(
         self,
         region: str,
-        state_dir: Path,
+        listing: StoreListing,
         blobs: FilesystemStore,
-        peers: EvictionPeers,
+        peers: GossipPeers,
         config: Config,
         *,
         get_status: Callable[[], Awaitable[CatchUpStatus]],
         on_required_evicted: Callable[[], None],
     ) -> None:
         self._region = region
-        self._state_dir = state_dir
+        self._listing = listing
         self._blobs = blobs
         self._jumps = clock.ClockJumps()
         self._peers = peers
         self._max_bytes = config.storage.cache_max_bytes
-        self._min_age_seconds = min(MIN_AGE_SECONDS, config.gc.grace_seconds or MIN_AGE_SECONDS)
+        self._config = config
         self._get_status = get_status
         self._on_required_evicted = on_required_evicted
         self._is_over_limit = False  # The last scan could not get the cache below its limit.
-        self._listing_errors = list[str]()  # Errors from listing directories in the last scan.
+        self._measured: object = None  # The shards and the version of the requirements at the last measurement.
 
-    async def run(self) -> None:
+    async def run(self, read: BackgroundReader) -> None:
         """Evict blobs until cancelled. Return immediately if the cache has no size limit."""
-        if self._max_bytes:
-            await run_with_reader(self._state_dir, self._evict_loop, "cache eviction")
+        while self._max_bytes:
+            started_at = clock.monotonic()
+            await self._run_round(read)
+            settings = await read(partial(current_settings, self._config))
+            await asyncio.sleep(max(settings.capped_by_grace(SCAN_INTERVAL_SECONDS), clock.monotonic() - started_at))
 
     async def record_reads(self, digests: Sequence[Digest]) -> None:
         """Update the last read time of blobs that clients have read recently, the most recent one last."""
@@ -107,48 +96,53 @@ class CacheEvictor:
             except StoreError as error:
                 log.warning("access_time_update_failed", extra={"reason": str(error)})
 
-    async def _evict_loop(self, read: BackgroundReader) -> None:
-        while True:
-            started_at = clock.monotonic()
-            cached_bytes, candidates = await self._scan_cache(read)
-            metrics.metrics().policy.cache_bytes.set(cached_bytes)
-            excess_bytes = bytes_to_evict(cached_bytes, self._max_bytes)
-            remaining = excess_bytes
-            if excess_bytes and await self._is_caught_up():
-                remaining -= await self._evict(read, candidates, excess_bytes, started_at)
-            if remaining > 0 and not self._is_over_limit:
-                log.warning("cache_over_limit", extra={"size_bytes": remaining})
-            self._is_over_limit = remaining > 0
-            await asyncio.sleep(max(min(SCAN_INTERVAL_SECONDS, self._min_age_seconds), clock.monotonic() - started_at))
+    async def _run_round(self, read: BackgroundReader) -> None:
+        started_at = clock.monotonic()
+        shards = [shard for shard in await self._listing.shards(read) if shard.cached]
+        inputs = (shards, await read(self._requirements_version))
+        if inputs == self._measured and not self._is_over_limit:
+            return
+
+        cached_bytes, candidates = await self._scan_cache(read, shards)
+        metrics.metrics().policy.cache_bytes.set(cached_bytes)
+        excess_bytes = bytes_to_evict(cached_bytes, self._max_bytes)
+        if excess_bytes and await self._is_caught_up():
+            excess_bytes -= await self._evict(read, candidates, excess_bytes, started_at)
+
+        if excess_bytes > 0 and not self._is_over_limit:
+            log.warning("cache_over_limit", extra={"size_bytes": excess_bytes})
+        self._is_over_limit = excess_bytes > 0
+        self._measured = inputs
+
+    def _requirements_version(self, txn: ReadTxn) -> int | None:
+        """Return a value that changes with the blobs that the policy requires here, which depend on tags too."""
+        has_rules = any(self._region in rule.regions for rule in txn.policy().policy.rules)
+        return latest_cursor(txn) if has_rules else None
+
+    def _min_age_seconds(self, txn: ReadTxn) -> float:
+        settings = current_settings(self._config, txn)
+        return grace_seconds(txn, settings.capped_by_grace(MIN_AGE_SECONDS))
 
     async def _is_caught_up(self) -> bool:
         with suppress(LogUnavailable):
             return (await self._get_status()).caught_up
         return False
 
-    async def _scan_cache(self, read: BackgroundReader) -> tuple[int, list[CachedBlob]]:
+    async def _scan_cache(self, read: BackgroundReader, shards: list[Shard]) -> tuple[int, list[CachedBlob]]:
         """Return the total size of the cached blobs, and the least recently read of them.
 
         Blobs that the metadata records here, or that the policy requires here, do not count as cached.
         """
         cached_bytes = 0
         oldest = list[CachedBlob]()
-        errors = list[str]()
-        for shard in range(SHARDS):
+        for shard in shards:
             started_at = clock.monotonic()
-            try:
-                listed = await threads.run(self._blobs.readers, partial(self._blobs.list_shard, shard))
-            except StoreFailed as error:  # Continue with the other shards.
-                listed, errors = [], [*errors, str(error)]
-            cached = await read(partial(self._cached_only, listed)) if listed else []
-            files = await threads.run(self._blobs.readers, partial(self._blobs.access_times, cached)) if cached else []
+            cached = await read(partial(self._cached_only, list(shard.cached)))
+            files = await threads.run(self._blobs.readers, partial(self._blobs.access_times, cached))
             candidates = [CachedBlob(read_at, digest, size_bytes) for digest, size_bytes, read_at in files]
             cached_bytes += sum(candidate.size_bytes for candidate in candidates)
             oldest = least_recently_read([*oldest, *candidates], MAX_CANDIDATES)
             await asyncio.sleep(SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at))
-        if errors and errors != self._listing_errors:
-            log.warning("cache_listing_failed", extra={"directories": len(errors), "reason": errors[0]})
-        self._listing_errors = errors
         return cached_bytes, oldest
 
     async def _evict(
@@ -159,7 +153,7 @@ class CacheEvictor:
         A blob that was read after the monotonic time `scanned_at` stays, because its place in `candidates` is outdated.
         """
         removed = removed_bytes = 0
-        min_age_seconds = await read(partial(grace_seconds, keep_seconds=self._min_age_seconds))
+        min_age_seconds = await read(self._min_age_seconds)
         for start in range(0, len(candidates), BATCH_SIZE):
             cutoff = age_cutoff(self._jumps, min_age_seconds + clock.monotonic() - scanned_at)
             selected = list[Digest]()
@@ -168,14 +162,15 @@ class CacheEvictor:
                 if removed_bytes + selected_bytes < excess_bytes:
                     selected.append(candidate.digest)
                     selected_bytes += candidate.size_bytes
+
             size_bytes = await self._remove(selected, cutoff)
-            if len(await read(partial(self._cached_only, selected))) < len(
-                selected
-            ):  # The policy changed in the meantime.
+            still_cached = await read(partial(self._cached_only, selected))
+            if len(still_cached) < len(selected):  # The policy changed in the meantime.
                 self._on_required_evicted()
+
             metrics.metrics().policy.evicted_bytes.inc(size_bytes)
-            removed = removed + len(selected)
-            removed_bytes = removed_bytes + size_bytes
+            removed += len(selected)
+            removed_bytes += size_bytes
             if removed_bytes >= excess_bytes:
                 break
         if removed_bytes:
@@ -197,26 +192,28 @@ class CacheEvictor:
 
     async def _evictable(self, read: BackgroundReader, candidates: Sequence[CachedBlob]) -> list[CachedBlob]:
         """Return the candidates whose presence is confirmed by a store that the metadata records for them."""
-        local_store = self._blobs.store_id
+        own_store = self._blobs.store_id
         recorded = await read(partial(self._recorded_locations, [candidate.digest for candidate in candidates]))
         digests_by_store: defaultdict[StoreId, list[Digest]] = defaultdict(list)
         for digest, stores in recorded.items():
-            for store in stores if local_store not in stores else ():
+            if own_store in stores:
+                continue
+            for store in stores:
                 digests_by_store[store].append(digest)
+
         responses = await asyncio.gather(
             *(self._confirm_presence(store, digests) for store, digests in digests_by_store.items())
         )
         confirmed = dict(zip(digests_by_store, responses, strict=True))
-        return [
-            candidate
-            for candidate in candidates
-            if candidate.digest in recorded  # The policy may have changed since the scan.
-            and is_evictable(
-                local_store,
-                recorded[candidate.digest],
-                [store for store in confirmed if candidate.digest in confirmed[store]],
-            )
-        ]
+
+        evictable = []
+        for candidate in candidates:
+            if candidate.digest not in recorded:  # The policy has changed since the scan.
+                continue
+            confirming = [store for store in confirmed if candidate.digest in confirmed[store]]
+            if is_evictable(own_store, recorded[candidate.digest], confirming):
+                evictable.append(candidate)
+        return evictable
 
     def _cached_only(self, digests: Sequence[Digest], txn: ReadTxn) -> list[Digest]:
         """Return the known blobs that are neither recorded for this store nor required here by the policy."""

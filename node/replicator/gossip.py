@@ -15,12 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from consensus.db import files
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, StoreId
-from consensus.state.view import StateReader
+from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
+from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
+from node.metadata.background_reads import BackgroundReader, background_reader, throttle
+from node.metadata.watch import StateWatch
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import background
@@ -38,9 +41,8 @@ MAX_BACKOFF_SECONDS = 8.0  # The longest backoff for a member that is unreachabl
 RESPONSE_TIMEOUT_SECONDS = 10.0
 
 SCAN_INTERVAL_SECONDS = 30.0  # The minimum time between two scans of the store.
-SCAN_INTERVAL_FACTOR = 5.0  # The time between two scans is also at least this multiple of a scan's duration.
-SCAN_BATCH_SIZE = 256  # Blobs per batch.
-SCAN_SLEEP_FACTOR = 4.0  # After each batch, sleep for this multiple of the time that it took.
+SCAN_INTERVAL_FACTOR = 20.0  # The time between two scans is also at least this multiple of a scan's duration.
+SHARDS_PER_STEP = 8
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -63,14 +65,20 @@ class GossipPeers(Protocol):
 
 @asynccontextmanager
 async def run_gossip(
-    spec: ProcessSpec, blobs: NodeStore, peers: GossipPeers, on_failure: Callable[[], None]
+    spec: ProcessSpec,
+    blobs: NodeStore,
+    peers: GossipPeers,
+    on_failure: Callable[[], None],
+    *,
+    listing: StoreListing,
+    watch: StateWatch,
 ) -> AsyncIterator[CacheIndex]:
     """Run inventory gossip in the background for the duration of the block.
 
     `on_failure` is called if the background task fails.
     """
     gossip = InventoryGossip(spec, blobs, peers)
-    async with background(gossip.run(), on_failure):
+    async with background(gossip.run(listing, watch), on_failure):
         yield gossip
 
 
@@ -95,15 +103,16 @@ class InventoryGossip:
         """Record that the store does not have the blob, although it was advertised."""
         self._index.report_missing(store, digest)
 
-    async def run(self) -> None:
+    async def run(self, listing: StoreListing, watch: StateWatch) -> None:
         """Open the inventory, and then scan the local store and poll the other members until cancelled."""
         config = self._spec.config
         with ThreadPoolExecutor(1, thread_name_prefix="inventory") as worker:
             index = await self._open_with_retry(inventory_file(config, self._spec.incarnation), worker)
             self._index = index
-            with closing(index):
+            with closing(index), background_reader(config.data / "state") as read:
+                await watch.until_state_exists()
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(index.scan_loop(config.data / "state"))
+                    group.create_task(index.scan_loop(listing, read))
                     await self._poll_members(index, group)
 
     async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup) -> None:
@@ -119,16 +128,15 @@ class InventoryGossip:
 
     async def _open_with_retry(self, file: Path, worker: ThreadPoolExecutor) -> InventoryIndex:
         """Open the inventory database, retrying with backoff. Only the first failure is logged."""
-        delay = POLL_SECONDS
+        backoff = Backoff(POLL_SECONDS, MAX_BACKOFF_SECONDS)
+        open_index = partial(InventoryIndex.open, file, self._blobs, worker)
         while True:
             try:
-                job = partial(InventoryIndex.open, file, self._blobs, worker)
-                return await threads.acquire(self._blobs.writers, job, InventoryIndex.close)
+                return await threads.acquire(self._blobs.writers, open_index, InventoryIndex.close)
             except (sqlite3.Error, OSError) as error:
-                if delay == POLL_SECONDS:
+                if not backoff.failures:
                     log.warning("inventory_failed", extra={"reason": str(error)})
-            await asyncio.sleep(delay)
-            delay = min(2 * delay, MAX_BACKOFF_SECONDS)
+            await asyncio.sleep(backoff.next_delay())
 
 
 class InventoryIndex:
@@ -141,6 +149,7 @@ class InventoryIndex:
         self._reader = reader
         self._blobs = blobs
         self._worker = worker
+        self._reconciled: dict[bytes, Shard] = {}  # By prefix: the shards with which the inventory agrees.
 
     @classmethod
     def open(cls, file: Path, blobs: NodeStore, worker: ThreadPoolExecutor) -> InventoryIndex:
@@ -172,6 +181,7 @@ class InventoryIndex:
 
     def record_stored(self, digest: Digest) -> None:
         """Queue a write that adds the blob to this node's inventory."""
+        self._reconciled.pop(digest.packed[:PREFIX_BYTES], None)
         self._write(partial(self._inventory.add_copy, digest.packed))
 
     def report_missing(self, store: StoreId, digest: Digest) -> None:
@@ -180,7 +190,7 @@ class InventoryIndex:
 
     async def poll_member(self, member: str, peers: GossipPeers) -> None:
         """Poll the member's inventory until cancelled."""
-        delay = POLL_SECONDS
+        backoff = Backoff(2 * POLL_SECONDS, MAX_BACKOFF_SECONDS)
         gauge = metrics.metrics().peer_cached_blobs.labels(member)
         last_error = ""
         count = partial(self._inventory.count, member)
@@ -192,40 +202,33 @@ class InventoryIndex:
                 gauge.set(await self._run(count))
                 interval = POLL_SECONDS * max(1, len(peers.directory.members) / POLLS_PER_INTERVAL)
                 delay = NEXT_PAGE_SECONDS if more else interval
+                backoff.reset()
                 last_error = ""
             except (PeerError, sqlite3.Error) as error:
-                delay = min(2 * max(delay, POLL_SECONDS), MAX_BACKOFF_SECONDS)
+                delay = backoff.next_delay()
                 if not isinstance(error, PeerUnreachable) and str(error) != last_error:
                     last_error = str(error)
                     log.warning("inventory_rejected", extra={"member": member, "reason": last_error[:300]})
             await asyncio.sleep(delay)
 
-    async def scan_loop(self, state_dir: Path) -> None:
+    async def scan_loop(self, listing: StoreListing, read: BackgroundReader) -> None:
         """Reconcile this node's inventory with its store periodically, until cancelled."""
+        min_pause_seconds = self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
         while True:
             started_at = clock.monotonic()
             try:
-                # The metadata server creates the database when it first starts.
-                while files.current(state_dir) is None:  # noqa: ASYNC110
-                    await asyncio.sleep(POLL_SECONDS)
-                async with self._open_state(state_dir) as reader:
-                    await self._scan_store(reader)
-                    await self._run(self._inventory.mark_scanned)
-                    await self._scan_inventory(reader)
+                await self._reconcile(await listing.shards(read), read)
             except (StoreError, StateRejected, sqlite3.Error, OSError) as error:
                 log.warning("inventory_scan_failed", extra={"reason": str(error)})
+                self._reconciled.clear()
                 await asyncio.sleep(MAX_BACKOFF_SECONDS)
             else:
-                await asyncio.sleep(
-                    max(
-                        self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS,
-                        SCAN_INTERVAL_FACTOR * (clock.monotonic() - started_at),
-                    )
-                )
+                await asyncio.sleep(max(min_pause_seconds, SCAN_INTERVAL_FACTOR * (clock.monotonic() - started_at)))
 
     async def _fetch_page(self, member: str, peers: GossipPeers) -> bool:
         if not self._blobs.stores_locally and await peers.directory.store_of(member) == self._blobs.store_id:
             return False  # The member shares this node's bucket, so it would advertise the same blobs.
+
         cursor = await self._run(partial(self._inventory.cursor, member))
         request = PeerRequest(
             "GET",
@@ -242,6 +245,7 @@ class InventoryIndex:
             raise PeerUnreachable(f"the inventory request to member {member} timed out") from error
         if response.status != 200:
             raise PeerUnreachable(f"member {member} returned HTTP status {response.status}")
+
         page = InventoryPage.decode(response.body)
         await self._check_store_owner(member, StoreId(page.store_id), peers.directory)
         await self._run(partial(self._inventory.apply_page, member, page))
@@ -260,50 +264,33 @@ class InventoryIndex:
             directory.invalidate(member)  # The member's identity may have changed since it was cached.
             raise PeerProtocolError(f"member {member} sent the inventory of store {store}, which is not its own")
 
-    async def _scan_store(self, reader: StateReader) -> None:
-        batch: list[Digest] = []
-        async for digest in self._blobs.digests():
-            batch.append(digest)
-            if len(batch) == SCAN_BATCH_SIZE:
-                await self._run_throttled(partial(self._add, reader, batch))
-                batch = []
-        await self._run(partial(self._add, reader, batch))
+    async def _reconcile(self, shards: list[Shard], read: BackgroundReader) -> None:
+        changed = [shard for shard in shards if self._reconciled.get(shard.prefix) is not shard]
+        self._reconciled.update((shard.prefix, shard) for shard in changed)
+        for start in range(0, len(changed), SHARDS_PER_STEP):
+            started_at = clock.monotonic()
+            unlisted = await self._run(partial(self._advertise, changed[start : start + SHARDS_PER_STEP]))
+            if unlisted:
+                recorded = await read(partial(ReadTxn.blobs_in_store, store=self._blobs.store_id, digests=unlisted))
+                await self._run(partial(self._withdraw, unlisted, recorded))
+            await throttle(started_at)
+        await self._run(self._inventory.mark_scanned)
 
-    async def _scan_inventory(self, reader: StateReader) -> None:
-        after: bytes | None = b""
-        while after is not None:
-            after = await self._run_throttled(partial(self._prune, reader, after))
+    def _advertise(self, shards: list[Shard]) -> list[Digest]:
+        """Advertise the stored blobs that the state does not record here. Return the shards' other advertised blobs."""
+        unlisted: list[Digest] = []
+        for shard in shards:
+            listed = {*shard.cached.packed(), *shard.unknown.packed()}
+            advertised = self._inventory.advertised_with_prefix(shard.prefix)
+            if added := listed - advertised:
+                self._inventory.set_present(added, present=True)
+            unlisted += map(Digest.from_bytes, advertised - listed)
+        return unlisted
 
-    def _add(self, reader: StateReader, digests: list[Digest]) -> None:
-        """Add stored blobs to the inventory, except those that the metadata already records for this store."""
-        recorded = reader.read(lambda txn: txn.blobs_in_store(self._blobs.store_id, digests))
-        self._inventory.set_present((digest.packed for digest in digests if digest not in recorded), present=True)
-
-    def _prune(self, reader: StateReader, after: bytes) -> bytes | None:
-        """Remove the advertised blobs in one batch that are gone, or are now recorded in the metadata.
-
-        Return the cursor for the next batch, or None at the end.
-        """
-        advertised = self._inventory.local_digests(after, SCAN_BATCH_SIZE)
-        digests = [Digest.from_bytes(packed) for packed in advertised]
-        recorded = reader.read(lambda txn: txn.blobs_in_store(self._blobs.store_id, digests))
+    def _withdraw(self, digests: list[Digest], recorded: set[Digest]) -> None:
+        """Stop advertising the blobs that are recorded or gone. The others were stored after the listing."""
         stale = [digest.packed for digest in digests if digest in recorded or not self._blobs.contains(digest)]
         self._inventory.set_present(stale, present=False)
-        return advertised[-1] if len(advertised) == SCAN_BATCH_SIZE else None
-
-    @asynccontextmanager
-    async def _open_state(self, state_dir: Path) -> AsyncIterator[StateReader]:
-        reader = await threads.acquire(self._worker, partial(StateReader, state_dir), StateReader.close)
-        try:
-            yield reader
-        finally:
-            self._write(reader.close)  # Queued behind the jobs that are still using the reader.
-
-    async def _run_throttled(self, job: Callable[[], T]) -> T:
-        started_at = clock.monotonic()
-        result = await self._run(job)
-        await asyncio.sleep(SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at))
-        return result
 
     async def _run(self, job: Callable[[], T]) -> T:
         return await threads.run(self._worker, job)

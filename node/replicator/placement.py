@@ -4,13 +4,14 @@ The controller processes new pushes as they are applied, starting from the last 
 parallel, it scans all older pushes, by priority and newest first. It repeats that scan every hour, because a store can
 lose blobs.
 
-No state has to survive a crash: stored blobs stay stored, and partial downloads are resumed. Without a policy, the only
-cost is reading two rows a second.
+No state has to survive a crash: stored blobs stay stored, and partial downloads are resumed. Without a policy, the
+controller only waits for one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import sqlite3
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -21,11 +22,13 @@ from typing import NamedTuple
 
 from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.names import Digest
-from consensus.model.policy import ReplicationPolicy
+from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.metadata.background_reads import BackgroundReader, background_reader
 from node.metadata.consistency import CatchUpStatus
+from node.metadata.jobs import run_with_restarts
+from node.metadata.watch import FALLBACK_SECONDS, StateWatch
 from node.replicator.backlog_estimate import BacklogEstimator
 from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher
 from node.storage.base import LISTING_MAX_AGE_SECONDS, NodeStore
@@ -38,11 +41,9 @@ from replication.placement.scan import PolicyScan, ScanCursor, build_blob_reques
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
 
-POLL_SECONDS = 1.0
+POLL_SECONDS = 1.0  # The time between steps under a policy, whose deadlines, retries and prefetches depend on the time.
 RESCAN_SECONDS = 3600.0  # The time between two full scans.
-POLICY_CHANGE_RESCAN_SECONDS = (
-    120.0  # Deletions that were in progress when the policy changed have finished after this time.
-)
+POLICY_CHANGE_RESCAN_SECONDS = 120.0  # Deletions that were in progress at a change of the policy have finished by then.
 MAX_LISTING_AGE_SECONDS = 60.0  # The maximum age of the cached store listing when a scan for a new policy starts.
 SCAN_SLEEP_FACTOR = 4.0  # After each step, sleep for this multiple of the time that it took.
 
@@ -87,24 +88,23 @@ class PlacementController:
         self._estimator = BacklogEstimator(region, state_dir, blobs)
         self._slo_tracker = SloTracker(ReplicationPolicy(), region)
         self._get_status = get_status
-        self._scanned_until_ms = (
-            0  # Every push in the cluster up to this time has been scanned. 0 before the first scan.
-        )
+        self._scanned_until_ms = 0  # Every push in the cluster up to this time has been scanned.
         self._rescan_requested = False  # A required blob was removed or was not planned.
         self._cursor = ScanCursor()
         self._max_listing_age = LISTING_MAX_AGE_SECONDS  # The maximum age of the cached store listing.
         self._is_scanned = False  # Whether a full scan has finished under this policy version.
         self._rescan_at = 0.0
+        self._has_rules = False
         self._backlog = Backlog()
         self._ready: deque[BlobRequest] = deque()
-        self._drained = asyncio.Event()
+        self._step_needed = asyncio.Event()
 
     def next(self) -> BlobRequest | None:
         """Return the next blob to fetch, or None. An empty queue wakes the planner if the backlog has more."""
         if self._ready:
             return self._ready.popleft()
         if self._backlog:
-            self._drained.set()
+            self._step_needed.set()
         return None
 
     def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
@@ -138,73 +138,94 @@ class PlacementController:
             policy = await asyncio.to_thread(_read_policy, self._state_dir)
             self._limiter.configure(policy.limits, clock.cluster_ms())
 
-    async def run(self, on_work: Callable[[], None]) -> None:
+    async def run(self, on_work: Callable[[], None], watch: StateWatch) -> None:
         """Plan fetches until cancelled. `on_work` is called when there are blobs to fetch."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._estimator.run())
-            group.create_task(run_with_reader(self._state_dir, self._limits_loop, "bandwidth limits"))
-            group.create_task(run_with_reader(self._state_dir, partial(self._plan_loop, on_work), "replication policy"))
+        await watch.until_state_exists()
+        with background_reader(self._state_dir) as read_limits, background_reader(self._state_dir) as read:
+            follow_policy = partial(self._follow_policy, watch, read_limits)
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._estimator.run())
+                group.create_task(run_with_restarts("bandwidth-limits", follow_policy))
+                group.create_task(run_with_restarts("replication-policy", partial(self._plan_loop, on_work, read)))
 
     @property
     def _is_complete(self) -> bool:
         return self._is_scanned and self._backlog.complete
 
-    async def _limits_loop(self, read: BackgroundReader) -> None:
-        """Keep the bandwidth limits up to date.
+    async def _follow_policy(self, watch: StateWatch, read: BackgroundReader) -> None:
+        """Keep the bandwidth limits up to date, and wake the planner when the policy changes.
 
         This is a separate task because the planner can be delayed by an unavailable store or a long scan.
         """
+        changes = watch.subscribe(*POLICY_KINDS)
         while True:
-            policy = await read(lambda txn: txn.policy().policy)
-            self._limiter.configure(policy.limits, clock.cluster_ms())
-            await asyncio.sleep(POLL_SECONDS)
+            active = await read(ReadTxn.policy)
+            self._limiter.configure(active.policy.limits, clock.cluster_ms())
+            if active.version != self._cursor.version:
+                self._step_needed.set()
+            await changes.wait(POLL_SECONDS if active.policy.limits else math.inf)  # Limits depend on the time of day.
 
     async def _plan_loop(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
         while True:
-            await self._sleep(*await self._plan(on_work, read))
+            min_seconds, max_seconds = await self._plan(on_work, read)
+            await self._sleep(min_seconds, max_seconds)
 
     async def _plan(self, on_work: Callable[[], None], read: BackgroundReader) -> tuple[float, float]:
         """Run one planning step, and return the minimum and maximum seconds to sleep before the next."""
-        self._drained.clear()
+        self._step_needed.clear()
         caught_up_ms = await self._caught_up_ms()
-        is_maintainer = (
-            await self._blobs.is_maintainer()
-        )  # Otherwise another node that shares the store fetches the blobs.
-        if is_maintainer:
+        is_maintainer = await self._blobs.is_maintainer()  # Only one of the nodes that share a store fetches blobs.
+        if is_maintainer and self._has_rules:
             await self._blobs.refresh_listing(self._max_listing_age)
             self._max_listing_age = LISTING_MAX_AGE_SECONDS
+
         started_at = clock.monotonic()
-        new_limit, old_limit = (MAX_BACKLOG_ENTRIES, self._backlog.backfill_capacity) if is_maintainer else (0, 0)
+        new_limit = MAX_BACKLOG_ENTRIES if is_maintainer else 0
+        old_limit = self._backlog.backfill_capacity if is_maintainer else 0
         result = await read(partial(self._scan, self._cursor, new_limit=new_limit, old_limit=old_limit))
         if result.cursor.version != self._cursor.version:
-            self._backlog = Backlog()
-            self._is_scanned = False
-            self._rescan_at = started_at + POLICY_CHANGE_RESCAN_SECONDS
-            self._slo_tracker.set_policy(result.policy)
-            self._estimator.reset()
-            self._ready.clear()
-            self._max_listing_age = MAX_LISTING_AGE_SECONDS  # Blobs that the old policy removed may be required again.
+            self._adopt_policy(result.policy)
         is_finished = result.cursor == self._cursor
         self._cursor = result.cursor
         self._update_slos(result, caught_up_ms)
+
         if result.fetches:  # They may be more urgent than the queued fetches.
             self._backlog.requeue(request.digest for request in self._ready)
             self._ready.clear()
             # Add them before any await, because the cursor has already moved past them.
             self._backlog.add(result.fetches, clock.monotonic())
+
         prefetches = await self._prefetcher.plan(read, result.policy, result.applied)
         self._backlog.add(prefetches, clock.monotonic())
         # Drop prefetches of replaced images, so that they do not displace other entries.
         self._backlog.retain(PREFETCH_PRIORITY, prefetches)
+
         if self._backlog and not self._ready:
             await self._fill_ready_queue(read)
         if self._ready:
             on_work()
+
         self._schedule_rescan()
         self._estimator.update(self._backlog, complete=self._is_complete)
         metrics.metrics().policy.observe(self.report, self._slo_tracker)
+
         min_seconds = SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at)
-        return min_seconds, POLL_SECONDS if is_finished else min_seconds
+        if not is_finished:
+            return min_seconds, min_seconds
+        return min_seconds, POLL_SECONDS if result.policy.rules or result.policy.prefetch else FALLBACK_SECONDS
+
+    def _adopt_policy(self, policy: ReplicationPolicy) -> None:
+        """Discard everything that was planned under the previous policy."""
+        if self._scanned_until_ms and not self._has_rules:  # The last step may be long ago, but nothing was due then.
+            self._scanned_until_ms = clock.cluster_ms()
+        self._has_rules = bool(policy.rules)
+        self._backlog = Backlog()
+        self._ready.clear()
+        self._is_scanned = False
+        self._rescan_at = clock.monotonic() + POLICY_CHANGE_RESCAN_SECONDS
+        self._slo_tracker.set_policy(policy)
+        self._estimator.reset()
+        self._max_listing_age = MAX_LISTING_AGE_SECONDS  # Blobs that the old policy removed may be required again.
 
     async def _caught_up_ms(self) -> int:
         """Return the current time if the metadata is caught up, and 0 otherwise."""
@@ -222,14 +243,14 @@ class PlacementController:
         """
         now_ms = clock.cluster_ms()
         # Pushes from while the node was down are not tracked.
-        for requirement, missing in result.pushes if self._scanned_until_ms else ():
+        tracked_pushes = result.pushes if self._scanned_until_ms else []
+        for requirement, missing in tracked_pushes:
             pushed_ms = max((fetch.pushed_ms for fetch in missing), default=0)
             digests = [fetch.digest for fetch in missing]
             self._slo_tracker.record_push(requirement.rules, digests, max(pushed_ms, self._scanned_until_ms), now_ms)
         self._slo_tracker.check_deadlines(now_ms)
-        self._scanned_until_ms = (
-            self._scanned_until_ms if result.has_more else max(self._scanned_until_ms, caught_up_ms)
-        )
+        if not result.has_more:
+            self._scanned_until_ms = max(self._scanned_until_ms, caught_up_ms)
 
     async def _fill_ready_queue(self, read: BackgroundReader) -> None:
         planned = self._backlog.next(clock.monotonic(), clock.cluster_ms())
@@ -266,7 +287,7 @@ class PlacementController:
         await asyncio.sleep(min_seconds)
         with suppress(TimeoutError):
             async with asyncio.timeout(max_seconds - min_seconds):
-                await self._drained.wait()
+                await self._step_needed.wait()
 
     def _scan(self, cursor: ScanCursor, txn: ReadTxn, *, new_limit: int, old_limit: int) -> _ScanResult:
         active = txn.policy()
@@ -282,10 +303,10 @@ class PlacementController:
         scan = PolicyScan(
             active.policy,
             self._region,
-            self._blobs.contains_now,
-            lambda requirement, missing: pushes.append((requirement, missing)),
-            self._blobs.probably_contains,
-            self.request_rescan,
+            is_present=self._blobs.contains_now,
+            on_push=lambda requirement, missing: pushes.append((requirement, missing)),
+            was_present=self._blobs.probably_contains,
+            on_truncated=self.request_rescan,
         )
         cursor, fetches = scan.advance(txn, cursor, new_limit=new_limit, old_limit=old_limit)
         has_more = bool(txn.pushed_manifests(cursor.newest, txn.applied, 1))

@@ -1,5 +1,8 @@
 """The entry point of the replicator process, and the wiring of its components.
 
+The replicator fetches the blobs that gateways request over its socket, the blobs that the policy requires, and the
+blobs that the store has lost. It also runs inventory gossip.
+
 The process owns the node's blob downloads and their connections, and keeps connections to every other member
 open. However the process ends, partial downloads stay on disk and are resumed by the next request.
 """
@@ -11,8 +14,9 @@ import logging
 import math
 import signal
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import uvloop
@@ -21,9 +25,13 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 from node.cluster.membership import open_member_view
 from node.cluster.peer_client import create_peer_client
+from node.cluster.store_listing import StoreListing
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config
+from node.metadata.background_reads import background_reader
+from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
+from node.metadata.watch import StateWatch
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
 from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency
@@ -62,9 +70,7 @@ async def run_replicator(
 ) -> AsyncIterator[Fetcher]:
     """Run the replicator for the duration of the block, and yield its fetcher.
 
-    The replicator fetches into `blobs` the blobs that gateways request over its socket, the blobs that the policy
-    requires, and the blobs that the store has lost. It also runs inventory gossip. If a background task fails, the
-    failure is logged and `on_failure` is called.
+    If a background task fails, the failure is logged and `on_failure` is called.
 
     Raises:
         StoreError, OSError: a directory or the socket could not be opened.
@@ -77,17 +83,21 @@ async def run_replicator(
         stack.push_async_callback(peers.close)
         locations = stack.enter_context(closing(BlobLocations(state_dir)))
         uploads, downloads = await asyncio.to_thread(_open_staging, spec, blobs, locations)
-        gossip = await stack.enter_async_context(run_gossip(spec, blobs, peers, on_failure))
-        cache_index = CombinedCacheIndex(blobs.store_id, locations, gossip)
+        metadata = MetadataClient(spec.metadata_socket)
+        stack.push_async_callback(metadata.close)
+        watch = await stack.enter_async_context(aclosing(StateWatch(metadata, state_dir)))
+        listing = StoreListing(blobs)
+
+        gossip = run_gossip(spec, blobs, peers, on_failure, listing=listing, watch=watch)
+        cache_index = CombinedCacheIndex(blobs.store_id, locations, await stack.enter_async_context(gossip))
         limiter = BandwidthLimiter(region, peers.region_of)
         prefetcher = await asyncio.to_thread(Prefetcher, region, config.data / "pull-model", blobs)
         stack.push_async_callback(prefetcher.save)
-        metadata = MetadataClient(spec.metadata_socket)
-        stack.push_async_callback(metadata.close)
         placement = PlacementController(region, state_dir, blobs, limiter, prefetcher, get_status=metadata.status)
         await placement.load_limits()
-        repairer = Repairer(region, state_dir, blobs, cache_index)
-        evictor = _create_evictor(config, blobs, peers, metadata, placement)
+        repairer = Repairer(region, blobs, listing, cache_index)
+        evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
+
         fetcher = Fetcher(
             peers,
             blobs,
@@ -101,9 +111,12 @@ async def run_replicator(
         await stack.enter_async_context(fetcher)
         upload_prefetcher = UploadPrefetcher(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
         stack.push_async_callback(upload_prefetcher.close)
-        loops = [placement.run(fetcher.start_background), repairer.run(fetcher.start_background)]
-        loops += [evictor.run()] if evictor else []
-        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), *loops):
+        for work in (
+            peers.keep_warm(),
+            _maintenance_loop(fetcher, downloads, upload_prefetcher),
+            placement.run(fetcher.start_background, watch),
+            _repair_and_evict(state_dir, watch, fetcher, repairer, evictor),
+        ):
             await stack.enter_async_context(background(work, on_failure))
         server = serve_replicator(
             fetcher,
@@ -115,6 +128,17 @@ async def run_replicator(
         )
         await stack.enter_async_context(server)
         yield fetcher
+
+
+async def _repair_and_evict(
+    state_dir: Path, watch: StateWatch, fetcher: Fetcher, repairer: Repairer, evictor: CacheEvictor | None
+) -> None:
+    await watch.until_state_exists()
+    with background_reader(state_dir) as read:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run_with_restarts("blob-repair", partial(repairer.run, fetcher.start_background, read)))
+            if evictor:
+                group.create_task(run_with_restarts("cache-eviction", partial(evictor.run, read)))
 
 
 def _open_staging(
@@ -135,14 +159,20 @@ def _open_staging(
 
 
 def _create_evictor(
-    config: Config, blobs: NodeStore, peers: PeerClient, metadata: MetadataClient, placement: PlacementController
+    config: Config,
+    blobs: NodeStore,
+    peers: PeerClient,
+    metadata: MetadataClient,
+    placement: PlacementController,
+    *,
+    listing: StoreListing,
 ) -> CacheEvictor | None:
     """Return the cache evictor, or None if the blobs are in a bucket."""
     if not isinstance(blobs, FilesystemStore):
         return None
     return CacheEvictor(
         config.node.region,
-        config.data / "state",
+        listing,
         blobs,
         peers,
         config,
@@ -190,17 +220,22 @@ async def _maintenance_loop(fetcher: Fetcher, downloads: DownloadStore, upload_p
     prefetched_bytes = 0
     while True:
         fetcher.start_background()
-        misses, previous = fetcher.sample(), misses
-        metrics.metrics().misses.inc(misses - previous)
-        prefetched_bytes, previous = upload_prefetcher.received_bytes, prefetched_bytes
-        metrics.metrics().upload_prefetch_bytes.inc(prefetched_bytes - previous)
+
+        previous_misses = misses
+        misses = fetcher.sample()
+        metrics.metrics().misses.inc(misses - previous_misses)
+        metrics.metrics().upload_prefetch_bytes.inc(upload_prefetcher.received_bytes - prefetched_bytes)
+        prefetched_bytes = upload_prefetcher.received_bytes
         status = fetcher.status
         metrics.metrics().fetches_in_progress.set(status.transfers)
         metrics.metrics().fetch_requests_in_flight.set(status.requests_in_flight)
+
         if clock.monotonic() - cleaned_at >= CLEANUP_SECONDS:
             cleaned_at = clock.monotonic()
             try:
-                if removed := await downloads.remove_expired(IDLE_SECONDS) + await upload_prefetcher.remove_expired():
+                removed = await downloads.remove_expired(IDLE_SECONDS)
+                removed += await upload_prefetcher.remove_expired()
+                if removed:
                     log.info("downloads_expired", extra={"downloads": removed})
             except StoreError as error:
                 log.warning("maintenance_failed", extra={"reason": str(error)})

@@ -12,15 +12,12 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
-
-import msgspec
 
 from consensus.model.names import Digest
-from consensus.state.gc_queries import recorded_blobs, unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.cluster.store_listing import StoreListing
+from node.metadata.background_reads import BackgroundReader, throttle
 from node.storage.base import NodeStore
 from node.telemetry import metrics
 from replication.fetch.sources import BlobRequest, Priority
@@ -30,12 +27,8 @@ from replication.reports import MAX_LOST_DIGESTS, RepairReport
 
 STARTUP_DELAY_SECONDS = 5.0  # Gives the other members time to advertise their cached blobs.
 SCAN_INTERVAL_SECONDS = 60.0  # The minimum time between two scans of the recorded blobs.
-SCAN_INTERVAL_FACTOR = 5.0  # The time between two scans is also at least this multiple of a scan's working time.
-FAILURE_DELAY_SECONDS = (
-    0.1  # The delay after a failed repair, which limits the log rate because each failure is logged.
-)
-SCAN_SLEEP_FACTOR = 4.0  # After each batch, sleep for this multiple of the time that it took.
-BATCH_SIZE = 1000  # Blobs per batch.
+SCAN_INTERVAL_FACTOR = 20.0  # The time between two scans is also at least this multiple of a scan's working time.
+FAILURE_DELAY_SECONDS = 0.1  # The delay after a failed repair, which limits the rate of its log messages.
 QUEUE_SIZE = 64  # Blobs that are waiting to be fetched.
 
 log = logging.getLogger(__name__)
@@ -44,13 +37,13 @@ log = logging.getLogger(__name__)
 class Repairer:
     """The WorkSource for blobs that are missing from the local store.
 
-    `blobs` is the local store in `region`, and `state_dir` contains the node's metadata. `cache_index` provides the
+    `blobs` is the local store in `region`, and `listing` is its listing. `cache_index` provides the
     locations that the metadata does not record.
     """
 
-    def __init__(self, region: str, state_dir: Path, blobs: NodeStore, cache_index: CacheIndex) -> None:
+    def __init__(self, region: str, blobs: NodeStore, listing: StoreListing, cache_index: CacheIndex) -> None:
         self._region = region
-        self._state_dir = state_dir
+        self._listing = listing
         self._blobs = blobs
         self._cache_index = cache_index
         self._queue: asyncio.Queue[BlobRequest] = asyncio.Queue(QUEUE_SIZE)
@@ -74,38 +67,34 @@ class Repairer:
             self._repaired += stored
             self._delay = FAILURE_DELAY_SECONDS if tried and not stored else 0.0
 
-    async def run(self, on_work: Callable[[], None]) -> None:
+    async def run(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
         """Scan for missing blobs until cancelled. `on_work` is called when there are blobs to fetch."""
-        await run_with_reader(self._state_dir, partial(self._scan_loop, on_work), "blob repair")
-
-    async def _scan_loop(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
+        min_pause_seconds = self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
         await asyncio.sleep(STARTUP_DELAY_SECONDS)
         while True:
-            started_at = clock.monotonic()
-            waited = 0.0
-            if await self._blobs.is_maintainer():
-                await self._blobs.refresh_listing()
-                waited = await self._scan(on_work, read)
-            scan_seconds = clock.monotonic() - started_at - waited
-            await asyncio.sleep(
-                max(self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS, SCAN_INTERVAL_FACTOR * scan_seconds)
-            )
+            working_seconds = await self._scan(on_work, read) if await self._blobs.is_maintainer() else 0.0
+            await asyncio.sleep(max(min_pause_seconds, SCAN_INTERVAL_FACTOR * working_seconds))
 
     async def _scan(self, on_work: Callable[[], None], read: BackgroundReader) -> float:
-        """Scan the recorded blobs once, queue the missing ones, and update the report.
+        """Queue the missing blobs, and update the report.
 
-        Return the seconds spent waiting for room in the queue, which can be days while a whole store is refilled.
+        Return the seconds of work. They exclude the wait for room in the queue, which can be days for a whole store.
         """
-        after: int | None = 0
+        started_at = clock.monotonic()
+        shards = await self._listing.shards(read)
+        working_seconds = clock.monotonic() - started_at
+
         missing = 0
         lost = 0
-        waited = 0.0
         lost_digests: list[str] = []
-        while after is not None:
+        for shard in shards:
+            if not shard.missing:
+                continue
             started_at = clock.monotonic()
-            after, requests = await read(partial(self._find_missing, after))
-            scan_seconds = clock.monotonic() - started_at
-            started_at += scan_seconds
+            requests = await read(partial(self._build_requests, list(shard.missing)))
+            await throttle(started_at)
+            working_seconds += clock.monotonic() - started_at
+
             missing += len(requests)
             for request in requests:
                 if request.sources or self._cache_index.locations(request.digest):
@@ -114,45 +103,29 @@ class Repairer:
                     on_work()
                 else:
                     lost += 1
-                    lost_digests += [str(request.digest)] if lost <= MAX_LOST_DIGESTS else []
-            waited += clock.monotonic() - started_at
-            await asyncio.sleep(SCAN_SLEEP_FACTOR * scan_seconds)
+                    if lost <= MAX_LOST_DIGESTS:
+                        lost_digests.append(str(request.digest))
+
         metrics.metrics().lost_blobs.set(lost)
         if lost and lost != self.report.lost:
             log.error("blobs_lost", extra={"blobs": lost, "digests": lost_digests})
         self.report = RepairReport(
             compared_ms=clock.wall_ms(),
             missing=missing,
-            unknown=self.report.unknown,  # Keep the old count for now, because listing the store can fail.
+            unknown=sum(len(shard.unknown) for shard in shards),
             repaired=self._repaired,
             lost=lost,
             lost_digests=tuple(lost_digests),
         )
-        self.report = msgspec.structs.replace(self.report, unknown=await self._count_unknown(read))
-        return waited
+        return working_seconds
 
-    async def _count_unknown(self, read: BackgroundReader) -> int:
-        """Return the number of stored blobs that the metadata does not contain."""
-        unknown = 0
-        batch = list[Digest]()
-        async for digest in self._blobs.digests():
-            batch.append(digest)
-            if len(batch) == BATCH_SIZE:
-                started_at = clock.monotonic()
-                unknown += len((await read(partial(unlinked_and_unknown_blobs, digests=batch)))[1])
-                batch = []
-                await asyncio.sleep(SCAN_SLEEP_FACTOR * (clock.monotonic() - started_at))
-        return unknown + len((await read(partial(unlinked_and_unknown_blobs, digests=batch)))[1])
-
-    def _find_missing(self, after: int, txn: ReadTxn) -> tuple[int | None, list[BlobRequest]]:
-        """Return the cursor for the next batch (None at the end) and the missing blobs in this batch."""
-        rows = recorded_blobs(txn, self._blobs.store_id, after, BATCH_SIZE)
-        requests = [
-            build_blob_request(txn, digest, size_bytes, self._blobs.store_id, Priority.REPAIR)
-            for _, digest, size_bytes, is_recorded in rows
-            if is_recorded and not self._blobs.contains(digest) and self._should_repair(txn, digest)
-        ]
-        return (rows[-1][0] if rows else None), requests
-
-    def _should_repair(self, txn: ReadTxn, digest: Digest) -> bool:
-        return bool(txn.repositories_with(digest, 1)) and is_allowed(txn, self._region, digest)
+    def _build_requests(self, digests: list[Digest], txn: ReadTxn) -> list[BlobRequest]:
+        """Return a request for each of the blobs that is still missing, and that still belongs in this store."""
+        store = self._blobs.store_id
+        requests = []
+        for digest in sorted(txn.blobs_in_store(store, digests)):
+            metadata = txn.blob_metadata(digest)
+            belongs_here = bool(txn.repositories_with(digest, 1)) and is_allowed(txn, self._region, digest)
+            if metadata and belongs_here and not self._blobs.contains_now(digest):
+                requests.append(build_blob_request(txn, digest, metadata.size_bytes, store, Priority.REPAIR))
+        return requests

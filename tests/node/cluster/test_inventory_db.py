@@ -100,7 +100,7 @@ class InventoryExchange(RuleBasedStateMachine):
         One case is excluded: a blob is stored, deleted by hand, reported missing by a peer, and stored again. Peers may
         not learn of that copy until the node restarts.
         """
-        if present and digest(number).packed in self.us.local_digests(b"", 100):
+        if present and digest(number).packed in self.us.advertised_with_prefix(b""):
             return
         (self.stored.add if present else self.stored.discard)(digest(number).packed)
 
@@ -109,7 +109,7 @@ class InventoryExchange(RuleBasedStateMachine):
         self.us.set_present(self.stored, present=True)
         self.us.mark_scanned()
         self.us.set_present(
-            [each for each in self.us.local_digests(b"", 100) if each not in self.stored], present=False
+            [each for each in self.us.advertised_with_prefix(b"") if each not in self.stored], present=False
         )
 
     @rule()
@@ -150,7 +150,7 @@ class InventoryExchange(RuleBasedStateMachine):
             us, ap = (stack.enter_context(_copied(each)) for each in (self.us, self.ap))
             us.set_present(self.stored, present=True)
             us.mark_scanned()
-            us.set_present([each for each in us.local_digests(b"", 100) if each not in self.stored], present=False)
+            us.set_present([each for each in us.advertised_with_prefix(b"") if each not in self.stored], present=False)
             exchange(us, ap)
             assert advertised(ap) == self.stored
             assert ap.count("us") == len(self.stored)

@@ -33,13 +33,13 @@ class EvictorControl:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._monkeypatch = monkeypatch
         self._scans_started = 0
-        scan_cache = eviction.CacheEvictor._scan_cache
+        run_round = eviction.CacheEvictor._run_round
 
         async def counted_scan(evictor: eviction.CacheEvictor, reader: Any) -> Any:
             self._scans_started += evictor._region == "us"
-            return await scan_cache(evictor, reader)
+            return await run_round(evictor, reader)
 
-        monkeypatch.setattr(eviction.CacheEvictor, "_scan_cache", counted_scan)
+        monkeypatch.setattr(eviction.CacheEvictor, "_run_round", counted_scan)
         monkeypatch.setattr(eviction, "MIN_AGE_SECONDS", 100.0)
         monkeypatch.setattr(eviction, "SCAN_INTERVAL_SECONDS", 0.1)
         monkeypatch.setattr(eviction, "SCAN_SLEEP_FACTOR", 0.0)

@@ -77,7 +77,6 @@ async def test_lost_blobs_are_fetched_again(cluster: InProcessCluster, monkeypat
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr(repair, "SCAN_INTERVAL_FACTOR", 1.0)
-    monkeypatch.setattr(repair, "SCAN_SLEEP_FACTOR", 0.0)
     monkeypatch.setattr(placement, "SCAN_SLEEP_FACTOR", 0.0)
     monkeypatch.setattr(placement, "POLL_SECONDS", 0.1)
     monkeypatch.setattr(placement, "RESCAN_SECONDS", 0.5)

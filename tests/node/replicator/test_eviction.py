@@ -14,7 +14,9 @@ from consensus.model.names import StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
+from node.cluster.store_listing import StoreListing
 from node.config.schema import Config, GcConfig, StorageConfig
+from node.metadata.consistency import StandaloneConsistency
 from node.replicator.eviction import CacheEvictor
 from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.filesystem import FilesystemStore
@@ -69,7 +71,7 @@ async def get_status() -> CaughtUpStatus:
 
 
 @asynccontextmanager
-async def running_evictor(node: StoreWithLog, state: Path, grace_seconds: float) -> AsyncIterator[ConfirmingPeer]:
+async def running_evictor(node: StoreWithLog, grace_seconds: float) -> AsyncIterator[ConfirmingPeer]:
     """Run an evictor whose cache has no room for any blob."""
     assert isinstance(node.store, FilesystemStore)
     peer, settings = (
@@ -78,8 +80,14 @@ async def running_evictor(node: StoreWithLog, state: Path, grace_seconds: float)
     )
     task = asyncio.create_task(
         CacheEvictor(
-            "us", state, node.store, peer, settings, get_status=get_status, on_required_evicted=lambda: None
-        ).run()
+            "us",
+            StoreListing(node.store),
+            node.store,
+            peer,
+            settings,
+            get_status=get_status,
+            on_required_evicted=lambda: None,
+        ).run(StandaloneConsistency(node.views).read)
     )
     try:
         yield peer
@@ -100,7 +108,7 @@ async def test_copy_is_kept_while_push_may_depend_on_it(tmp_path: Path, monkeypa
         await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(digest, len(b"content")),)))
         await node.log.propose(replace_policy(node.views, long_deadline))
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 600_000)
-        async with running_evictor(node, tmp_path / "state", grace_seconds=0.1) as peer:
+        async with running_evictor(node, grace_seconds=0.1) as peer:
             await until(lambda: peer.request_count > 2)
             assert node.store.contains(digest)
             await node.log.propose(replace_policy(node.views, ReplicationPolicy()))
@@ -124,9 +132,9 @@ async def test_damaged_entries_do_not_stop_eviction(
         other = directory.with_name("00" if directory.name != "00" else "01")
         other.rmdir()
         other.touch()
-        async with running_evictor(node, tmp_path / "state", grace_seconds=0.1):
+        async with running_evictor(node, grace_seconds=0.1):
             await until(lambda: not node.store.contains(digest))
-    (warning,) = [record for record in caplog.records if record.message == "cache_listing_failed"]
+    (warning,) = [record for record in caplog.records if record.message == "directory_unreadable"]
     assert str(other) in vars(warning)["reason"]
 
 
@@ -136,7 +144,7 @@ async def test_unknown_blob_is_not_a_cached_copy(tmp_path: Path, monkeypatch: py
         await push(node.stores(), b"unknown")
         cached = await push(node.stores(), b"content")
         await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(cached, len(b"content")),)))
-        async with running_evictor(node, tmp_path / "state", grace_seconds=600) as peer:
+        async with running_evictor(node, grace_seconds=600) as peer:
             await until(lambda: peer.request_count > 0)
     (sample,) = next(iter(metrics().policy.cache_bytes.collect())).samples
     assert sample.value == len(b"content")
@@ -150,7 +158,7 @@ async def test_fast_clock_does_not_age_a_copy(tmp_path: Path, monkeypatch: pytes
         await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(digest, len(b"content")),)))
         monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 86_400_000)
         monkeypatch.setattr(clock, "cluster_ms", lambda: now_ms)
-        async with running_evictor(node, tmp_path / "state", grace_seconds=0.1) as peer:
+        async with running_evictor(node, grace_seconds=0.1) as peer:
             await until(lambda: peer.request_count > 1 or not node.store.contains(digest))
         assert node.store.contains(digest)
 

@@ -21,7 +21,9 @@ from consensus.replica import Replica
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_page
+from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
+from node.metadata.background_reads import background_reader
 from node.replicator import gossip
 from node.replicator.gossip import InventoryIndex, run_gossip
 from node.runtime.launch import ProcessSpec
@@ -40,10 +42,14 @@ async def scanning_index(directory: Path) -> AsyncIterator[tuple[InventoryIndex,
     log = StandaloneLog.open(directory / "wal")
     blobs = FilesystemStore.at(directory / "blobs", store_id=STORE, min_free_bytes=0)
     (directory / "inventory").mkdir()
-    with closing(StateMachine.open(directory / "state", "c" * 32)) as state, closing(blobs):
+    with (
+        closing(StateMachine.open(directory / "state", "c" * 32)) as state,
+        closing(blobs),
+        background_reader(directory / "state") as read,
+    ):
         async with Replica.open(log, state) as replica:
             index = InventoryIndex.open(directory / "inventory" / "1.sqlite", blobs, ThreadPoolExecutor(1))
-            scan_task = asyncio.create_task(index.scan_loop(directory / "state"))
+            scan_task = asyncio.create_task(index.scan_loop(StoreListing(blobs), read))
             try:
                 yield index, blobs, Proposer(replica, "test")
             finally:
@@ -57,7 +63,7 @@ async def until_advertised(index: InventoryIndex, *digests: Digest) -> None:
     """Wait until exactly these blobs are advertised."""
 
     def advertised() -> set[bytes]:
-        return set(index._inventory.local_digests(b"", 100_000))
+        return index._inventory.advertised_with_prefix(b"")
 
     async def matches() -> bool:
         return await index._run(advertised) == {digest.packed for digest in digests}
@@ -69,7 +75,6 @@ async def until_advertised(index: InventoryIndex, *digests: Digest) -> None:
 def fast_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gossip, "SCAN_INTERVAL_SECONDS", 0.02)
     monkeypatch.setattr(gossip, "SCAN_INTERVAL_FACTOR", 0.0)
-    monkeypatch.setattr(gossip, "SCAN_BATCH_SIZE", 3)
 
 
 async def test_only_blobs_not_recorded_in_log_are_advertised(tmp_path: Path) -> None:
@@ -95,7 +100,7 @@ async def test_only_blobs_not_recorded_in_log_are_advertised(tmp_path: Path) -> 
 async def test_scan_resumes_after_failure(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail() -> None:
+    def fail(shard: int) -> None:
         raise OSError("injected failure")
 
     monkeypatch.setattr(gossip, "MAX_BACKOFF_SECONDS", 0.02)
@@ -109,7 +114,7 @@ async def test_scan_resumes_after_failure(
         directory.with_name("away").rename(directory)
         await until_advertised(index, copy, another := add_blob(blobs, b"another"))
         with monkeypatch.context() as patch:
-            patch.setattr(blobs, "digests", fail)
+            patch.setattr(blobs, "shard_version", fail)
             await until(lambda: "inventory_scan_failed" in caplog.text)
         await until_advertised(index, copy, another, add_blob(blobs, b"third"))
 
@@ -125,7 +130,10 @@ async def test_opening_inventory_is_retried_and_logged_once(
         directory.rename(tmp_path / "away")
         directory.write_text("in the way")
         copy = add_blob(blobs, b"copy")
-        async with no_peers() as peers, run_gossip(spec, blobs, peers, lambda: None) as cached:
+        async with (
+            no_peers() as peers,
+            run_gossip(spec, blobs, peers, lambda: None, listing=StoreListing(blobs), watch=AsyncMock()) as cached,
+        ):
             await until(lambda: caplog.records)
             await asyncio.sleep(0.1)  # The retries during this time must not be logged.
             cached.record_stored(copy)
@@ -144,13 +152,15 @@ async def test_opening_inventory_is_retried_and_logged_once(
 async def test_unexpected_gossip_error_stops_process(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def failing_scan(self: InventoryIndex, state: Path) -> None:
+    async def failing_scan(self: InventoryIndex, *_: object) -> None:
         raise RuntimeError("unexpected error")
 
     monkeypatch.setattr(InventoryIndex, "scan_loop", failing_scan)
     async with scanning_index(tmp_path / "node") as (_, blobs, _), no_peers() as peers:
         stopping = asyncio.Event()
-        async with run_gossip(process_spec(tmp_path / "node"), blobs, peers, stopping.set):
+        async with run_gossip(
+            process_spec(tmp_path / "node"), blobs, peers, stopping.set, listing=StoreListing(blobs), watch=AsyncMock()
+        ):
             await until(stopping.is_set)
         assert [each.message for each in caplog.records] == ["replicator_failed"]
         assert "unexpected error" in caplog.text
@@ -211,5 +221,5 @@ async def test_inventory_errors_are_logged_instead_of_raised(
 
         monkeypatch.setattr(Inventory, "add_copy", fail)
         index.record_stored(copy)
-        await index._run(lambda: None)
+        await index._run(lambda: None, listing=StoreListing(blobs), watch=AsyncMock())
         assert "disk is full" in caplog.records[-1].reason  # type: ignore[attr-defined]

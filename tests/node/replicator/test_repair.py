@@ -13,6 +13,7 @@ import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.view import ReadTxn
+from node.cluster.store_listing import StoreListing
 from node.replicator import repair
 from node.replicator.repair import Repairer
 from node.storage.filesystem import FilesystemStore
@@ -33,7 +34,7 @@ class RegionNode:
     def __init__(self, directory: Path, store: FilesystemStore, node: StateNode) -> None:
         self.node = node
         self.store = store
-        self.repairer = Repairer("us", directory / "state", store, EmptyCacheIndex())
+        self.repairer = Repairer("us", store, StoreListing(store), EmptyCacheIndex())
         self.attempted: list[Digest] = []
 
     def read(self, function: Callable[[ReadTxn], T]) -> Awaitable[T]:
@@ -82,9 +83,8 @@ async def test_waiting_for_fetches_does_not_delay_next_scan(us: RegionNode, monk
     monkeypatch.setattr(repair, "STARTUP_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(repair, "FAILURE_DELAY_SECONDS", 1.0)  # Simulates one second of fetching per blob.
     monkeypatch.setattr(repair, "SCAN_INTERVAL_SECONDS", 0.1)
-    monkeypatch.setattr(repair, "SCAN_SLEEP_FACTOR", 0.0)
     monkeypatch.setattr(repair, "SCAN_INTERVAL_FACTOR", 20.0)
-    scan_task = asyncio.create_task(us.repairer._scan_loop(us.fail, us.read))
+    scan_task = asyncio.create_task(us.repairer.run(us.fail, us.read))
     with suppress(TimeoutError):
         # If the waiting counted as scan time, the next scan would start after a minute.
         await until(lambda: len(us.attempted) > len(LOST), 40)

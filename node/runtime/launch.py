@@ -25,6 +25,7 @@ UPSTREAM_SOCKET = "upstream.sock"
 SOCKETS = (METADATA_SOCKET, REPLICATOR_SOCKET, API_SOCKET, UPSTREAM_SOCKET)
 UNSUPPORTED_FILE = "unsupported"
 THROTTLE_FILE = "rate-limits"
+BLOB_COUNTS_FILE = "blob-counts"
 ACTIVITY_FILE = "last-client"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.

@@ -27,7 +27,14 @@ from node.config.schema import Config
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
 from node.runtime.faults import FAULT_FILE
 from node.runtime.identity import NodeIdentity
-from node.runtime.launch import API_SOCKET, METRICS_DIRECTORY, SOCKETS, THROTTLE_FILE, UNSUPPORTED_FILE
+from node.runtime.launch import (
+    API_SOCKET,
+    BLOB_COUNTS_FILE,
+    METRICS_DIRECTORY,
+    SOCKETS,
+    THROTTLE_FILE,
+    UNSUPPORTED_FILE,
+)
 
 BACKLOG = 4096
 WAIT_SECONDS = 10.0
@@ -215,7 +222,7 @@ def _prepare_runtime(directory: Path) -> None:
     if directory.is_symlink() or stat.st_uid != os.geteuid():
         raise HandleUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
     directory.chmod(0o700)
-    for name in (*SOCKETS, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
+    for name in (*SOCKETS, BLOB_COUNTS_FILE, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):
         raise HandleUnavailable(

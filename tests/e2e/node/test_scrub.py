@@ -191,3 +191,8 @@ async def test_scrub_stops_quarantining_when_every_blob_looks_corrupt(files: Fil
 def test_corrupt_report_is_treated_as_empty(tmp_path: Path) -> None:
     (tmp_path / "scrub").write_text('{"started_ms": "x"}')
     assert read_scrub_report(tmp_path / "scrub") == ScrubReport()
+
+
+def test_pass_over_a_large_store_is_spread_but_ends_in_time() -> None:
+    for blobs in (200_000, 20_000_000):
+        assert 86400 < blobs * scrub._seconds_per_blob(blobs // 256) < scrub.PASS_SECONDS / 2

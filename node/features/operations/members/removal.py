@@ -6,7 +6,6 @@ the controller removes it, so a removal does not depend on the client that start
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from functools import partial
 from typing import Annotated
@@ -25,13 +24,15 @@ from node.auth import signing_keys
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.members.members import change_membership, require_member, voter_warnings
 from node.features.placement.copies.api import AffectedImage, assess
+from node.features.placement.copies.counts import BlobCounts
 from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan
-from node.features.placement.copies.survey import read_layout, survey
-from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.features.placement.copies.survey import survey_layout
+from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
+from node.metadata.watch import MEMBERSHIP
 from node.resources.keys import KEY_KIND
 from node.runtime.alarm import read_alarm
 from node.schemas.api import ApiRequest
@@ -39,6 +40,7 @@ from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS
 
 _PATH = "/cluster/members/{member}/removal"
+PROGRESS_SECONDS = 0.25
 BLOCKED_RETRY_SECONDS = 3.0
 
 log = logging.getLogger(__name__)
@@ -99,22 +101,25 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
 async def get_removal(services: Services, request: MemberRequest) -> Removal:
     """Get the progress of a member's removal. For a member that is not leaving, show what a removal would involve."""
     name = request.member
-    config = services.config
+    is_this_member = name == services.config.node.name
     alarm = read_alarm(services.config.data)
     # A removed member can no longer confirm its reads, and may never apply its removal.
-    membership = await (services.this_member.read if name == config.node.name else services.read)(get_membership)
+    read = services.this_member.read if is_this_member else services.read
+    membership = await read(get_membership)
     if membership is None:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
-    if name == config.node.name and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
+
+    if is_this_member and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
         return Removal(name, removed=True, warnings=tuple(voter_warnings(membership.without(name))))
     if membership.get(name) is None and membership.last_removed(name):
-        if name == config.node.name:
+        if is_this_member:
             return Removal(name, leaving=True)
         await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
         return Removal(name, removed=True, warnings=tuple(voter_warnings(membership)))
+
     require_member(membership, name)
-    layout = await services.this_member.read(partial(read_layout, config, await survey(services.cluster)))
-    if all(each.name != name for each in layout.holders):  # It was removed during the survey.
+    layout = await survey_layout(services.config, services.cluster, services.this_member.read)
+    if all(holder.name != name for holder in layout.holders):  # It was removed during the survey.
         return await get_removal.handler(services, request)
     return await _progress(services.this_member.read, membership, layout, name)
 
@@ -142,7 +147,8 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
 
     def change(membership: Membership) -> Membership:
         nonlocal first_id
-        if (member := membership.get(name)) is None and membership.last_removed(name) is None:
+        member = membership.get(name)
+        if member is None and membership.last_removed(name) is None:
             raise MemberUnknown([name])
         if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
@@ -151,6 +157,7 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
 
     membership = await change_membership(services.read, services.metadata, change)
     await services.proposer.propose(RemoveLeaseHolder(name))
+
     warnings = voter_warnings(membership)
     try:
         if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
@@ -160,22 +167,29 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
     if await services.read(signing_keys.read_keys):
         await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=True)
         warnings.append("the token signing key was replaced, so users who logged in before must log in again")
-    layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
-    safety = await assess(services.this_member.read, services.cluster, layout)
+
+    layout = await survey_layout(services.config, services.cluster, services.read)
+    counts = await BlobCounts().updated(services.this_member.read)
+    safety = await assess(services.this_member.read, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
 
 
 async def remove_leaving_members(context: ControllerContext) -> None:
     """Complete the removal of each member that is marked as leaving, until cancelled."""
-    while context.config.cluster.members:
+    changes = context.watch(MEMBERSHIP)
+    while True:
+        leaving = await context.until(_leaving_members, MEMBERSHIP)
         started_at = clock.monotonic()
-        for name in await context.read(_leaving_members):
+        pause_seconds = PROGRESS_SECONDS
+        for name in leaving:
             try:
                 await finish_removal(context, name)
             except Conflict as error:
                 log.warning("member_removal_delayed", extra={"member": name, "reason": str(error)})
-                await asyncio.sleep(BLOCKED_RETRY_SECONDS)
-        await asyncio.sleep(POLL_SECONDS + 2 * (clock.monotonic() - started_at))
+                pause_seconds = BLOCKED_RETRY_SECONDS
+
+        # The result also depends on which members are reachable, and each attempt scans all blobs.
+        await changes.wait(pause_seconds + 2 * (clock.monotonic() - started_at))
 
 
 def _leaving_members(txn: ReadTxn) -> list[str]:
@@ -195,9 +209,11 @@ async def finish_removal(context: ControllerContext, name: str) -> None:
     """
     await context.metadata.sync()
     membership = await context.read(get_membership)
-    if membership is None or (member := membership.get(name)) is None or not member.leaving:
+    member = membership.get(name) if membership else None
+    if membership is None or member is None or not member.leaving:
         return
-    layout = await context.read(partial(read_layout, context.config, await survey(context.cluster)))
+
+    layout = await survey_layout(context.config, context.cluster, context.read)
     removal = await _progress(context.read, membership, layout, name)
     if removal.blocked:
         raise Conflict(removal.blocked)
@@ -212,7 +228,7 @@ async def finish_removal(context: ControllerContext, name: str) -> None:
 
 def _with_leaving(name: str, leaving: bool, membership: Membership) -> Membership:
     member = require_member(membership, name)
-    if leaving and all(each.leaving or each == member for each in membership.voters):
+    if leaving and all(voter.leaving or voter == member for voter in membership.voters):
         raise Conflict(f"cannot remove {name}: no other voter would stay. Promote a member, or cancel another removal")
     return membership if member.leaving == leaving else membership.with_member(replace(member, leaving=leaving))
 
@@ -224,9 +240,10 @@ async def _progress(read: BackgroundReader, membership: Membership, layout: Layo
     sample = list[int]()
     async for group in scan(read):
         if layout.depends_on(name, group.stores):
-            blobs = blobs + group.blobs
-            size_bytes = size_bytes + group.size_bytes
-            sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
+            blobs += group.blobs
+            size_bytes += group.size_bytes
+            sample += group.ids[: MAX_DIGESTS - len(sample)]
+
     blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)

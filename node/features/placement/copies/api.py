@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Literal
+
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.reachability import MAX_TAGS, tags_of_ancestors
@@ -14,15 +17,17 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster import calls
 from node.cluster.client import ClusterClient
+from node.features.placement.copies.counts import BlobCounts, current_counts
 from node.features.placement.copies.plan import Blob, Layout
-from node.features.placement.copies.queries import load_blobs, scan
-from node.features.placement.copies.survey import read_layout, survey
+from node.features.placement.copies.queries import blob_ids, load_blobs
+from node.features.placement.copies.survey import survey_layout
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
 from node.schemas.api import ApiRequest
-from node.schemas.base import Schema
-from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest
+from node.schemas.base import NoArguments, Schema
+from node.schemas.replication import MAX_DIGESTS, BlobPresence, DigestsRequest, MemberStatus
+from replication.reports import RepairReport
 
 MAX_IMAGES = 1000
 MAX_EXAMINED_BLOBS = 10_000  # Further blobs without a reachable store are counted, but not looked up.
@@ -82,79 +87,168 @@ class BlobSafety(Schema, frozen=True):
 @operation("GET", "/cluster/blobs", Action.INSPECT)
 async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
     """Count the blobs that have only one copy, and list up to 1,000 images whose blobs are lost or unreachable."""
-    layout = await services.read(partial(read_layout, services.config, await survey(services.cluster)))
-    return await assess(services.this_member.read, services.cluster, layout)
+    layout, repairs = await asyncio.gather(
+        survey_layout(services.config, services.cluster, services.read), _repair_reports(services.cluster)
+    )
+    counts = await current_counts(services.config, services.this_member.read)
+    return await assess(services.this_member.read, services.cluster, layout, counts, repairs)
 
 
-async def assess(read: BackgroundReader, cluster: ClusterClient, layout: Layout) -> BlobSafety:
-    """Scan all blobs. A blob that a reachable member has cached is neither lost nor unreachable."""
-    counts = Counter[str]()
-    sizes = Counter[str]()
-    oldest_ms = dict[str, int]()
-    examined, unreadable = list[int](), Counter[bool]()  # The key of `unreadable` is whether the blobs are lost.
-    async for group in scan(read):
-        if len(stores := {each.store for each in layout.holders_of(group.stores)}) == 1:
-            store = stores.pop()
-            counts[store] += group.blobs
-            sizes[store] += group.size_bytes
-            oldest_ms[store] = min(group.oldest_ms, oldest_ms.get(store, group.oldest_ms))
-        if not layout.is_readable(group.stores):
-            ids = group.ids[: MAX_EXAMINED_BLOBS - len(examined)]
-            examined += ids
-            unreadable[layout.is_lost(group.stores)] += group.blobs - len(ids)
-    is_truncated = unreadable.total() > 0
-    images = dict[tuple[str, Digest], AffectedImage]()
-    for start in range(0, len(examined), MAX_DIGESTS):
-        blobs = await read(partial(load_blobs, ids=examined[start : start + MAX_DIGESTS]))
-        missing = await uncached(cluster, layout, blobs)
-        unreadable.update(await read(partial(_add_images, images, layout, missing)))
-    ages = {store: abs(clock.cluster_ms() - time_ms) / 1000 for store, time_ms in oldest_ms.items()}
+async def assess(
+    read: BackgroundReader,
+    cluster: ClusterClient,
+    layout: Layout,
+    counts: BlobCounts,
+    repairs: Sequence[RepairReport] = (),
+) -> BlobSafety:
+    """Evaluate the counts for a layout, and add the files that `repairs` report as lost.
+
+    A blob that a reachable member has in its store is neither lost nor unreachable.
+    """
+    missing = _MissingBlobs(read, cluster, layout)
+    await missing.add_unreadable(counts)
+    for report in repairs:
+        await missing.add_lost_files(report)
+
+    members = _single_copies(layout, counts)
+    by_store = {holder.store: member for holder, member in zip(layout.holders, members, strict=True)}
+    ages = [member.oldest_seconds for member in members if member.oldest_seconds is not None]
+    images = sorted(missing.images.values(), key=lambda image: (image.repository, image.tags, image.digest))
     return BlobSafety(
-        single_copy_blobs=counts.total(),
-        single_copy_bytes=sizes.total(),
-        oldest_seconds=max(ages.values(), default=None),
-        lost_blobs=unreadable[True],
-        unreachable_blobs=unreadable[False],
-        members=tuple(
-            MemberBlobs(name, region, reachable, leaving, counts[store], sizes[store], ages.get(store))
-            for name, region, store, reachable, leaving in layout.holders
-        ),
-        images=tuple(sorted(images.values(), key=lambda each: (each.repository, each.tags, each.digest))),
-        truncated=is_truncated or len(images) >= MAX_IMAGES,
+        single_copy_blobs=sum(member.single_copy_blobs for member in by_store.values()),
+        single_copy_bytes=sum(member.single_copy_bytes for member in by_store.values()),
+        oldest_seconds=max(ages, default=None),
+        lost_blobs=missing.blobs["lost"],
+        unreachable_blobs=missing.blobs["unreachable"],
+        members=tuple(members),
+        images=tuple(images),
+        truncated=missing.is_truncated or len(images) >= MAX_IMAGES,
     )
 
 
-async def uncached(cluster: ClusterClient, layout: Layout, blobs: Sequence[Blob]) -> list[Blob]:
-    """Return the blobs that no reachable member has in its store."""
-    request = DigestsRequest(digests=tuple(str(each.digest) for each in blobs), include_report=False)
-    names = [each.name for each in layout.holders if each.reachable]
-    replies = await cluster.call_each(names, calls.blob_presence, request)
-    cached = {digest for reply in replies if isinstance(reply, BlobPresence) for digest in reply.present}
-    return [each for each in blobs if str(each.digest) not in cached]
+async def _repair_reports(cluster: ClusterClient) -> list[RepairReport]:
+    replies = await cluster.call_all(calls.replication, NoArguments())
+    reports = [reply.replication for reply in replies if isinstance(reply, MemberStatus)]
+    return [report.repair for report in reports if report and report.repair]
 
 
-def _add_images(
-    images: dict[tuple[str, Digest], AffectedImage], layout: Layout, blobs: Sequence[Blob], txn: ReadTxn
-) -> list[bool]:
-    """Add the images that need the blobs to `images`. Return, for each blob of an image, whether it is lost."""
-    results = []
-    for blob in blobs:
-        is_lost = layout.is_lost(blob.stores)
-        names = {each.name for each in layout.holders_of(blob.stores)}
-        names |= {layout.former[store] for store in blob.stores if store in layout.former}
-        manifests = txn.manifests_referencing(blob.digest, max(1, MAX_IMAGES - len(images)))
-        results += [is_lost] if manifests else []
-        for repository, digest in manifests:
-            known = images.get((repository, digest))
-            if known or len(images) < MAX_IMAGES:
-                images[repository, digest] = AffectedImage(
-                    repository=repository,
-                    tags=known.tags if known else _tags(txn, RepositoryName(repository), digest),
-                    digest=str(digest),
-                    state="lost" if is_lost else known.state if known else "unreachable",
-                    members=tuple(sorted(names.union(known.members if known else ()))),
-                )
-    return results
+def _single_copies(layout: Layout, counts: BlobCounts) -> list[MemberBlobs]:
+    """Return the blobs that only each holder's store has, in the order of the holders."""
+    stores_in_use = {holder.store for holder in layout.holders}
+    groups_by_store = defaultdict(list)
+    for group in counts.groups():
+        stores = group.stores & stores_in_use
+        if len(stores) == 1:
+            (only_store,) = stores
+            groups_by_store[only_store].append(group)
+
+    members = []
+    for holder in layout.holders:
+        groups = groups_by_store[holder.store]
+        oldest_ms = min((group.oldest_ms for group in groups), default=None)
+        member = MemberBlobs(
+            member=holder.name,
+            region=holder.region,
+            reachable=holder.reachable,
+            leaving=holder.leaving,
+            single_copy_blobs=sum(group.blobs for group in groups),
+            single_copy_bytes=sum(group.size_bytes for group in groups),
+            oldest_seconds=None if oldest_ms is None else abs(clock.cluster_ms() - oldest_ms) / 1000,
+        )
+        members.append(member)
+    return members
+
+
+_State = Literal["lost", "unreachable"]
+
+
+class _MissingBlobs:
+    """Collects the number of blobs that no reachable member has, and the images that need them."""
+
+    def __init__(self, read: BackgroundReader, cluster: ClusterClient, layout: Layout) -> None:
+        self._read = read
+        self._cluster = cluster
+        self._layout = layout
+        self._examined: set[int] = set()
+        self.blobs = Counter[_State]()
+        self.images: dict[tuple[str, Digest], AffectedImage] = {}
+        self.is_truncated = False
+
+    async def add_unreadable(self, counts: BlobCounts) -> None:
+        """Add the blobs that are recorded in no reachable store."""
+        is_unreadable = cache(lambda stores: not self._layout.is_readable(stores))
+        unexamined = Counter[_State]()
+        for counted in counts.groups():
+            if is_unreadable(counted.stores):
+                unexamined[self._state_of(counted.stores)] += counted.blobs
+
+        ids_by_state = defaultdict[_State, list[int]](list)
+        room = MAX_EXAMINED_BLOBS
+        async for group in counts.find(self._read, is_unreadable):
+            state = self._state_of(group.stores)
+            ids = group.ids[:room]
+            ids_by_state[state] += ids
+            unexamined[state] -= len(ids)
+            room -= len(ids)
+            if len(ids) < group.blobs:
+                self.blobs += unexamined
+                self.is_truncated = True
+                break
+
+        for state, ids in ids_by_state.items():
+            await self._examine(ids, state)
+
+    async def add_lost_files(self, report: RepairReport) -> None:
+        """Add the blobs that are missing from the only store in which they are recorded."""
+        digests = [Digest.parse(text) for text in report.lost_digests]
+        if digests:
+            await self._examine(await self._read(partial(blob_ids, digests=digests)), "lost")
+        if report.lost > len(digests):
+            self.blobs["lost"] += report.lost - len(digests)
+            self.is_truncated = True
+
+    def _state_of(self, stores: frozenset[str]) -> _State:
+        return "lost" if self._layout.is_lost(stores) else "unreachable"
+
+    async def _examine(self, ids: Sequence[int], state: _State) -> None:
+        new_ids = [blob_id for blob_id in ids if blob_id not in self._examined]
+        self._examined.update(new_ids)
+        for start in range(0, len(new_ids), MAX_DIGESTS):
+            blobs = await self._read(partial(load_blobs, ids=new_ids[start : start + MAX_DIGESTS]))
+            absent = await self._absent_everywhere(blobs)
+            await self._read(partial(self._add_blobs, absent, state))
+
+    async def _absent_everywhere(self, blobs: Sequence[Blob]) -> list[Blob]:
+        request = DigestsRequest(digests=tuple(str(blob.digest) for blob in blobs), include_report=False)
+        names = [holder.name for holder in self._layout.holders if holder.reachable]
+        present: set[str] = set()
+        for reply in await self._cluster.call_each(names, calls.blob_presence, request):
+            if isinstance(reply, BlobPresence):
+                present.update(reply.present)
+        return [blob for blob in blobs if str(blob.digest) not in present]
+
+    def _add_blobs(self, blobs: Sequence[Blob], state: _State, txn: ReadTxn) -> None:
+        for blob in blobs:
+            manifests = txn.manifests_referencing(blob.digest, max(1, MAX_IMAGES - len(self.images)))
+            if manifests:
+                self.blobs[state] += 1
+
+            members = {holder.name for holder in self._layout.holders_of(blob.stores)}
+            members |= {name for store, name in self._layout.former.items() if store in blob.stores}
+            for repository, digest in manifests:
+                self._add_image(txn, repository, digest, state, members)
+
+    def _add_image(self, txn: ReadTxn, repository: str, digest: Digest, state: _State, members: set[str]) -> None:
+        image = self.images.get((repository, digest))
+        if image is None:
+            if len(self.images) >= MAX_IMAGES:
+                return
+            tags = _tags(txn, RepositoryName(repository), digest)
+            image = AffectedImage(repository, tags, str(digest), state, members=())
+
+        worst_state = "lost" if state == "lost" else image.state
+        all_members = tuple(sorted(members.union(image.members)))
+        self.images[repository, digest] = replace(image, state=worst_state, members=all_members)
 
 
 def _tags(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> tuple[str, ...]:

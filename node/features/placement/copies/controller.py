@@ -1,6 +1,6 @@
 """The controller that records the members' stores and keeps enough copies of every blob.
 
-New blobs are found through an index, within a fraction of a second. All blobs are scanned only when the members or the
+New blobs are found through an index, within a fraction of a second. Older blobs are examined when the members or the
 rules change, and otherwise rarely. Nothing is saved, because a new leader starts with a scan.
 """
 
@@ -8,24 +8,34 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+import math
 from functools import partial
 
+from consensus.model.policy import POLICY_KINDS
 from consensus.state.cluster import get_membership
 from consensus.system import clock
+from consensus.system.tasks import run_all
+from node.cluster.drains import DRAIN_KIND
+from node.cluster.settings import SETTINGS_KINDS
+from node.cluster.stores import STORES_KIND
 from node.features.placement.copies.api import assess
 from node.features.placement.copies.copier import BATCH_SIZE, Copier
+from node.features.placement.copies.counts import BlobCounts, current_counts, save_counts
 from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
-from node.features.placement.copies.queries import changed_blobs, scan
+from node.features.placement.copies.plan import COPY_RULE, Layout
+from node.features.placement.copies.queries import changed_blobs, last_blob_change
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
-from node.management.controllers import POLL_SECONDS, Controller, ControllerContext
+from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
 
 SURVEY_SECONDS = 3.0
 REPORT_SECONDS = 5.0
+URGENT_SECONDS = 1.0  # Replaces these two while the store of a member is unknown, or blobs are missing.
+STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 3600.0
-PAUSE_FACTOR = 10.0  # A repeated scan also pauses for this multiple of the time that it took.
+PAUSE_FACTOR = 30.0  # Unless the layout changes, a report pauses for this multiple of the time that it took.
 MAX_PENDING = 4096  # Further changed blobs are left to a scan.
 
 log = logging.getLogger(__name__)
@@ -35,97 +45,139 @@ async def keep_blobs_safe(context: ControllerContext) -> None:
     """Run until cancelled. A standalone node has nothing to do."""
     if not context.config.cluster.members:
         return
-    while await context.read(get_membership) is None:  # noqa: ASYNC110
-        await asyncio.sleep(POLL_SECONDS)
-    try:
-        await _Run(context, await survey(context.cluster)).run()
-    except ExceptionGroup as failures:
-        raise failures.exceptions[0] from failures
+    await context.until(get_membership, MEMBERSHIP)
+    replies = await survey(context.cluster)
+    layout = await context.read(partial(read_layout, context.config, replies))
+    await _CopyController(context, replies, layout).run()
 
 
 async def report_blobs(context: ControllerContext) -> None:
-    """Set the gauges of the reachable members and of the blobs at risk, until cancelled. Only a member has any."""
-    gauges = metrics.metrics()
-    lost = 0
-    while context.config.cluster.members:
-        replies = await survey(context.cluster)
-        reachable = {name: reply is not None for name, reply in replies.items() if name != context.config.node.name}
-        metrics.replace_series(gauges.peer_reachable, reachable)
-        layout = await context.read(partial(read_layout, context.config, replies))
+    """Keep the shared counts up to date, and on a member also the gauges, until cancelled."""
+    reporter = _Reporter(context)
+    changes = context.watch(MEMBERSHIP)
+    while True:
+        await reporter.report()
+        await changes.wait(URGENT_SECONDS if reporter.missing_blobs else REPORT_SECONDS)
+
+
+class _Reporter:
+    """Sets the gauges of the reachable members and of the blobs at risk."""
+
+    def __init__(self, context: ControllerContext) -> None:
+        self._context = context
+        self._counts = BlobCounts()
+        self._layout: Layout | None = None
+        self._due_at = -math.inf
+        self._lost_blobs = 0
+        self.missing_blobs = 0
+
+    async def report(self) -> None:
+        layout = await self._survey() if self._context.config.cluster.members else None
         started_at = clock.monotonic()
-        safety = await assess(context.read, context.cluster, layout)
-        gauges.lost_blobs.set(missing := safety.lost_blobs + safety.unreachable_blobs)
+        if layout == self._layout and started_at < self._due_at:
+            return
+
+        counts = await self._counts.updated(self._context.read)
+        if counts.cursor != self._counts.cursor:
+            await asyncio.to_thread(save_counts, self._context.config, counts)
+        self._counts = counts
+        if layout:
+            await self._set_gauges(layout)
+
+        self._layout = layout
+        self._due_at = started_at + PAUSE_FACTOR * (clock.monotonic() - started_at)
+
+    async def _survey(self) -> Layout:
+        config = self._context.config
+        replies = await survey(self._context.cluster)
+        reachable = {name: reply is not None for name, reply in replies.items() if name != config.node.name}
+        metrics.replace_series(metrics.metrics().peer_reachable, reachable)
+        return await self._context.read(partial(read_layout, config, replies))
+
+    async def _set_gauges(self, layout: Layout) -> None:
+        safety = await assess(self._context.read, self._context.cluster, layout, self._counts)
+        if safety.lost_blobs > self._lost_blobs:
+            log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
+        self._lost_blobs = safety.lost_blobs
+        self.missing_blobs = safety.lost_blobs + safety.unreachable_blobs
+
+        metrics.metrics().lost_blobs.set(self.missing_blobs)  # The replicator adds the files that this node has lost.
         SINGLE_COPY_BYTES.set(safety.single_copy_bytes)
         SINGLE_COPY_AGE_SECONDS.set(safety.oldest_seconds or 0)
-        if safety.lost_blobs > lost:
-            log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
-        lost = safety.lost_blobs
-        seconds = max(1.0 if missing else REPORT_SECONDS, PAUSE_FACTOR * (clock.monotonic() - started_at))
-        await _pause(seconds, lambda: {*context.cluster.others})
 
 
-class _Run:
-    """The state that the controller's loops share."""
+class _CopyController:
+    """Three loops that survey the members, copy blobs, and search the older blobs for those that need a copy."""
 
-    def __init__(self, context: ControllerContext, replies: Replies) -> None:
+    def __init__(self, context: ControllerContext, replies: Replies, layout: Layout) -> None:
         self._context = context
         self._replies = replies
+        self._layout = layout
         self._copier = Copier(context)
+        self._copy_needed = context.watch(
+            last_blob_change, MEMBERSHIP, STORES_KIND, DRAIN_KIND, COPY_RULE, *POLICY_KINDS, *SETTINGS_KINDS
+        )
+        self._stepped = asyncio.Event()  # Set after each step of the copier, of which each survey causes one.
 
     async def run(self) -> None:
-        self._layout = await self._context.read(partial(read_layout, self._context.config, self._replies))
         cursor = await self._context.read(lambda txn: txn.applied)
-        async with asyncio.TaskGroup() as group:
-            for loop in self._survey(), self._copy(cursor), self._scan():
-                group.create_task(loop)
+        await run_all([self._survey(), self._copy(cursor), self._scan()])
 
     async def _survey(self) -> None:
-        context = self._context
+        changes = self._context.watch(MEMBERSHIP)
         while True:
-            if command := await context.read(partial(record_stores, self._replies)):
-                await context.proposer.propose(command)
-            is_complete = all(each.store for each in self._layout.holders)
-            await _pause(SURVEY_SECONDS if is_complete else 1.0, lambda: {*context.cluster.others})
-            self._replies = await survey(context.cluster)
+            if command := await self._context.read(partial(record_stores, self._replies)):
+                await self._context.proposer.propose(command)
+
+            knows_all_stores = all(holder.store for holder in self._layout.holders)
+            await changes.wait(SURVEY_SECONDS if knows_all_stores else URGENT_SECONDS)
+            self._replies = await survey(self._context.cluster)
+            self._copy_needed.wake()
 
     async def _copy(self, cursor: int) -> None:
-        context = self._context
-        copier = self._copier
         while True:
-            self._layout = await context.read(partial(read_layout, context.config, self._replies))
-            room = max(1, MAX_PENDING - len(copier.pending))
-            cursor, changed = await context.read(partial(changed_blobs, after=cursor, limit=room))
-            copier.add(changed[: room - 1])
-            copier.has_skipped |= len(changed) == room
-            await copier.step(self._layout)
-            await asyncio.sleep(POLL_SECONDS)
+            self._layout = await self._context.read(partial(read_layout, self._context.config, self._replies))
+            room = max(0, MAX_PENDING - len(self._copier.pending))
+            cursor, changed = await self._context.read(partial(changed_blobs, after=cursor, limit=room + 1))
+            self._copier.add(changed[:room])
+            if len(changed) > room:
+                self._copier.has_skipped = True
+
+            await self._copier.step(self._layout)
+            self._stepped.set()
+            await self._copy_needed.wait(STEP_SECONDS if self._copier.pending else math.inf)
 
     async def _scan(self) -> None:
-        copier = self._copier
         while True:
             layout = self._layout
-            copier.has_skipped = False
+            self._copier.has_skipped = False
             started_at = clock.monotonic()
-            async for group in scan(self._context.read):
-                ids = group.ids if self._layout.may_need_copy(group.stores) else []
-                for start in range(0, len(ids), BATCH_SIZE):
-                    while len(copier.pending) >= BATCH_SIZE:  # noqa: ASYNC110
-                        await asyncio.sleep(POLL_SECONDS)
-                    copier.add(ids[start : start + BATCH_SIZE])
+            await self._queue_older_blobs()
+
             ended_at = clock.monotonic()
             retry_seconds = max(RETRY_SECONDS, ended_at - started_at)
             while self._layout == layout:
-                if clock.monotonic() - ended_at > (retry_seconds if copier.has_skipped else SCAN_SECONDS):
+                pause_seconds = retry_seconds if self._copier.has_skipped else SCAN_SECONDS
+                if clock.monotonic() > ended_at + pause_seconds:
                     break
-                await asyncio.sleep(POLL_SECONDS)
+                await self._next_step()
 
+    async def _queue_older_blobs(self) -> None:
+        counts = await current_counts(self._context.config, self._context.read)
+        async for group in counts.find(self._context.read, self._may_need_copy):
+            ids = group.ids
+            for start in range(0, len(ids), BATCH_SIZE):
+                while len(self._copier.pending) >= BATCH_SIZE:
+                    await self._next_step()
+                self._copier.add(ids[start : start + BATCH_SIZE])
+                self._copy_needed.wake()
 
-async def _pause(seconds: float, watched: Callable[[], object]) -> None:
-    """Sleep until `seconds` have passed or the result of `watched` has changed."""
-    deadline = clock.monotonic() + seconds
-    before = watched()
-    while clock.monotonic() < deadline and watched() == before:  # noqa: ASYNC110
-        await asyncio.sleep(POLL_SECONDS)
+    def _may_need_copy(self, stores: frozenset[str]) -> bool:
+        return self._layout.may_need_copy(stores)  # The layout can change during a scan.
+
+    async def _next_step(self) -> None:
+        self._stepped.clear()
+        await self._stepped.wait()
 
 
 CONTROLLER = Controller("blob-safety", keep_blobs_safe)

@@ -12,7 +12,7 @@ from consensus.system import clock
 from node.features.placement.copies.plan import Blob
 from node.metadata.background_reads import BackgroundReader, throttle
 
-PAGE_SIZE = 10_000  # Row ids per query.
+PAGE_SIZE = 2000  # Page n has the blobs whose row id, divided by this, is n.
 MAX_REPOSITORIES = 64  # A blob that is in more repositories follows the rules of the oldest ones.
 
 _STORES = (
@@ -21,7 +21,7 @@ _STORES = (
 )
 _GROUPS = (
     f"SELECT {_STORES} AS names, count(*), total(size_bytes), min(pushed_ms), group_concat(id) FROM blobs b"  # noqa: S608
-    " WHERE id > ? AND id <= ? AND EXISTS (SELECT 1 FROM links WHERE blob = b.id) GROUP BY names"
+    " WHERE id >= ? AND id < ? AND EXISTS (SELECT 1 FROM links WHERE blob = b.id) GROUP BY names"
 )
 _BLOBS = f"SELECT id, digest, size_bytes, {_STORES} FROM blobs b WHERE id IN"  # noqa: S608
 # The blobs whose locations have changed, and those of new manifests, which may have been mounted.
@@ -43,18 +43,45 @@ class BlobGroup(NamedTuple):
     @property
     def ids(self) -> list[int]:
         """The row ids of the blobs."""
-        return [int(each) for each in self.packed_ids.split(",")]
+        return [int(text) for text in self.packed_ids.split(",")]
 
 
 async def scan(read: BackgroundReader) -> AsyncIterator[BlobGroup]:
     """Yield all blobs that belong to a repository. SQLite groups each page, so little work is left for Python."""
-    ((last,),) = await read(lambda txn: txn.query("SELECT coalesce(max(id), 0) FROM blobs"))
-    for after in range(0, last, PAGE_SIZE):
-        started_at = clock.monotonic()
-        groups = await read(partial(_groups, after))
-        await throttle(started_at)
-        for group in groups:
+    for page in await read(all_pages):
+        for group in await read_page(read, page):
             yield group
+
+
+async def read_page(read: BackgroundReader, page: int) -> list[BlobGroup]:
+    """Return the groups of one page, and pause in proportion to the time that this took."""
+    started_at = clock.monotonic()
+    groups = await read(partial(_groups, page))
+    await throttle(started_at)
+    return groups
+
+
+def all_pages(txn: ReadTxn) -> list[int]:
+    """Return the numbers of all pages."""
+    ((last_id,),) = txn.query("SELECT coalesce(max(id), 0) FROM blobs")
+    return list(range(last_id // PAGE_SIZE + 1))
+
+
+def changed_pages(txn: ReadTxn, after: int) -> list[int]:
+    """Return the numbers of the pages with a blob that has changed since the log index `after`."""
+    return [page for (page,) in txn.query("SELECT DISTINCT id / ? FROM blobs WHERE mod_index > ?", PAGE_SIZE, after)]
+
+
+def last_blob_change(txn: ReadTxn) -> tuple[int | None, int | None]:
+    """Return the latest mod indexes of blobs and of manifests, as a topic that covers `changed_blobs`."""
+    ((blobs, manifests),) = txn.query("SELECT (SELECT max(mod_index) FROM blobs), max(mod_index) FROM manifests")
+    return blobs, manifests
+
+
+def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
+    """Return the row ids of those of the blobs that the state knows."""
+    rows = txn.rows_in("SELECT id FROM blobs WHERE digest IN", [digest.packed for digest in digests])
+    return [blob_id for (blob_id,) in rows]
 
 
 def changed_blobs(txn: ReadTxn, after: int, limit: int) -> tuple[int, list[int]]:
@@ -76,8 +103,8 @@ def load_blobs(
     return blobs
 
 
-def _groups(after: int, txn: ReadTxn) -> list[BlobGroup]:
-    rows = txn.query(_GROUPS, after, after + PAGE_SIZE)
+def _groups(page: int, txn: ReadTxn) -> list[BlobGroup]:
+    rows = txn.query(_GROUPS, page * PAGE_SIZE, (page + 1) * PAGE_SIZE)
     return [BlobGroup(_split(names), count, int(size), oldest, ids) for names, count, size, oldest, ids in rows]
 
 

@@ -71,7 +71,7 @@ class SettingsReport(Schema, frozen=True):
     unchecked_members: tuple[str, ...]
 
 
-@peer_call("settings")
+@peer_call("settings", needs_store=False)
 async def configured_settings(services: Services, request: NoArguments) -> MemberSettings:
     """Return the values in the member's configuration."""
     return MemberSettings.from_config(services.config)

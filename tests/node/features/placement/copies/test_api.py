@@ -12,6 +12,9 @@ from consensus.model.names import Digest
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.queries import OWN_BLOBS
 from node.features.placement.copies import api, queries
+from node.features.placement.copies.counts import BlobCounts
+from node.features.placement.copies.survey import survey_layout
+from replication.reports import RepairReport
 from tests.support.consensus.commands import REPOSITORY, STORE
 from tests.support.management import ManagedNode, managed_node
 
@@ -61,3 +64,22 @@ async def test_changed_blobs_are_found_without_a_scan(tmp_path: Path) -> None:
         assert (changed, read(partial(queries.changed_blobs, after=cursor, limit=10))[1]) == ([1], [2])
         plan = read(lambda txn: txn.rows(f"EXPLAIN QUERY PLAN {queries._CHANGED}", cursor, 10))
         assert [step for *_, step in plan if step.startswith("SCAN")] == []
+
+
+async def test_lost_file_counts_until_it_is_pushed_again(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as node:
+        services = node.services
+        await node.node.push_blob("team/app", b"{}")
+        await put(node, "v1", build_manifest(descriptor_of(b"{}"), []), IMAGE_MANIFEST)
+        await node.node.blobs.delete(Digest.parse(digest_of(b"{}")))
+        layout = await survey_layout(services.config, services.cluster, services.read)
+        counts = await BlobCounts().updated(services.read)
+        repairs = [RepairReport(lost=1, lost_digests=(digest_of(b"{}"),))] * 2
+
+        report = await api.assess(services.read, services.cluster, layout, counts, repairs)
+        assert report.lost_blobs == 1
+        assert [(image.tags, image.state) for image in report.images] == [(("v1",), "lost")]
+
+        await node.node.push_blob("team/app", b"{}")
+        report = await api.assess(services.read, services.cluster, layout, counts, repairs)
+        assert (report.lost_blobs, report.images) == (0, ())

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from consensus.model.names import StoreId
 from consensus.state.commands import DeleteBlob, DropBlobLocations
-from consensus.state.gc_queries import orphaned_blobs
+from consensus.state.gc_queries import START, orphaned_blobs
+from node.features.placement.gc.queries import unreferenced_links
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log
 
@@ -22,3 +23,14 @@ async def test_orphans_are_paged_without_linked_or_dropped_blobs(tmp_path: Path)
             assert orphaned_blobs(txn, store, 0, 4) == ([first, second], 4)
             assert orphaned_blobs(txn, store, 4, 4) == ([last], None)
             assert orphaned_blobs(txn, StoreId("f" * 32), 0, 9) == ([], None)
+
+
+async def test_unreferenced_links_are_paged(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        digests = await node.push(b"one", b"two", b"three")
+        with node.views.snapshot() as txn:
+            first_page, cursor = unreferenced_links(txn, START, 2)
+            assert cursor
+            second_page, cursor = unreferenced_links(txn, cursor, 2)
+        assert [link.digest for link in first_page + second_page] == digests
+        assert cursor is None

@@ -10,8 +10,13 @@ import pytest
 from consensus.model.names import Digest
 from consensus.state.commands import DeleteBlob, PurgeImages
 from consensus.system import clock
+from node.cluster.settings import SettingValues
+from node.cluster.store_listing import StoreListing
 from node.features.placement.gc.collector import PURGE_CURSOR_FILE
-from node.storage.protection import update_checkpoint
+from node.features.placement.gc.erasure import BlobEraser
+from node.features.placement.gc.unknown import UnknownContentScan
+from node.metadata.consistency import StandaloneConsistency
+from node.storage.protection import protected_before_ms, update_checkpoint
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log
 from tests.support.storage.suite import push
@@ -107,3 +112,19 @@ async def test_blob_that_is_pushed_before_a_rollback_is_noticed_is_collected(tmp
         await update_checkpoint(node.store, node.views.applied(), started_ms)
         async with node.collecting(0.05):
             await until(lambda: not node.store.contains(digest))
+
+
+async def test_unreadable_directory_is_reported_and_keeps_the_protection(tmp_path: Path) -> None:
+    async with store_with_log(tmp_path) as node:
+        await node.push(b"content")
+        for applied in (1000, 1):  # The log goes back, as after a restore.
+            await update_checkpoint(node.store, applied, clock.wall_ms())
+        directory = node.store.directory / "sha256" / "00"
+        directory.rmdir()
+        directory.touch()
+
+        eraser = BlobEraser(tmp_path, node.store, node.log, StandaloneConsistency(node.views).read)
+        scan = UnknownContentScan(eraser, SettingValues(2, 60), delete=True)
+        await scan.run(StoreListing(node.store))
+        assert str(directory) in scan.problem
+        assert await protected_before_ms(node.store, tmp_path)

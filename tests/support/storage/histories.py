@@ -1,0 +1,54 @@
+"""Random histories of the links and locations of blobs, for code that follows them through their changes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+from consensus.log.port import Entry
+from consensus.state import commands
+from consensus.state.codec import encode
+from consensus.version import MAX_CLUSTER_VERSION
+from tests.support.consensus.state_node import NAMES, STORES, StateNode, snapshot_of
+from tests.support.content import typed_digest
+
+CONTENTS = [b"x" * size for size in range(1, 7)]
+STEPS = 120
+
+
+def random_history(node: StateNode, random: Random, directory: Path) -> Iterator[None]:
+    """Yield after each of a series of changes. They include an upgrade and the installation of a snapshot."""
+    for step in range(STEPS):
+        if step == 10:
+            _apply(node, commands.RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        for _ in range(random.randint(1, 3)):
+            _apply(node, _random_command(random))
+        if step == STEPS // 2:
+            node.state.install(snapshot_of(node.state, directory / "snapshot"))
+        yield
+
+
+def _apply(node: StateNode, command: commands.Command) -> None:
+    index = node.state.applied + 1
+    node.state.apply([Entry(index, encode(commands.Envelope(1, index, index - 1, index, command)))])
+
+
+def _random_command(random: Random) -> commands.Command:
+    content = random.choice(CONTENTS)
+    digest = typed_digest(content)
+    all_digests = tuple(map(typed_digest, CONTENTS))
+    repository = random.choice(NAMES[:2])
+    store = random.choice(STORES)
+    record = commands.RecordBlobs(repository, store, (commands.BlobDescriptor(digest, len(content)),))
+    choices: list[commands.Command] = [
+        record,
+        record,
+        commands.MountBlob(repository, digest, None),
+        commands.DeleteBlob(repository, digest),
+        commands.PurgeImages(repository, (), (digest,)),
+        commands.MarkBlobs(repository, all_digests, 10**6),
+        commands.SweepBlobs(repository, (digest,), 10**6),
+        commands.DropBlobLocations(store, (digest,), denied=random.random() < 0.5),
+    ]
+    return random.choice(choices)

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING
 import uvloop
 
 from consensus.errors import LogUnavailable
-from consensus.proposer import Proposer
 from consensus.state.cluster import get_membership
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
@@ -144,7 +143,6 @@ def _metadata_jobs(
     )
     cluster = ClusterClient(this_member, others, peers)
     clocks = ClockSkewCheck(peers, others)
-    proposer = Proposer(metadata, f"{config.node.name}/maintenance")
     audit = stack.enter_context(open_auditor(config, launch.name))
     state_watch = StateWatch(metadata, state)
     stack.push_async_callback(state_watch.aclose)

@@ -23,7 +23,7 @@ from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
 from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
 from node.metadata.background_reads import BackgroundReader, background_reader, throttle
-from node.metadata.watch import StateWatch
+from node.metadata.watch import MEMBERSHIP, StateWatch
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import background
@@ -113,18 +113,17 @@ class InventoryGossip:
                 await watch.until_state_exists()
                 async with asyncio.TaskGroup() as group:
                     group.create_task(index.scan_loop(listing, read))
-                    await self._poll_members(index, group)
+                    await self._poll_members(index, group, watch)
 
-    async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup) -> None:
+    async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup, watch: StateWatch) -> None:
         """Keep one polling task running for each other member, until cancelled."""
         tasks: dict[str, asyncio.Task[None]] = {}
-        while True:
+        async for _ in watch.subscribe(MEMBERSHIP):
             members = set(self._peers.directory.members)
             for name in tasks.keys() - members:
                 tasks.pop(name).cancel()
             for name in sorted(members - tasks.keys()):
                 tasks[name] = group.create_task(index.poll_member(name, self._peers))
-            await asyncio.sleep(POLL_SECONDS)
 
     async def _open_with_retry(self, file: Path, worker: ThreadPoolExecutor) -> InventoryIndex:
         """Open the inventory database, retrying with backoff. Only the first failure is logged."""

@@ -27,6 +27,7 @@ SPECS = {
     "PrefetchRule": {"repositories": ["**"]},
     "HistoryPolicy": {"max_events": 1000},
     "UpgradePolicy": {},
+    "ClusterSettings": {"default_copies": 1},
     "AnomalyPolicy": {"ignored_principals": ["robot:mirror"]},
     "ImmutabilityRule": {"repositories": ["prod/**"], "tags": ["v*"]},
     "TagNamingRule": {"repositories": ["prod/**"], "allow_versions": True},

@@ -61,17 +61,18 @@ async def run_enforcer(
     if callback:
         assert members._peers
         members = ClusterClient(node.services.this_member, members.others, InterceptingPeers(members._peers, callback))
-    async with aclosing(StateWatch(node.services.metadata, node.directory / "state")) as state_watch:
+    async with aclosing(StateWatch(node.management.metadata, node.directory / "state")) as state_watch:
         context = create_context(
-            msgspec.structs.replace(node.services.config, gc=GcConfig(grace_seconds=0.2)),
-            read=node.services.read,
-            metadata=node.services.metadata,
+            msgspec.structs.replace(node.management.config, gc=GcConfig(grace_seconds=0.2)),
+            read=node.management.read,
+            metadata=node.management.metadata,
             state_watch=state_watch,
             cluster=members,
             blobs=node.blobs,
             uploads=Mock(),
             is_clock_in_sync=Mock(),
             started_ms=0,
+            kinds=Mock(),
         )
         async with in_background(ResidencyEnforcer(context).run()):
             yield

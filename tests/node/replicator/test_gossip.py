@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, MagicMock
 
 import msgspec
 import pytest
@@ -24,6 +24,7 @@ from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
 from node.metadata.background_reads import background_reader
+from node.metadata.watch import StateWatch
 from node.replicator import gossip
 from node.replicator.gossip import InventoryIndex, run_gossip
 from node.runtime.launch import ProcessSpec
@@ -132,7 +133,9 @@ async def test_opening_inventory_is_retried_and_logged_once(
         copy = add_blob(blobs, b"copy")
         async with (
             no_peers() as peers,
-            run_gossip(spec, blobs, peers, lambda: None, listing=StoreListing(blobs), watch=AsyncMock()) as cached,
+            run_gossip(
+                spec, blobs, peers, lambda: None, listing=StoreListing(blobs), watch=MagicMock(StateWatch)
+            ) as cached,
         ):
             await until(lambda: caplog.records)
             await asyncio.sleep(0.1)  # The retries during this time must not be logged.
@@ -159,7 +162,12 @@ async def test_unexpected_gossip_error_stops_process(
     async with scanning_index(tmp_path / "node") as (_, blobs, _), no_peers() as peers:
         stopping = asyncio.Event()
         async with run_gossip(
-            process_spec(tmp_path / "node"), blobs, peers, stopping.set, listing=StoreListing(blobs), watch=AsyncMock()
+            process_spec(tmp_path / "node"),
+            blobs,
+            peers,
+            stopping.set,
+            listing=StoreListing(blobs),
+            watch=MagicMock(StateWatch),
         ):
             await until(stopping.is_set)
         assert [each.message for each in caplog.records] == ["replicator_failed"]
@@ -221,5 +229,5 @@ async def test_inventory_errors_are_logged_instead_of_raised(
 
         monkeypatch.setattr(Inventory, "add_copy", fail)
         index.record_stored(copy)
-        await index._run(lambda: None, listing=StoreListing(blobs), watch=AsyncMock())
+        await index._run(lambda: None)
         assert "disk is full" in caplog.records[-1].reason  # type: ignore[attr-defined]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import sqlite3
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -17,6 +19,8 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.metadata.progress import Leadership, Progress
+from node.metadata.watch import StateWatch
 from node.replicator import placement
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
@@ -284,7 +288,11 @@ class HangingStore(FilesystemStore):
 async def test_bandwidth_limits_update_while_store_hangs(us: RegionNode) -> None:
     with closing(HangingStore.at(us.directory / "away", store_id=us.store.store_id, min_free_bytes=0)) as store:
         region = RegionNode(us.node, store, us.directory)
-        running = asyncio.create_task(region.controller.run(lambda: None))
+        server = AsyncMock()
+        server.next_progress.side_effect = (Progress(applied, Leadership()) for applied in itertools.count())
+        watch = StateWatch(server, us.directory / "state")
+        running = asyncio.create_task(region.controller.run(lambda: None, watch))
+        await until(lambda: server.next_progress.called)
         us.node.apply(
             replace_policy(
                 us.node.views,
@@ -294,6 +302,7 @@ async def test_bandwidth_limits_update_while_store_hangs(us: RegionNode) -> None
         await until(lambda: region.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, store.store_id) != UNLIMITED)
         running.cancel()
         await asyncio.wait([running])
+        await watch.aclose()
 
 
 async def test_load_limits_applies_policy_before_first_fetch(us: RegionNode) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -25,8 +26,16 @@ def random_history(node: StateNode, random: Random, directory: Path) -> Iterator
         for _ in range(random.randint(1, 3)):
             _apply(node, _random_command(random))
         if step == STEPS // 2:
-            node.state.install(snapshot_of(node.state, directory / "snapshot"))
+            _catch_up_by_snapshot(node, random, directory)
         yield
+
+
+def _catch_up_by_snapshot(node: StateNode, random: Random, directory: Path) -> None:
+    with closing(StateNode(directory / "leader")) as leader:
+        leader.state.install(snapshot_of(node.state, directory / "old-snapshot"))
+        for _ in range(10):
+            _apply(leader, _random_command(random))
+        node.state.install(snapshot_of(leader.state, directory / "new-snapshot"))
 
 
 def _apply(node: StateNode, command: commands.Command) -> None:

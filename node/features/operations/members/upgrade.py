@@ -112,10 +112,10 @@ async def raise_version(context: ControllerContext) -> None:
 
 async def _member_versions(cluster: ClusterClient) -> tuple[MemberVersion, ...]:
     return tuple(
-        MemberVersion(member=each.member, region=each.region, reason=each.reason)
-        if isinstance(each, UnreachableMember)
-        else each
-        for each in await cluster.call_all(version, NoArguments())
+        MemberVersion(member=reply.member, region=reply.region, reason=reply.reason)
+        if isinstance(reply, UnreachableMember)
+        else reply
+        for reply in await cluster.call_all(version, NoArguments())
     )
 
 

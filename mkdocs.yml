@@ -204,3 +204,4 @@ nav:
           - decisions/0054-attachments-are-exempt-by-content.md
           - decisions/0055-the-majoritys-time.md
           - decisions/0057-a-feature-is-one-package.md
+          - decisions/0058-work-follows-changes.md

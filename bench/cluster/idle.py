@@ -3,9 +3,8 @@
 Each blob is a small file in every member's store. It is recorded in the state with all three locations, and belongs to
 one tagged image of ten blobs. The files and the state are written while the members are stopped.
 
-The members have their default settings, with two gateways and without the scrub. The scrub reads 200 small blobs per
-second when a node first starts and then rests for a week, so a short measurement would see only its pass. Some other
-jobs run once in ten minutes, which a shorter measurement can miss.
+The members have their default settings, with two gateways.
+Some jobs run once in ten minutes, which a shorter measurement can miss.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from consensus.system import clock
 
 BLOBS_PER_IMAGE = 10
 GOAL_PERCENT = 3
-SETTINGS = {**PRODUCTION_SETTINGS, "storage.scrub_bytes_per_second": 0, "cluster.default_copies": None}
+SETTINGS = {**PRODUCTION_SETTINGS, "cluster.default_copies": None}
 
 CpuPercent = dict[str, float]  # The percentage of one core, by the name of the process.
 

@@ -161,7 +161,7 @@ variable "settings" {
 
   validation {
     condition     = try(alltrue([for section in keys(var.settings) : length(keys(var.settings[section])) >= 0]), false)
-    error_message = "settings must map sections to their keys, such as { gc = { grace_seconds = 3600 } }."
+    error_message = "settings must map sections to their keys, such as { auth = { token_seconds = 300 } }."
   }
 
   validation {

@@ -53,7 +53,7 @@ run "three_regions" {
   command = plan
 
   variables {
-    settings = { gc = { grace_seconds = 60 }, auth = { token_seconds = 300 } }
+    settings = { limits = { idle_seconds = 60 }, auth = { token_seconds = 300 } }
   }
 
   assert {
@@ -68,7 +68,7 @@ run "three_regions" {
 
   assert {
     condition = alltrue([
-      for line in ["grace_seconds = 60", "token_seconds = 300", "mode = \"rbac\"", "bootstrap = \"ap-1\""] :
+      for line in ["idle_seconds = 60", "token_seconds = 300", "mode = \"rbac\"", "bootstrap = \"ap-1\""] :
       strcontains(aws_ssm_parameter.config["eu-2"].insecure_value, line)
     ])
     error_message = "The settings must be merged with the module's own keys."

@@ -111,12 +111,9 @@ async def run_replicator(
         await stack.enter_async_context(fetcher)
         upload_prefetcher = UploadPrefetcher(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
         stack.push_async_callback(upload_prefetcher.close)
-        for work in (
-            peers.keep_warm(),
-            _maintenance_loop(fetcher, downloads, upload_prefetcher),
-            placement.run(fetcher.start_background, watch),
-            _repair_and_evict(state_dir, watch, fetcher, repairer, evictor),
-        ):
+        planning = placement.run(fetcher.start_background, watch)
+        upkeep = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
+        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), planning, upkeep):
             await stack.enter_async_context(background(work, on_failure))
         server = serve_replicator(
             fetcher,

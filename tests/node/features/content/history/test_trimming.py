@@ -22,7 +22,7 @@ from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import DAY_MS, START_MS, Timeline
 
 RETENTION_MS = 1000 * HistoryPolicy().event_retention_seconds
-CONTROLLERS = ("slow", "fast", "without-cursor")
+CONTROLLERS = tuple(Controller(name, trim_events) for name in ("slow", "fast", "without-cursor"))
 
 
 @pytest.fixture
@@ -65,8 +65,7 @@ def limit_events(state: Timeline, max_events: int) -> int:
 
 
 def plan(state: Timeline, now_ms: int = START_MS) -> Trim | None:
-    controllers = tuple(Controller(name, trim_events) for name in CONTROLLERS)
-    return state.read(lambda txn: plan_trim(txn, controllers, now_ms))
+    return state.read(lambda txn: plan_trim(txn, CONTROLLERS, now_ms))
 
 
 def test_events_are_trimmed_by_age(state: Timeline) -> None:

@@ -139,7 +139,7 @@ def test_completion_finds_commands_and_options(tmp_path: Path) -> None:
         out = succeeds(tmp_path, _MERIDIAN_COMPLETE="bash_complete", COMP_WORDS=words, COMP_CWORD=count)
         return [line.partition(",")[2] for line in out.splitlines()]
 
-    assert complete("meridian st") == ["state", "status"]
+    assert complete("meridian l") == ["local", "login", "logout"]  # `lab` is hidden.
     assert complete("meridian local st") == ["start", "status", "stop"]
     assert "--json" in complete("meridian repo list --")
 

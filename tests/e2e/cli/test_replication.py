@@ -138,7 +138,7 @@ def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) ->
         (("wait", "team/app@sha256:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
         (("wait", "team/app:v1", "--region", "zz"), 2, "unknown region or member zz; the regions are ap, eu, us"),
         (("wait", "team/app:v1", "--region", ","), 2, "specify at least one region"),
-        (("wait", "team/app:v1", "--timeout", "soon"), 2, "is not a duration such as 90s, 5m or 1h"),
+        (("wait", "team/app:v1", "--timeout", "soon"), 2, "is not a duration such as 250ms, 90s, 1h30m or 7d"),
     ):
         result = ReplicationCommand(regions, EU, *arguments)
         assert (result.code, result.out) == (code, ""), result.error

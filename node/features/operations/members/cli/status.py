@@ -21,12 +21,12 @@ from node.units import format_count, format_duration, format_size
 _COLUMNS = ["member", "region", "role", "state", "release", "applied", "lag", "lease", "blobs", "certificate"]
 _DETAILS = """
 For details:
-  meridian doctor                    ports, clocks, certificates and disks, with a fix for each problem
-  meridian cluster blobs             blobs at risk, and images that cannot be pulled
-  meridian cluster leases            read leases, and members that delay writes
-  meridian replication status --all  transfers, lag and failed fetches
-  meridian region list               the health that DNS sees
-  meridian node status               the readiness checks of one node"""
+  problems and their fixes        meridian doctor
+  blobs and images at risk        meridian cluster blobs
+  read leases and delayed writes  meridian cluster leases
+  transfers and lag               meridian replication status --all
+  the health that DNS sees        meridian region list
+  the readiness of one node       meridian node status"""
 _GUIDE = "docs/how-to/check-a-cluster.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 

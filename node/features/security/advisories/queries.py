@@ -17,7 +17,7 @@ class StoredPackage(NamedTuple):
     matches: bytes | None
 
 
-class AffectedImage(NamedTuple):
+class ImagePackages(NamedTuple):
     """An image, with those of the requested packages that it has."""
 
     repository: RepositoryName
@@ -54,7 +54,7 @@ def has_content(txn: ReadTxn, manifest: Digest) -> bool:
     return bool(txn.query("SELECT 1 FROM contents WHERE digest = ?", manifest.packed))
 
 
-def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[AffectedImage]:
+def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[ImagePackages]:
     """Yield up to `limit` images that have any of the packages. Those of an attached SBOM count for its subject."""
     query = """
         SELECT name, coalesce(subject, digest), group_concat(positions) FROM (
@@ -64,4 +64,4 @@ def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[
         CROSS JOIN repositories ON repositories.id = repository GROUP BY 1, 2 LIMIT ?"""
     for name, packed, positions in txn.query(query, msgspec.json.encode(urls).decode(), limit):
         package_urls = [urls[int(position)] for position in positions.split(",")]
-        yield AffectedImage(RepositoryName(name), Digest.from_bytes(packed), package_urls)
+        yield ImagePackages(RepositoryName(name), Digest.from_bytes(packed), package_urls)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
@@ -14,46 +14,43 @@ import pytest
 from consensus.errors import LogUnavailable
 from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
 from consensus.state.events import controller_cursor
+from consensus.state.resources import StoredResource
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
-from node.features.loaded import KIND_CATALOG
 from node.features.operations.members import upgrade
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
-from node.metadata.rpc import MetadataClient, MetadataStatus
+from node.metadata import jobs, watch
+from node.metadata.progress import Leadership, Progress
+from node.metadata.rpc import MetadataClient
+from node.metadata.watch import StateWatch
+from tests.support.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
 from tests.support.waiting import until
 
-CLUSTER = {
-    "id": "c" * 32,
-    "members": ["eu-1=127.0.0.1:1", "us-1=127.0.0.1:2"],
-    "ca": "ca.pem",
-    "certificate": "node.pem",
-    "key": "node.key",
-}
-LEADING = MetadataStatus(pid=1, applied=0, commit=0, first=1, term=1, leader="eu-1", caught_up=True)
+LEADING = Leadership(term=1, leader="eu-1", caught_up=True)
 
 
 @dataclass
 class FakeMetadata:
-    """A metadata server whose status a test sets. It does not respond while `current` is None."""
+    """A metadata server that always reports progress. It does not respond while `current` is None."""
 
-    current: MetadataStatus | None = LEADING
+    current: Leadership | None = LEADING
     polls: int = 0
     syncs: int = 0
 
-    async def status(self) -> MetadataStatus:
+    async def next_progress(self, seen: Progress | None) -> Progress:
         self.polls += 1
         if self.current is None:
             raise LogUnavailable("no response")
-        return self.current
+        return Progress(self.polls, self.current)
 
     async def sync(self) -> int:
         self.syncs += 1
         return 0
 
     async def wait_for_polls(self) -> None:
-        """Wait until the status has been polled so often that the controllers have had time to react."""
+        """Wait until progress has been reported so often that the controllers have had time to react."""
         target = self.polls + 10
         await until(lambda: self.polls >= target)
 
@@ -69,46 +66,35 @@ class Job:
     async def __call__(self, context: ControllerContext) -> None:
         self.calls.append("start")
         try:
-            async for event in context.events("resource.applied"):
-                self.seen.append(event.resource.removeprefix("Toy/"))
-                if self.seen[-1] == self.fail_once_at:
-                    self.fail_once_at = ""
-                    raise RuntimeError("a bug")
+            async for batch in context.events("resource.applied", limit=2):
+                for event in batch.events:
+                    self.seen.append(event.resource.removeprefix("Toy/"))
+                    if self.seen[-1] == self.fail_once_at:
+                        self.fail_once_at = ""
+                        raise RuntimeError("a bug")
         finally:
             self.calls.append("stop")
 
 
 @pytest.fixture
 async def api(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ManagedNode]:
-    monkeypatch.setattr(controllers, "POLL_SECONDS", 0.002)
-    monkeypatch.setattr(controllers, "MIN_RESTART_SECONDS", 0.002)
-    async with managed_node(data_dir, kinds=[TOY, HOOK], cluster=CLUSTER) as api:
+    monkeypatch.setattr(watch, "FALLBACK_SECONDS", 3600)
+    monkeypatch.setattr(jobs, "MIN_RESTART_SECONDS", 0.002)
+    async with managed_node(data_dir, kinds=[TOY, HOOK], cluster=MEMBER_SETTINGS) as api:
         yield api
 
 
 def context_of(api: ManagedNode, metadata: FakeMetadata) -> ControllerContext:
-    return ControllerContext(
-        config=api.services.config,
-        read=api.services.read,
-        metadata=cast(MetadataClient, metadata),
-        proposer=api.services.proposer,
-        cluster=api.services.cluster,
-        keyring=api.keyring,
-        kinds=KIND_CATALOG,
-        is_clock_in_sync=lambda: asyncio.sleep(0, True),
-    )
+    return replace(controller_context(api), metadata=cast(MetadataClient, metadata))
 
 
 @asynccontextmanager
-async def running(api: ManagedNode, *jobs: Controller, **status: Any) -> AsyncIterator[FakeMetadata]:
+async def running(api: ManagedNode, *to_run: Controller, **status: Any) -> AsyncIterator[FakeMetadata]:
     metadata = FakeMetadata(replace(LEADING, **status))
-    task = asyncio.create_task(run_controllers(jobs, context_of(api, metadata)))
-    try:
+    state_watch = StateWatch(metadata, api.services.config.data / "state", WATCH_INTERVAL_SECONDS)
+    context = replace(context_of(api, metadata), state_watch=state_watch)
+    async with aclosing(state_watch), in_background(run_controllers(to_run, context)):
         yield metadata
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
 
 
 async def create(api: ManagedNode, names: str) -> None:
@@ -139,7 +125,7 @@ async def test_standalone_node_runs_controllers_without_a_leader(data_dir: Path)
 
 
 @pytest.mark.parametrize("status", [replace(LEADING, leader="us-1"), replace(LEADING, caught_up=False), None])
-async def test_controller_is_cancelled_when_leadership_is_lost(api: ManagedNode, status: MetadataStatus | None) -> None:
+async def test_controller_is_cancelled_when_leadership_is_lost(api: ManagedNode, status: Leadership | None) -> None:
     job = Job()
     async with running(api, Controller("job", job)) as metadata:
         await until(lambda: job.calls)
@@ -164,9 +150,8 @@ async def test_controller_that_returns_runs_again_only_in_a_new_term(api: Manage
 
 
 async def test_failed_controller_repeats_its_batch_and_does_not_disturb_others(
-    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    api: ManagedNode, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(controllers, "EVENT_BATCH_SIZE", 2)
     await create(api, "abcde")
     job, other = Job(fail_once_at="d"), Job()
     async with running(api, Controller("job", job), Controller("other", other)):
@@ -188,7 +173,7 @@ async def test_restart_delay_doubles_up_to_a_limit(api: ManagedNode, monkeypatch
     async def fail(_: ControllerContext) -> None:
         raise LogUnavailable("no quorum")
 
-    monkeypatch.setattr(controllers, "MIN_RESTART_SECONDS", 10)
+    monkeypatch.setattr(jobs, "MIN_RESTART_SECONDS", 10)
     monkeypatch.setattr(asyncio, "sleep", skip_long_sleeps)
     async with running(api, Controller("job", fail)):
         await until(lambda: len(delays) >= 5)
@@ -211,6 +196,7 @@ async def test_cursor_passes_events_of_other_types_and_an_idle_controller_writes
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(controllers, "IDLE_SAVE_SECONDS", 0)
+    monkeypatch.setattr(watch, "FALLBACK_SECONDS", 0.002)
     job = Job()
     async with running(api, Controller("job", job)) as metadata:
         await api.node.push_image("team/app", "v1")
@@ -266,3 +252,40 @@ async def test_new_cluster_raises_its_version_at_once(data_dir: Path, monkeypatc
     monkeypatch.setattr(upgrade, "FIRST_INTERVAL_SECONDS", 3600)
     async with managed_node(data_dir, cluster_version=INITIAL_CLUSTER_VERSION) as api, running(api, upgrade.CONTROLLER):
         await until(lambda: api.services.state.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION)
+
+
+async def test_controller_with_its_own_cursor_learns_what_it_missed_and_saves_nothing(api: ManagedNode) -> None:
+    await create(api, "abcde")
+    await api.services.proposer.propose(TrimEvents(3, 0))
+    batches = controller_context(api, "job").events(cursor=1, limit=1)
+
+    first = await anext(batches)
+    second = await anext(batches)
+    assert ([*first.missed], first.events[0].resource) == ([2, 3], "Toy/d")
+    assert ([*second.missed], second.events[0].resource) == ([], "Toy/e")
+    assert saved_cursor(api) is None
+
+
+async def test_for_each_keeps_one_call_per_resource(api: ManagedNode) -> None:
+    calls: dict[str, list[str]] = {"changed": [], "failing": [], "steady": []}
+
+    async def run(stored: StoredResource) -> None:
+        calls[stored.name].append("start")
+        try:
+            if stored.name == "failing":
+                raise LogUnavailable("no quorum")
+            await asyncio.Future()
+        finally:
+            await asyncio.sleep(0.01)
+            calls[stored.name].append("stop")
+
+    async with in_background(controller_context(api).for_each(HOOK, run)):
+        await api.apply(*(document("Hook", name, {"url": "x"}) for name in calls))
+        await until(lambda: calls["failing"].count("start") > 1)
+
+        await api.apply(document("Hook", "changed", {"url": "y"}))
+        await until(lambda: calls["changed"] == ["start", "stop", "start"])
+
+        (await api.client.delete("/resources/Hook/changed")).raise_for_status()
+        await until(lambda: calls["changed"] == ["start", "stop"] * 2)
+        assert calls["steady"] == ["start"]

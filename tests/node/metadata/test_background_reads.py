@@ -1,33 +1,40 @@
-"""Long-running background readers are restarted after errors."""
+"""Database readers are reused, and see each new write."""
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 import pytest
 
-from consensus.errors import InvalidPolicy
-from node.metadata import background_reads
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from consensus.errors import StateRejected
+from node.metadata.background_reads import ReaderPool, background_reader
 from tests.support.registries import standalone_replica
-from tests.support.waiting import until
 
 
-async def test_background_work_is_restarted_after_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background_reads, "RETRY_SECONDS", 0.01)
-    starts, restarted = list[int](), asyncio.Event()
+async def test_pool_reuses_a_reader_unless_it_is_busy_or_has_failed(tmp_path: Path) -> None:
+    pool = ReaderPool(tmp_path / "state")
 
-    async def work(reader: BackgroundReader) -> None:
-        starts.append(await reader(lambda txn: txn.applied))
-        if len(starts) == 1:
-            raise InvalidPolicy("the policy was written by a newer version")
-        restarted.set()
-        await asyncio.Event().wait()
+    def connection() -> object:
+        return pool.read(lambda txn: txn.inspect(lambda opened: opened))
 
     async with standalone_replica(tmp_path):
-        running = asyncio.create_task(run_with_reader(tmp_path / "state", work, "a test"))
-        await until(restarted.is_set)
-        running.cancel()
-        await asyncio.wait([running])
-    assert len(starts) == 2
+        first = connection()
+        assert connection() is first
+
+        with pytest.raises(ZeroDivisionError):
+            pool.read(lambda _: 1 / 0)
+        second = connection()
+        assert second is not first
+        assert pool.read(lambda _: connection()) is not second
+        pool.close_idle()
+
+
+async def test_reader_works_once_the_state_exists(tmp_path: Path) -> None:
+    with background_reader(tmp_path / "state") as read:
+        with pytest.raises(StateRejected):
+            await read(lambda txn: txn.applied)
+
+        async with standalone_replica(tmp_path) as (replica, _):
+            for name in ("first", "second"):
+                index = await replica.register(name)
+                assert await read(lambda txn: txn.applied) == index

@@ -203,5 +203,6 @@ nav:
           - decisions/0053-deletion-needs-a-record.md
           - decisions/0054-attachments-are-exempt-by-content.md
           - decisions/0055-the-majoritys-time.md
+          - decisions/0056-processes-wait-on-a-watch.md
           - decisions/0057-a-feature-is-one-package.md
           - decisions/0058-work-follows-changes.md

@@ -27,13 +27,14 @@ from consensus.system import clock
 from consensus.system.directories import remove_file
 from node.cluster.stores import member_stores
 from node.config.schema import Config
+from node.metadata.watch import ANY_WRITE, MEMBERSHIP, StateWatch
 from node.runtime.identity import ADOPT_STORE_FILE, STORE_REFUSAL_FILE
 from node.storage.base import NodeStore, StoreRecord
 from node.storage.protection import protect_blobs
 from node.telemetry import metrics
 from replication.stores import StoreError
 
-POLL_SECONDS = 0.2
+POLL_SECONDS = 0.2  # The pause between checks of the files that adopt or refuse a store, while it is refused.
 INSPECT_SECONDS = 3.0  # The pause between reads of the store, which may cost money.
 RECHECK_SECONDS = 300.0  # The pause between checks that no other cluster has taken over an accepted store.
 UNCONFIRMED = "this node has not confirmed yet that its blob store belongs to this cluster"
@@ -114,16 +115,16 @@ class StoreGuard:
         except StoreError as error:
             log.warning("store_check_failed", extra={"reason": str(error)})
 
-    async def wait(self, stopping: asyncio.Event, on_check: Callable[[], None] = lambda: None) -> bool:
-        """Wait until the store is accepted. Return False if `stopping` is set first."""
-        while not stopping.is_set():
+    async def wait(self, watch: StateWatch, on_check: Callable[[], None] = lambda: None) -> None:
+        """Wait until the store is accepted."""
+        changes = watch.subscribe(ANY_WRITE)
+        while True:
             await self.inspect()
             is_accepted = not self.refusal()
             on_check()
             if is_accepted:
-                return True
-            await asyncio.sleep(POLL_SECONDS)
-        return False
+                return
+            await changes.wait(INSPECT_SECONDS)
 
     async def watch(self) -> None:
         """Keep `refusal` up to date until cancelled. This includes a refusal that another process reports."""
@@ -145,11 +146,16 @@ class StoreGuard:
                 log.critical("store_refused", extra={"reason": self._reported})
                 file.write_text(self._reported, "utf-8")
 
-    async def hold(self) -> None:
+    async def hold(self, watch: StateWatch) -> None:
         """Keep this cluster recorded as the owner of the accepted store, and return if another cluster owns it."""
         if not self._config.cluster.members:
             self.is_bound.set()
             await asyncio.Future()
+
+        changes = watch.subscribe(MEMBERSHIP)
+        while self._read_log().cluster is None:
+            await changes.wait()
+
         while not self.refusal():
             try:
                 pause_seconds = await self._bind()
@@ -162,7 +168,7 @@ class StoreGuard:
         """Write the record `OWNER`, or end the acceptance. Return the seconds until the next check."""
         cluster = self._read_log().cluster
         if cluster is None:
-            return POLL_SECONDS
+            return INSPECT_SECONDS
         previous = await self._read_owner()
         is_adopted = (self._config.data / ADOPT_STORE_FILE).exists()
         if self._is_another_cluster(previous, cluster) and not is_adopted:

@@ -27,4 +27,4 @@ async def report_certificate_expiry(listen: ListenConfig) -> None:
 def _read_expiry(listen: ListenConfig) -> float:
     load_tls_context(listen)
     chain = x509.load_pem_x509_certificates(Path(listen.tls_certificate).read_bytes())
-    return min(each.not_valid_after_utc for each in chain).timestamp()
+    return min(certificate.not_valid_after_utc for certificate in chain).timestamp()

@@ -1,4 +1,4 @@
-"""The entry point of the maintenance process, which runs a node's background jobs and the leader's controllers.
+"""The entry point of the maintenance process, which runs a node's controllers.
 
 No request waits for this process, so it runs at a lower priority than those that serve clients. However it exits, it
 resumes from what is in the log and the store.
@@ -11,57 +11,53 @@ import logging
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from dataclasses import replace
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import uvloop
 
-from consensus.errors import LogUnavailable
-from consensus.state.cluster import get_membership
+from consensus.system.tasks import task_group
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
 from node.cluster.membership import MemberView, open_member_view
-from node.cluster.store_owner import StoreGuard
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import CONTROLLERS, KIND_CATALOG
-from node.features.operations.regions.controller import hand_over
+from node.maintenance.bucket_cleanup import clean_up_bucket
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
-from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
-from node.management.controllers import create_context, run_controllers
-from node.metadata.background_reads import BackgroundReader, run_with_reader
+from node.maintenance.upload_purge import run_upload_purge
+from node.management.controllers import Controller, ControllerContext, create_context, run_controllers
+from node.metadata.background_reads import background_reader
+from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
+from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
-from node.storage.filesystem import FilesystemStore
 from node.telemetry.audit import open_auditor
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
-from replication.stores import StoreError, UploadStore
+from replication.stores import StoreError
 
 if TYPE_CHECKING:
     from replication.peers.client import PeerClient
 
 NICENESS = 5  # Added to the node's niceness. Not higher, because the process holds directory locks that pushes need.
-HAND_OVER_SECONDS = 3.0  # The pause between checks whether a member leads without a store.
 
-Work = Callable[[], Awaitable[None]]
 
 log = logging.getLogger("node.maintenance")
 
 
 async def serve(launch: ProcessSpec) -> None:
-    """Run the maintenance jobs until SIGTERM.
+    """Run the controllers until SIGTERM.
 
     Raises:
         StoreError: the store cannot be opened.
@@ -74,148 +70,110 @@ async def serve(launch: ProcessSpec) -> None:
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):
         return
+
     await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(launch.name, config))
         blobs = await open_store(config, identity, stack)
-        uploads = await asyncio.to_thread(open_uploads, launch, blobs)
-        metadata = MetadataClient(launch.metadata_socket)
-        stack.push_async_callback(metadata.close)
-        work: dict[str, Work] = {"upload purge": partial(run_upload_purge, uploads, config)}
-        work["certificate expiry"] = partial(report_certificate_expiry, config.listen)
-        guard = StoreGuard(config, blobs)
-        node_jobs, store_jobs = _metadata_jobs(launch, blobs, uploads, metadata, stack, guard=guard)
-        work["store maintenance"] = partial(_run_while_owned, config, blobs, guard, store_jobs, stopping)
-        await _start_jobs(work | node_jobs, stack)
+        others = open_member_view(config, stack)
+        peers = _open_peer_client(config, others, stack)
+        clocks = ClockSkewCheck(peers, others)
+        cluster = ClusterClient(_open_this_member(launch, blobs, others, stack), others, peers)
+        context = await _open_context(launch, blobs, cluster, clocks, stack)
+
+        controllers = [*_node_controllers(launch, clocks), *CONTROLLERS]
         launch.report_ready()
-        await stopping.wait()
+        await unless_stopped(_run_controllers(controllers, context), stopping)
     log.info("maintenance_stopped")
 
 
-async def _run_while_owned(
-    config: Config, blobs: NodeStore, guard: StoreGuard, jobs: dict[str, Work], stopping: asyncio.Event
-) -> None:
-    """Run the jobs that need the store whenever it belongs to this cluster."""
-    while await guard.wait(stopping, guard.report):
-        async with AsyncExitStack() as stack:
-            await _start_jobs(jobs, stack)
-            stack.callback(_start_store_maintenance(config, blobs))
-            log.info("maintenance_started")
-            await guard.hold()
-
-
-async def avoid_leading_without_store(
-    guard: StoreGuard, cluster: ClusterClient, metadata: MetadataClient, read: BackgroundReader
-) -> None:
-    """Hand the leadership over whenever this member may not use its store, because it then runs no controllers."""
-    member = cluster.this_member.member
-    while True:
-        await asyncio.sleep(HAND_OVER_SECONDS)
-        with suppress(LogUnavailable):
-            if guard.refusal() and (await metadata.status()).leader == member:
-                membership = await read(get_membership)
-                voters = membership.voters if membership else ()
-                successors = [voter.name for voter in voters if voter.name != member and not voter.leaving]
-                await hand_over(cluster, metadata, successors)
-
-
-async def _start_jobs(jobs: dict[str, Work], stack: AsyncExitStack) -> None:
-    for purpose, job in jobs.items():
-        await stack.enter_async_context(_in_background(run_with_restarts(job, purpose)))
-
-
-def _metadata_jobs(
-    launch: ProcessSpec,
-    blobs: NodeStore,
-    uploads: UploadStore,
-    metadata: MetadataClient,
-    stack: AsyncExitStack,
-    *,
-    guard: StoreGuard,
-) -> tuple[dict[str, Work], dict[str, Work]]:
-    """Return the jobs that start at once and those that need the store, keyed by the purpose that is shown in logs."""
-    config = launch.config
-    state = launch.config.data / "state"
-    others = open_member_view(config, stack)
-    peers, replicator = _open_clients(launch, others, stack)
-    this_member = ThisMember(
-        config.node.name, config.node.region, state=state, blobs=blobs, replicator=replicator, others=others
-    )
-    cluster = ClusterClient(this_member, others, peers)
-    clocks = ClockSkewCheck(peers, others)
-    audit = stack.enter_context(open_auditor(config, launch.name))
-    state_watch = StateWatch(metadata, state)
-    stack.push_async_callback(state_watch.aclose)
-
-    async def control(read: BackgroundReader) -> None:
-        context = create_context(
-            config,
-            read=read,
-            metadata=metadata,
-            state_watch=state_watch,
-            cluster=cluster,
-            blobs=blobs,
-            uploads=uploads,
-            is_clock_in_sync=clocks.is_in_sync,
-            started_ms=launch.started_ms,
-            inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
-            kinds=KIND_CATALOG,
-            audit=audit,
-        )
-        await run_controllers(CONTROLLERS, replace(context, store_guard=guard))
-
-    jobs: dict[str, Work] = {}
-    store_jobs: dict[str, Work] = {
-        "controllers": partial(run_with_reader, state, control, "controllers"),
-    }
-    if config.cluster.members:
-        jobs["clock comparison"] = partial(clocks.publish_majority_time, MajorityTimeFile(Path(launch.runtime)))
-        avoid_leading = partial(avoid_leading_without_store, guard, cluster, metadata)
-        jobs["leadership check"] = partial(run_with_reader, state, avoid_leading, "leadership check")
-    return jobs, store_jobs
-
-
-def _open_clients(
-    launch: ProcessSpec, others: MemberView, stack: AsyncExitStack
-) -> tuple[PeerClient | None, ReplicatorClient | None]:
-    """Open the clients of the other members and of the replicator. A standalone node has neither."""
-    if not launch.config.cluster.members:
-        return None, None
+def _open_peer_client(config: Config, others: MemberView, stack: AsyncExitStack) -> PeerClient | None:
+    if not config.cluster.members:
+        return None
     from node.cluster.peer_client import create_peer_client  # Only cluster members load the peer client.
 
-    peers = create_peer_client(launch.config, others)
+    peers = create_peer_client(config, others)
     stack.push_async_callback(peers.close)
-    # Residency enforcement learns the regions of the other members from the replicator.
-    replicator = ReplicatorClient(launch.replicator_socket)
-    stack.push_async_callback(replicator.close)
-    return peers, replicator
+    return peers
 
 
-def _start_store_maintenance(config: Config, blobs: NodeStore) -> Callable[[], None]:
-    """Start cleaning up the bucket, and return a function that stops it."""
-    if isinstance(blobs, FilesystemStore):
-        return lambda: None
-    from node.storage.s3.cleanup import MIN_AGE_SECONDS, BucketCleanup, run_cleanup_loop
-    from node.storage.s3.store import S3Store
+def _open_this_member(launch: ProcessSpec, blobs: NodeStore, others: MemberView, stack: AsyncExitStack) -> ThisMember:
+    config = launch.config
+    replicator = None
+    if config.cluster.members:
+        replicator = ReplicatorClient(launch.replicator_socket)
+        stack.push_async_callback(replicator.close)
 
-    assert isinstance(blobs, S3Store)
-    cleanup = BucketCleanup(blobs.s3, max(MIN_AGE_SECONDS, 2 * config.limits.upload_idle_seconds))
-    cleanup_future = blobs.s3.submit(run_cleanup_loop(cleanup, blobs.lease))
+    return ThisMember(
+        config.node.name,
+        config.node.region,
+        state=config.data / "state",
+        blobs=blobs,
+        replicator=replicator,
+        others=others,
+    )
 
-    def stop() -> None:
-        cleanup_future.cancel()
 
-    return stop
+async def _open_context(
+    launch: ProcessSpec, blobs: NodeStore, cluster: ClusterClient, clocks: ClockSkewCheck, stack: AsyncExitStack
+) -> ControllerContext:
+    config = launch.config
+    state_dir = config.data / "state"
+    metadata = MetadataClient(launch.metadata_socket)
+    stack.push_async_callback(metadata.close)
+    state_watch = StateWatch(metadata, state_dir)
+    stack.push_async_callback(state_watch.aclose)
+
+    return create_context(
+        config,
+        read=stack.enter_context(background_reader(state_dir)),
+        metadata=metadata,
+        state_watch=state_watch,
+        cluster=cluster,
+        blobs=blobs,
+        uploads=await asyncio.to_thread(open_uploads, launch, blobs),
+        is_clock_in_sync=clocks.is_in_sync,
+        started_ms=launch.started_ms,
+        inventory=inventory_file(config, launch.incarnation) if config.cluster.members else None,
+        kinds=KIND_CATALOG,
+        audit=stack.enter_context(open_auditor(config, launch.name)),
+    )
 
 
-@asynccontextmanager
-async def _in_background(work: Awaitable[None]) -> AsyncIterator[None]:
-    task = asyncio.ensure_future(work)
-    try:
-        yield
-    finally:
-        task.cancel()
-        await asyncio.wait([task])
+def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Controller]:
+    """Return the controllers that belong to no feature."""
+    config = launch.config
+    always = partial(Controller, on_every_member=True, needs_store=False)
+    controllers = [
+        always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),
+        always("certificate-expiry", lambda _: report_certificate_expiry(config.listen)),
+    ]
+    if config.cluster.members:
+        time_file = MajorityTimeFile(Path(launch.runtime))
+        controllers.append(always("clock-comparison", lambda _: clocks.publish_majority_time(time_file)))
+    if config.s3.bucket:
+        controllers.append(Controller("bucket-cleanup", clean_up_bucket, on_every_member=True))
+    return controllers
+
+
+async def _run_controllers(controllers: Sequence[Controller], context: ControllerContext) -> None:
+    with_store = [controller for controller in controllers if controller.needs_store]
+    without_store = [controller for controller in controllers if not controller.needs_store]
+    async with task_group() as group:
+        group.create_task(run_controllers(without_store, context))
+        await run_with_restarts("store-owner", partial(_run_while_owned, with_store, context))
+
+
+async def _run_while_owned(controllers: Sequence[Controller], context: ControllerContext) -> None:
+    """Run controllers whenever the store belongs to this cluster."""
+    guard = context.store_guard
+    while True:
+        await guard.wait(context.state_watch, guard.report)
+        async with task_group() as group:
+            running = group.create_task(run_controllers(controllers, context))
+            log.info("maintenance_started")
+            await guard.hold(context.state_watch)
+            running.cancel()
 
 
 def main(launch: ProcessSpec) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
-from collections.abc import Awaitable, Callable
 
 from consensus.system import clock, disk
 from consensus.system.clock import ClockJumps
@@ -13,47 +12,37 @@ from node.config.schema import Config, LimitsConfig
 from node.telemetry import metrics
 from replication.stores import StoreError, UploadStore
 
-POLL_SECONDS = 5.0
+GAUGE_SECONDS = 5.0  # The interval between updates of the gauges.
 MAX_PURGE_INTERVAL_SECONDS = 60.0
-RESTART_DELAY_SECONDS = 60.0
 IDLE_SECONDS_AT_LIMIT = 600.0  # The longest that an idle upload is kept when it prevents new uploads from starting.
 
 log = logging.getLogger(__name__)
 
 
-async def run_with_restarts(work: Callable[[], Awaitable[None]], purpose: str) -> None:
-    """Run `work` until it returns, restarting it after any exception.
-
-    Nothing awaits this task, so unexpected errors are logged here.
-    """
-    while True:
-        try:
-            return await work()
-        except Exception as error:
-            log.critical("background_task_failed", extra={"purpose": purpose, "reason": repr(error)}, exc_info=error)
-        await asyncio.sleep(RESTART_DELAY_SECONDS)
-
-
 async def run_upload_purge(uploads: UploadStore, config: Config) -> None:
     """Purge idle uploads and update the gauges until cancelled. Disk errors are logged and retried."""
-    limits = config.limits
-    idle_seconds = limits.upload_idle_seconds
-    interval_seconds = min(MAX_PURGE_INTERVAL_SECONDS, idle_seconds / 4)
+    interval_seconds = min(MAX_PURGE_INTERVAL_SECONDS, config.limits.upload_idle_seconds / 4)
     purged_at = clock.monotonic()
     jumps = ClockJumps()
     while True:
         try:
             if clock.monotonic() - purged_at >= interval_seconds:
                 purged_at = clock.monotonic()
-                if purged := await _purge(uploads, limits, jumps.steady_seconds()):
+                if purged := await _purge(uploads, config.limits, jumps.steady_seconds()):
                     log.info("uploads_expired", extra={"uploads": purged})
-            metrics.metrics().uploads.set((await uploads.count()).total())
-            metrics.metrics().free_bytes.set(disk.free_bytes(config.data))
-            metrics.metrics().size_bytes.set(shutil.disk_usage(config.data).total)
-            metrics.metrics().min_free_bytes.set(config.storage.min_free_bytes)
+            await _update_gauges(uploads, config)
         except (StoreError, OSError) as error:
             log.warning("maintenance_failed", extra={"reason": str(error)})
-        await asyncio.sleep(min(POLL_SECONDS, interval_seconds))
+        await asyncio.sleep(min(GAUGE_SECONDS, interval_seconds))
+
+
+async def _update_gauges(uploads: UploadStore, config: Config) -> None:
+    uploads_by_owner = await uploads.count()
+    gauges = metrics.metrics()
+    gauges.uploads.set(uploads_by_owner.total())
+    gauges.free_bytes.set(disk.free_bytes(config.data))
+    gauges.size_bytes.set(shutil.disk_usage(config.data).total)
+    gauges.min_free_bytes.set(config.storage.min_free_bytes)
 
 
 async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: float) -> int:
@@ -66,10 +55,12 @@ async def _purge(uploads: UploadStore, limits: LimitsConfig, steady_seconds: flo
     count = await uploads.count()
     owners_at_limit = [owner for owner, open_uploads in count.items() if open_uploads >= limits.uploads_per_client]
     if count.total() >= limits.uploads:
-        owners_at_limit = [""]
+        owners_at_limit = [""]  # This selects all owners.
+
     purged = 0
     if steady_seconds >= idle_seconds:
         purged += await uploads.remove_expired(idle_seconds)
+
     seconds_at_limit = min(idle_seconds, IDLE_SECONDS_AT_LIMIT)
     if steady_seconds >= seconds_at_limit:
         for owner in owners_at_limit:

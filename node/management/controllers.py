@@ -1,8 +1,8 @@
-"""Controllers: background jobs that run on one member at a time.
+"""Controllers: the background jobs of the maintenance process.
 
-The leader's maintenance process runs every controller, and cancels them when the member loses the leadership. The new
-leader then starts them afresh. A deposed leader may notice late, so work must be idempotent, and a command must restate
-the condition on which it relied.
+By default, a controller runs only on the leader, and is cancelled when the member loses the leadership. The new leader
+then starts it afresh. A deposed leader may notice late, so work must be idempotent, and a command must restate the
+condition on which it relied.
 """
 
 from __future__ import annotations
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
     from node.storage.base import NodeStore
     from replication.stores import UploadStore
 
-POLL_SECONDS = 0.25  # The interval between checks of the leadership, and between checks for new events.
 EVENT_BATCH_SIZE = 100
 IDLE_SAVE_SECONDS = 5.0  # The shortest interval between saves of a cursor that has only passed other events.
 

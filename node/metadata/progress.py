@@ -9,7 +9,7 @@ HEARTBEAT_SECONDS = 2.0  # The server responds after this time even without a ch
 
 
 @dataclass(frozen=True, slots=True)
-class Leadership:
+class LeaderStatus:
     """The current term, its leader if that is known, and whether this member has applied all acknowledged writes.
 
     The default values describe a metadata server that does not respond.
@@ -25,7 +25,7 @@ class Progress:
     """The index of the last log entry that readers can see, and the leadership."""
 
     applied: int
-    leadership: Leadership
+    leadership: LeaderStatus
 
 
 class ProgressSource(Protocol):

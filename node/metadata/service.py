@@ -20,7 +20,7 @@ from consensus.state.codec import command_name
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
-from node.metadata.progress import HEARTBEAT_SECONDS, Leadership, Progress
+from node.metadata.progress import HEARTBEAT_SECONDS, LeaderStatus, Progress
 from node.metadata.quorum_health import QuorumHealth
 from node.telemetry import metrics
 
@@ -144,7 +144,7 @@ class MetadataService:
         self._coalescer = Coalescer(self._sync_once, max_concurrent=_MAX_CONCURRENT_SYNCS)
         self._confirmed_at = float("-inf")
         self._health = QuorumHealth()
-        self._progress_waiters: dict[asyncio.Timeout, Leadership] = {}  # With the leadership that each has seen.
+        self._progress_waiters: dict[asyncio.Timeout, LeaderStatus] = {}  # With the leadership that each has seen.
         self._is_stopping = False
         self._last_logged: tuple[bool, str | None] | None = None  # The last logged (caught up, leader) pair.
 
@@ -253,9 +253,9 @@ class MetadataService:
             await asyncio.wait(tasks)
             await self._coalescer.close()
 
-    def _leadership(self) -> Leadership:
+    def _leadership(self) -> LeaderStatus:
         status = self._replica.status
-        return Leadership(status.term, status.leader, self.caught_up)
+        return LeaderStatus(status.term, status.leader, self.caught_up)
 
     def _progress(self) -> Progress:
         return Progress(self.applied, self._leadership())

@@ -22,7 +22,7 @@ from consensus.state.events import latest_cursor
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock, tracing
 from node.metadata.background_reads import BackgroundReader
-from node.metadata.progress import Leadership, Progress, ProgressSource
+from node.metadata.progress import LeaderStatus, Progress, ProgressSource
 
 FALLBACK_SECONDS = 30.0  # No wait is longer. This limits the effect of a missing topic or a jump of the clock.
 BACKGROUND_INTERVAL_SECONDS = 0.2
@@ -69,7 +69,7 @@ class StateWatch:
     def __init__(
         self, source: ProgressSource, state_dir: Path, interval_seconds: float = BACKGROUND_INTERVAL_SECONDS
     ) -> None:
-        self.leadership = Leadership()
+        self.leadership = LeaderStatus()
         self.interval_seconds = interval_seconds
         self._source = source
         self._state_dir = state_dir
@@ -162,13 +162,13 @@ class StateWatch:
             # A server that fails may have applied entries that it did not report.
             if progress is None or progress != seen:
                 seen = progress
-                self._set_leadership(progress.leadership if progress else Leadership())
+                self._set_leadership(progress.leadership if progress else LeaderStatus())
                 self._wake_changed(self._waiting)
                 await asyncio.sleep(self.interval_seconds)
 
         self._close_reader()  # An unused reader would keep a replaced database on the disk.
 
-    def _set_leadership(self, leadership: Leadership) -> None:
+    def _set_leadership(self, leadership: LeaderStatus) -> None:
         if leadership != self.leadership:
             self.leadership = leadership
             self._leadership_changes += 1

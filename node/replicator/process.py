@@ -41,7 +41,7 @@ from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, serve_replicator
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
-from node.runtime.service import background
+from node.runtime.service import background, unless_stopped
 from node.storage.base import NodeStore
 from node.storage.downloads import DOWNLOADS_DIRECTORY, UPLOAD_PREFETCH_DIRECTORY, FilesystemDownloads
 from node.storage.factory import open_store, wait_until_initialized
@@ -254,13 +254,22 @@ async def serve(spec: ProcessSpec) -> None:
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(spec.name, config))
         blobs = await open_store(config, identity, stack)
-        if not await StoreGuard(config, blobs).wait(stopping):
+        if not await unless_stopped(_wait_for_store(spec, blobs), stopping):
             return
         await stack.enter_async_context(run_replicator(spec, blobs, stopping.set))
         spec.report_ready()
         log.info("replicator_serving")
         await stopping.wait()
     log.info("replicator_stopped")
+
+
+async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:
+    metadata = MetadataClient(spec.metadata_socket)
+    try:
+        async with aclosing(StateWatch(metadata, spec.config.data / "state")) as watch:
+            await StoreGuard(spec.config, blobs).wait(watch)
+    finally:
+        await metadata.close()
 
 
 def main(spec: ProcessSpec) -> None:

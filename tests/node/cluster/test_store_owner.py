@@ -21,13 +21,16 @@ from node.cluster import store_owner
 from node.cluster.client import UnreachableMember
 from node.cluster.store_owner import FOREIGN, StoreGuard, StoreOwner
 from node.config.schema import ClusterConfig, Config, NodeConfig
+from node.features.operations.regions import controller as regions
 from node.features.operations.regions.report import MemberHealth
 from node.maintenance import process as maintenance
+from node.management.controllers import Controller, create_context
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.process import open_replica
 from node.runtime.identity import ADOPT_STORE_FILE, IdentityError
 from node.storage.base import StoreRecord
 from node.storage.filesystem import FilesystemStore
+from tests.support.controllers import in_background
 from tests.support.waiting import until
 
 CLUSTER_ID = "c" * 32
@@ -48,6 +51,11 @@ def restored_cluster(directory: Path, *names: str) -> Config:
         state.apply([Entry(2, Membership(CLUSTER_ID, 1, members).encode(), is_membership=True)])
     cluster = ClusterConfig(id=CLUSTER_ID, members=(f"{names[0]}=localhost:1",))
     return Config(node=NodeConfig(name=names[0], data_dir=str(directory)), cluster=cluster)
+
+
+def timer_only_watch() -> Mock:
+    """Return a watch for a state that no metadata server changes."""
+    return Mock(subscribe=lambda *_: Mock(wait=asyncio.sleep), until_state_exists=AsyncMock())
 
 
 async def test_configured_id_does_not_open_the_store_of_another_cluster(store: FilesystemStore, tmp_path: Path) -> None:
@@ -73,17 +81,17 @@ async def test_only_one_cluster_keeps_a_new_store(
 
     async with asyncio.TaskGroup() as group:
         watching = group.create_task(gateway.watch())
-        first_holds = group.create_task(first.hold())
+        first_holds = group.create_task(first.hold(timer_only_watch()))
         await first.is_bound.wait()
-        await second.hold()
+        await second.hold(timer_only_watch())
         second.report()
         assert not second.is_bound.is_set()
         await until(lambda: gateway.refusal() == FOREIGN)
         assert not first.refusal()
 
         (config.data / ADOPT_STORE_FILE).touch()
-        assert await second.wait(asyncio.Event(), second.report)
-        second_holds = group.create_task(second.hold())
+        await second.wait(timer_only_watch(), second.report)
+        second_holds = group.create_task(second.hold(timer_only_watch()))
         await first_holds
         assert first.refusal() == FOREIGN
         await until(lambda: not gateway.refusal())
@@ -92,16 +100,25 @@ async def test_only_one_cluster_keeps_a_new_store(
 
 
 async def test_leader_without_a_store_hands_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "HAND_OVER_SECONDS", 0.01)
+    monkeypatch.setattr(regions, "STORE_CHECK_SECONDS", 0.01)
     config = restored_cluster(tmp_path / "ap", "ap", "eu", "us")
     replies = {"eu": Mock(UnreachableMember), "us": Mock(MemberHealth, member="us", caught_up=True)}
     cluster = Mock(this_member=Mock(member="ap"), call=AsyncMock(side_effect=lambda name, *_: replies[name]))
-    metadata = AsyncMock(status=AsyncMock(return_value=Mock(leader="ap")))
+    metadata = AsyncMock()
     guard = Mock(refusal=Mock(return_value=""))
     with closing(StateReader(config.data / "state")) as reader:
         async with asyncio.TaskGroup() as group:
             read = StandaloneConsistency(reader).read
-            task = group.create_task(maintenance.avoid_leading_without_store(guard, cluster, metadata, read))
+            context = Mock(
+                store_guard=guard,
+                cluster=cluster,
+                metadata=metadata,
+                read=read,
+                leading_term=1,
+                watch=timer_only_watch().subscribe,
+            )
+            context.config = msgspec.structs.replace(config, node=NodeConfig(name="ap"))
+            task = group.create_task(regions.avoid_leading_without_store(context))
             await until(lambda: guard.refusal.call_count > 2)
             assert not metadata.move_leader.called
             guard.refusal.return_value = FOREIGN
@@ -133,10 +150,22 @@ async def test_jobs_stop_when_another_cluster_takes_the_store(
 ) -> None:
     monkeypatch.setattr(store_owner, "RECHECK_SECONDS", 0.01)
     config = restored_cluster(tmp_path / "first", "first")
-    guard = StoreGuard(config, store)
+    context = create_context(
+        config,
+        read=Mock(),
+        metadata=Mock(),
+        state_watch=timer_only_watch(),
+        cluster=Mock(),
+        blobs=store,
+        uploads=Mock(),
+        kinds=Mock(),
+        is_clock_in_sync=Mock(),
+        started_ms=0,
+    )
+    guard = context.store_guard
     cancelled = asyncio.Event()
 
-    async def job() -> None:
+    async def job(_: object) -> None:
         await guard.is_bound.wait()
         owner = StoreOwner(CLUSTER_ID, frozenset({"id of second"}))
         try:
@@ -145,5 +174,6 @@ async def test_jobs_stop_when_another_cluster_takes_the_store(
         finally:
             cancelled.set()
 
-    await maintenance._run_while_owned(config, store, guard, {"job": job}, stopping=cancelled)
+    async with in_background(maintenance._run_while_owned([Controller("job", job, on_every_member=True)], context)):
+        await cancelled.wait()
     assert guard.refusal() == FOREIGN

@@ -10,7 +10,8 @@ import pytest
 from consensus.model.names import StoreId
 from node.config.schema import Config, LimitsConfig, NodeConfig
 from node.maintenance import upload_purge
-from node.maintenance.upload_purge import run_upload_purge, run_with_restarts
+from node.maintenance.upload_purge import run_upload_purge
+from node.metadata import jobs
 from node.telemetry import metrics
 from tests.support.storage.memory_store import MemoryStore, MemoryUploads
 from tests.support.waiting import until
@@ -70,12 +71,12 @@ async def test_disk_errors_are_logged_and_retried(tmp_path: Path, caplog: pytest
 async def test_background_task_is_restarted_until_it_returns(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(upload_purge, "RESTART_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(jobs, "MIN_RESTART_SECONDS", 0.0)
     errors = [KeyError("Initiated"), ValueError("no date")]
 
     async def work() -> None:
         if errors:
             raise errors.pop()
 
-    await run_with_restarts(work, "a test")
-    assert caplog.text.count("background_task_failed") == 2
+    await jobs.run_with_restarts("test", work)
+    assert caplog.text.count("controller_failed") == 2

@@ -20,7 +20,7 @@ from node.features.operations.members import upgrade
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
 from node.metadata import jobs, watch
-from node.metadata.progress import Leadership, Progress
+from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from tests.support.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
@@ -28,14 +28,14 @@ from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
 from tests.support.waiting import until
 
-LEADING = Leadership(term=1, leader="eu-1", caught_up=True)
+LEADING = LeaderStatus(term=1, leader="eu-1", caught_up=True)
 
 
 @dataclass
 class FakeMetadata:
     """A metadata server that always reports progress. It does not respond while `current` is None."""
 
-    current: Leadership | None = LEADING
+    current: LeaderStatus | None = LEADING
     polls: int = 0
     syncs: int = 0
 
@@ -125,7 +125,7 @@ async def test_standalone_node_runs_controllers_without_a_leader(data_dir: Path)
 
 
 @pytest.mark.parametrize("status", [replace(LEADING, leader="us-1"), replace(LEADING, caught_up=False), None])
-async def test_controller_is_cancelled_when_leadership_is_lost(api: ManagedNode, status: Leadership | None) -> None:
+async def test_controller_is_cancelled_when_leadership_is_lost(api: ManagedNode, status: LeaderStatus | None) -> None:
     job = Job()
     async with running(api, Controller("job", job)) as metadata:
         await until(lambda: job.calls)

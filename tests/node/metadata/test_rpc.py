@@ -31,7 +31,7 @@ from consensus.state.commands import (
 )
 from consensus.state.machine import StateMachine
 from node.metadata import rpc
-from node.metadata.progress import Leadership, Progress
+from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.rpc import MetadataClient, MetadataStatus, serve_metadata
 from node.metadata.service import MetadataService
 from node.runtime.ipc import MAX_MESSAGE_BYTES, IpcClient
@@ -76,7 +76,7 @@ class FakeBackend:
         return 42
 
     async def next_progress(self, seen: Progress | None) -> Progress:
-        return Progress(self.applied, Leadership())
+        return Progress(self.applied, LeaderStatus())
 
     async def wait_stable(self, index: int) -> None:
         pass

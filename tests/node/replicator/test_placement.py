@@ -19,7 +19,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from node.metadata.progress import Leadership, Progress
+from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.watch import StateWatch
 from node.replicator import placement
 from node.replicator.placement import PlacementController
@@ -289,7 +289,7 @@ async def test_bandwidth_limits_update_while_store_hangs(us: RegionNode) -> None
     with closing(HangingStore.at(us.directory / "away", store_id=us.store.store_id, min_free_bytes=0)) as store:
         region = RegionNode(us.node, store, us.directory)
         server = AsyncMock()
-        server.next_progress.side_effect = (Progress(applied, Leadership()) for applied in itertools.count())
+        server.next_progress.side_effect = (Progress(applied, LeaderStatus()) for applied in itertools.count())
         watch = StateWatch(server, us.directory / "state")
         running = asyncio.create_task(region.controller.run(lambda: None, watch))
         await until(lambda: server.next_progress.called)

@@ -1,4 +1,4 @@
-"""The controllers that keep the leadership out of drained regions, delete ended drains, and set the gauge."""
+"""The controllers that move the leadership away from unfit members, delete ended drains, and set the gauge."""
 
 from __future__ import annotations
 
@@ -18,9 +18,10 @@ from node.features.operations.regions.metrics import REGION_DRAINED
 from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.rpc import MetadataClient
-from node.metadata.watch import MEMBERSHIP
+from node.metadata.watch import LEADERSHIP, MEMBERSHIP
 
 HAND_OVER_SECONDS = 0.5  # The pause between attempts to move the leadership.
+STORE_CHECK_SECONDS = 3.0  # The pause between checks whether the leader may use its store.
 
 
 async def maintain_drains(context: ControllerContext) -> None:
@@ -45,6 +46,23 @@ async def report_drain(context: ControllerContext) -> None:
         drains = await context.read(active_drains)
         REGION_DRAINED.set(context.config.node.region in drains)
         await changes.wait(_seconds_until_first_end(drains))
+
+
+async def avoid_leading_without_store(context: ControllerContext) -> None:
+    """Hand the leadership over if the leader may not use its store, because it then runs no other controller."""
+    changes = context.watch(LEADERSHIP)
+    while context.config.cluster.members:
+        term = context.leading_term
+        await changes.wait(STORE_CHECK_SECONDS if term else math.inf)
+
+        # A new leader gets one interval in which to confirm its store.
+        has_kept_leading = term is not None and term == context.leading_term
+        if has_kept_leading and context.store_guard.refusal():
+            membership = await context.read(get_membership)
+            voters = membership.voters if membership else ()
+            staying = [voter.name for voter in voters if not voter.leaving]
+            successors = [name for name in staying if name != context.config.node.name]
+            await hand_over(context.cluster, context.metadata, successors)
 
 
 def _seconds_until_first_end(drains: dict[str, Drain]) -> float:
@@ -82,3 +100,4 @@ def _delete_ended(txn: ReadTxn) -> WriteResources | None:
 
 CONTROLLER = Controller("drain", maintain_drains)
 REPORTER = Controller("drain-report", report_drain, on_every_member=True)
+STORE_CHECK = Controller("leader-store", avoid_leading_without_store, on_every_member=True, needs_store=False)

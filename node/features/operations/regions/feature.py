@@ -9,7 +9,7 @@ def _server_parts() -> ServerParts:
     from node.resources.kinds import InternalKind
 
     return ServerParts(
-        controllers=(controller.CONTROLLER, controller.REPORTER),
+        controllers=(controller.CONTROLLER, controller.REPORTER, controller.STORE_CHECK),
         operations=(api.list_regions, api.drain_region, api.get_drain, api.undrain_region),
         metrics=metrics.METRICS,
         peer_calls=(report.member_health,),

@@ -30,7 +30,7 @@ from node.metadata.process import open_replica
 from node.runtime.identity import ADOPT_STORE_FILE, IdentityError
 from node.storage.base import StoreRecord
 from node.storage.filesystem import FilesystemStore
-from tests.support.controllers import in_background
+from tests.support.gateway.controllers import in_background
 from tests.support.waiting import until
 
 CLUSTER_ID = "c" * 32

@@ -25,7 +25,7 @@ from node.features.placement.gc.controller import _expire_manifests, _mark, _swe
 from node.maintenance import clock_skew, upload_purge
 from node.storage.upload_session import discard
 from tests.support.access import advance_wall_clock, secured_node
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log

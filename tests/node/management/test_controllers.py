@@ -23,7 +23,7 @@ from node.metadata import jobs, watch
 from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
-from tests.support.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
+from tests.support.gateway.controllers import MEMBER_SETTINGS, WATCH_INTERVAL_SECONDS, controller_context, in_background
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.toy_kinds import HOOK, NEXT_VERSION, TOY, Hook, raise_to_next_version
 from tests.support.waiting import until

@@ -17,7 +17,7 @@ from consensus.state.view import ReadTxn
 from node.features.loaded import CONTROLLERS
 from node.metadata import watch
 from node.metadata.watch import FALLBACK_SECONDS, Subscription
-from tests.support.controllers import MEMBER_SETTINGS, controller_context, in_background
+from tests.support.gateway.controllers import MEMBER_SETTINGS, controller_context, in_background
 from tests.support.management import managed_node
 
 SHORT_SECONDS = 0.005

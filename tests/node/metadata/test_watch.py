@@ -18,7 +18,7 @@ from consensus.system import clock
 from node.management.events import EventsOfType
 from node.metadata.progress import Progress
 from node.metadata.watch import ANY_WRITE, StateWatch, Topic
-from tests.support.controllers import in_background, watching
+from tests.support.gateway.controllers import in_background, watching
 from tests.support.registries import standalone_replica
 from tests.support.waiting import until
 

@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from chaos.harness.node import free_addresses
+from chaos.harness.ports import free_addresses
 from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands import ResourceWrite, WriteResources
@@ -30,7 +30,7 @@ from node.metadata.service import MetadataService
 from node.metadata.watch import StateWatch
 from node.pki.ca import CertificateAuthority
 from node.runtime.launch import ProcessSpec
-from tests.support.controllers import WATCH_INTERVAL_SECONDS, in_background
+from tests.support.gateway.controllers import WATCH_INTERVAL_SECONDS, in_background
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 NAMES = ("a", "b", "c")

@@ -21,8 +21,8 @@ from node.metadata.watch import StateWatch
 from node.registry.durability import replica
 from replication.peers.messages import PeerRequest, PeerRequester, PeerResponse
 from replication.stores import StoreFailed
-from tests.support.controllers import in_background
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster
+from tests.support.gateway.controllers import in_background
 from tests.support.gateway.replication import blob_locations, copy_requests, set_policy, three_regions
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until

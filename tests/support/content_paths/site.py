@@ -15,7 +15,7 @@ from node.cli.main import cli
 from node.management.controllers import ControllerContext
 from tests.support.access import Credentials, RealServer, SecuredNode, headers_of
 from tests.support.console.client import console_node
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable

@@ -48,7 +48,7 @@ from node.storage.uploads import FilesystemUploads
 from node.telemetry.records import RequestRecord
 from replication.fetch.fetcher import Fetcher
 from replication.peers.client import PeerClient
-from tests.support.controllers import watching
+from tests.support.gateway.controllers import watching
 from tests.support.gateway.node import CLUSTER_ID as STATE_CLUSTER_ID
 from tests.support.gateway.node import RequestRecorder, gateway_spec, healthy, remember
 from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles

@@ -49,7 +49,7 @@ from node.storage.uploads import FilesystemUploads
 from node.telemetry.audit import Auditor, no_audit
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB
-from tests.support.controllers import watching
+from tests.support.gateway.controllers import watching
 
 DOCKER = "application/vnd.docker.distribution.manifest.v2+json"
 NODE_ID = "0" * 31 + "1"

@@ -14,7 +14,7 @@ from chaos.harness import oci
 from chaos.harness.images import digest_of
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.metadata.rpc import MetadataClient
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.receiver import SECRET
 from tests.support.management import Json, ManagedNode, document
 from tests.support.registries import PLAIN_MEDIA_TYPE

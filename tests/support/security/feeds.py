@@ -19,7 +19,7 @@ from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import ConvertRequest, PackageMatches
 from node.management.controllers import Controller
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode
 from tests.support.security.advisories import osv_zip
 from tests.support.waiting import until

@@ -23,7 +23,7 @@ from node.features.placement.gc.controller import CONTROLLER
 from node.management.controllers import ControllerContext, create_context
 from node.metadata.consistency import StandaloneConsistency
 from node.metadata.watch import StateWatch
-from tests.support.controllers import WATCH_INTERVAL_SECONDS, metadata_of
+from tests.support.gateway.controllers import WATCH_INTERVAL_SECONDS, metadata_of
 from tests.support.registries import APP, standalone_replica
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.file_stores import FileStores

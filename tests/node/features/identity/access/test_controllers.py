@@ -16,7 +16,7 @@ from node.auth.state import EXTERNAL_USER
 from node.features.identity.access import accounts, first_admin, signing
 from node.management.controllers import Controller
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.management import Json, document
 from tests.support.waiting import until
 

@@ -21,8 +21,8 @@ from node.features.identity.anomalies.summary import ActivityCursor, ActivitySum
 from node.telemetry.audit import AuditRecord, AuditType
 from tests.support.access import advance_wall_clock
 from tests.support.console.client import Browser, Document
-from tests.support.controllers import controller_context
 from tests.support.gateway.audit import record
+from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_manifest
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.waiting import until

@@ -21,8 +21,8 @@ from consensus.state.events import controller_cursor
 from node.features.identity.audit import export, files
 from node.management.controllers import ControllerContext
 from node.telemetry.audit import AuditType, audit_files
-from tests.support.controllers import controller_context
 from tests.support.gateway.audit import record
+from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode, managed_node
 from tests.support.waiting import until
 

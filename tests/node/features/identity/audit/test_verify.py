@@ -28,8 +28,8 @@ from node.features.identity.audit.cli import members
 from node.telemetry.audit import AuditType
 from replication.peers.messages import PeerRequest, PeerResponse
 from tests.support.access import advance_wall_clock
-from tests.support.controllers import controller_context
 from tests.support.gateway.audit import record, run_audit, tamper
+from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
 

@@ -20,7 +20,7 @@ from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller
 from node.features.loaded import CONTROLLERS
 from node.management.controllers import ControllerContext
-from tests.support.controllers import controller_context
+from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifest, set_tags, webhook
 from tests.support.management import Json, ManagedNode, document, managed_node, problems

@@ -22,8 +22,8 @@ from node.features.operations.divergence.salvage import Salvage
 from node.features.placement.replication import replicated
 from tests.support.consensus.state_node import mark_as_restored
 from tests.support.content import typed_digest
-from tests.support.controllers import controller_context
 from tests.support.gateway.audit import tamper
+from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_blob, put_manifest, set_tags
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.waiting import until

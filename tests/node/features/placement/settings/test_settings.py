@@ -16,7 +16,7 @@ from node.features.placement.gc.controller import _agreed_grace_seconds
 from node.features.placement.settings.api import MemberSettings, get_cluster_settings
 from node.features.placement.settings.controller import log_ignored_keys, record_initial_settings
 from node.schemas.api import ApiRequest
-from tests.support.controllers import controller_context, in_background
+from tests.support.gateway.controllers import controller_context, in_background
 from tests.support.management import ManagedNode, managed_node
 from tests.support.waiting import until
 

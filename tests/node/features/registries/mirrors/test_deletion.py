@@ -12,8 +12,8 @@ from node.features.registries.mirrors.kinds import Mirror
 from node.features.registries.mirrors.plan import MirroredTag
 from node.features.registries.mirrors.transfer import MirrorTarget
 from node.metadata.rpc import MetadataClient
-from tests.support.controllers import controller_context
 from tests.support.distribution.memory import registry_writer
+from tests.support.gateway.controllers import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import managed_node
 from tests.support.security.images import image_of

@@ -29,9 +29,9 @@ from node.metadata.rpc import MetadataClient
 from node.outbound import Outbound
 from node.schemas.api import ApiRequest
 from tests.support.content import MIB, noise, typed_digest
-from tests.support.controllers import controller_context
 from tests.support.distribution.proxy import Fault, FaultyProxy, faulty_proxy
 from tests.support.distribution.servers import PASSWORD, USERNAME, distribution_with_tokens
+from tests.support.gateway.controllers import controller_context
 from tests.support.gateway.node import serving
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer, tag_attachment

@@ -9,7 +9,7 @@ from node.config.addresses import client_key
 from node.config.schema import HttpConfig
 from node.http.forwarded import TrustedProxies
 from node.http.proxy_protocol import MAX_HEADER_BYTES, parse_proxy_header
-from tests.support.proxy_protocol import raw_v2_header, v1_header, v2_header
+from tests.support.gateway.proxy_protocol import raw_v2_header, v1_header, v2_header
 
 CLIENT = "192.0.2.1"
 _X_FORWARDED = TrustedProxies(HttpConfig(trusted_proxies=("10.0.0.0/8",)))

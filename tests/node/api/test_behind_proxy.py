@@ -20,9 +20,9 @@ from node.api.oci.app import with_cors
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
 from tests.support.gateway.node import image, raw_connection
+from tests.support.gateway.proxy_protocol import raw_v2_header, v1_header, v2_header
 from tests.support.http_server import RawHttpClient, RawResponse
 from tests.support.management import ManagedNode, managed_node
-from tests.support.proxy_protocol import raw_v2_header, v1_header, v2_header
 from tests.support.waiting import until
 
 PROXY, ALICE, BOB = "127.0.0.1", "192.0.2.1", "192.0.2.2"

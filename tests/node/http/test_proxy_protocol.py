@@ -13,8 +13,8 @@ from node.http import proxy_protocol
 from node.http.proxy_protocol import MAX_HEADER_BYTES, ProxyHeader, parse_proxy_header
 from node.pki.tls import tls_context
 from tests.support.certificates import make_certificate
+from tests.support.gateway.proxy_protocol import CLIENT_PORT, raw_v2_header, v1_header, v2_header
 from tests.support.http_server import on_uvloop, running_http_server
-from tests.support.proxy_protocol import CLIENT_PORT, raw_v2_header, v1_header, v2_header
 from tests.support.waiting import until
 
 PROXY, CLIENT = "127.0.0.1", "192.0.2.1"

@@ -71,14 +71,12 @@ async def create_backup(
     Raises:
         BackupError, OSError, StoreError, sqlite3.Error: the backup was not finished.
     """
-    config = source.config
-    region = region or config.node.region
+    region = region or source.config.node.region
     earlier, _ = await archive.manifests()
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
         path = Path(directory, "state")
-        time = datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
-        backup_id = f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
-        cluster_id, index = await asyncio.to_thread(state.copy_state, config.data / "state", path)
+        backup_id = _new_backup_id()
+        cluster_id, index = await asyncio.to_thread(state.copy_state, source.config.data / "state", path)
         linked = await asyncio.to_thread(state.blob_sizes, path, "links")
         repositories = await asyncio.to_thread(state.repositories_by_blob, path)
         denied = await state.denied_blobs(repositories, partial(source.authorize, region))
@@ -86,8 +84,7 @@ async def create_backup(
         key_ids = await asyncio.to_thread(state.secret_key_ids, path, kinds)
         keys = {each: key for each in {*key_ids.values()} if archive.cipher and (key := await source.key(each))}
         async with archive.lock("create") as lock:
-            while await archive.other_locks(lock, "prune"):  # noqa: ASYNC110
-                await asyncio.sleep(LOCK_POLL_SECONDS)
+            await _wait_for_pruning(archive, lock)
             wanted = {digest: size for digest, size in linked.items() if digest not in denied}
             new = await _absent(archive, wanted)
             failed = await _copy_blobs(source, archive, new, grant_for, show)
@@ -97,14 +94,11 @@ async def create_backup(
             excluded = await asyncio.to_thread(state.images_of, path, denied)
             await asyncio.to_thread(state.detach, path, kinds, stored)
             state_digest, state_bytes = await asyncio.to_thread(_describe, path)
-            await archive.write(STATES + backup_id, read_file(path), state_bytes)
-            if await _absent(archive, stored):  # For example, this process was suspended until its lock expired.
-                await archive.destination.delete([STATES + backup_id])
-                raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
+            await _write_state(archive, backup_id, path, state_bytes, stored)
             manifest = BackupManifest(
                 id=backup_id,
                 cluster_id=cluster_id,
-                configured_id=config.cluster.id,
+                configured_id=source.config.cluster.id,
                 schedule=schedule,
                 region=region,
                 generation=_generation(earlier, cluster_id, index),
@@ -121,6 +115,26 @@ async def create_backup(
             await archive.write_manifest(manifest)
     copied_bytes = sum(size for digest, size in new.items() if digest not in failed)
     return CreatedBackup(manifest, copied_bytes, all_images(unavailable), all_images(excluded))
+
+
+def _new_backup_id() -> str:
+    time = datetime.fromtimestamp(clock.cluster_ms() / 1000, UTC)
+    return f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
+
+
+async def _wait_for_pruning(archive: BackupArchive, lock: str) -> None:
+    while await archive.other_locks(lock, "prune"):  # noqa: ASYNC110
+        await asyncio.sleep(LOCK_POLL_SECONDS)
+
+
+async def _write_state(
+    archive: BackupArchive, backup_id: str, path: Path, state_bytes: int, blobs: dict[Digest, int]
+) -> None:
+    """Write the state file. Delete it again and raise BackupError if the destination has lost any of its blobs."""
+    await archive.write(STATES + backup_id, read_file(path), state_bytes)
+    if await _absent(archive, blobs):  # For example, this process was suspended until its lock expired.
+        await archive.destination.delete([STATES + backup_id])
+        raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
 
 
 def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:

@@ -14,11 +14,13 @@ import pytest
 from consensus.model import globs
 from consensus.system import clock
 from node.access import Action, Caller
+from node.cluster.calls import PeerCall
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config, NodeConfig
 from node.features.identity.audit import files, query
 from node.features.identity.audit.query import AuditPage, AuditQuery, list_audit_records
+from node.features.loaded import PEER_CALLS
 from node.telemetry.audit import AuditType, audit_files
 from node.telemetry.logs import timestamp
 from replication.peers.client import MAX_RESPONSE_BYTES
@@ -46,8 +48,7 @@ class Pair:
         if self.is_down:
             raise PeerError("connection refused")
         assert request.body
-        call = query.audit_requests
-        assert request.target == call.path
+        call: PeerCall[Any, Any, Any] = next(call for call in PEER_CALLS if call.path == request.target)
         body = msgspec.json.decode(b"".join([chunk async for chunk in request.body]), type=call.request_type)
         reply = msgspec.json.encode(await call.handler(ClusterClient(self._remote, (), None), body))
         assert len(reply) <= MAX_RESPONSE_BYTES

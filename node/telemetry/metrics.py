@@ -284,14 +284,6 @@ class Metrics:
             "Requests refused by an immutability rule (move, delete), a naming rule (name) or a quota (bytes, tags).",
             ["kind"],
         )
-        self.scrubbed_bytes: Counter = Counter("meridian_scrubbed_bytes_total", "Blob bytes verified by the scrubber.")
-        self.corrupt_blobs: Counter = Counter("meridian_corrupt_blobs_total", "Corrupt blobs found and quarantined.")
-        self.gc_deleted_blobs: Counter = Counter(
-            "meridian_gc_deleted_blobs_total", "Unreferenced blobs deleted by garbage collection."
-        )
-        self.gc_deleted_bytes: Counter = Counter(
-            "meridian_gc_deleted_bytes_total", "Bytes of unreferenced blobs deleted by garbage collection."
-        )
         self.lost_blobs: Gauge = _gauge(
             "meridian_lost_blobs",
             "Blobs that this node has lost and that no other node is known to have, plus the blobs of images "

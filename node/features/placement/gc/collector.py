@@ -30,6 +30,7 @@ from node.features.placement.gc.controller import (
     wait_for_round,
 )
 from node.features.placement.gc.erasure import BlobEraser
+from node.features.placement.gc.metrics import GC_DELETED_BLOBS, GC_DELETED_BYTES
 from node.features.placement.gc.sweep import sweep
 from node.features.placement.gc.unknown import UnknownContentScan
 from node.management.controllers import Controller, ControllerContext
@@ -38,7 +39,6 @@ from node.metadata.jobs import run_with_restarts
 from node.runtime import threads
 from node.storage import protection
 from node.storage.base import age_cutoff
-from node.telemetry import metrics
 from replication.stores import StoreError
 
 MIN_AGE_SECONDS = 3600.0  # Every newly stored blob is recorded in the log within this time.
@@ -177,8 +177,8 @@ class GarbageCollector:
         removing = threads.run(self._blobs.writers, partial(self._blobs.remove_older_than, deletable, before))
         # Time spent waiting for the store also counts as a pause for the log.
         size_bytes, _ = await asyncio.gather(removing, throttle(started))
-        metrics.metrics().gc_deleted_blobs.inc(len(deletable))
-        metrics.metrics().gc_deleted_bytes.inc(size_bytes)
+        GC_DELETED_BLOBS.inc(len(deletable))
+        GC_DELETED_BYTES.inc(size_bytes)
         return len(deletable)
 
 

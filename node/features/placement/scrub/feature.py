@@ -5,8 +5,9 @@ from node.features.declaration import Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.placement.scrub import scrub
+    from node.features.placement.scrub.metrics import METRICS
 
-    return ServerParts(controllers=(scrub.CONTROLLER,))
+    return ServerParts(metrics=METRICS, controllers=(scrub.CONTROLLER,))
 
 
 FEATURE = Feature(server_parts=_server_parts)

@@ -23,10 +23,10 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
+from node.features.placement.scrub.metrics import CORRUPT_BLOBS, SCRUBBED_BYTES
 from node.management.controllers import Controller, ControllerContext
 from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
 from node.storage.filesystem import QUARANTINE_DIRECTORY, SHARDS, FilesystemStore
-from node.telemetry import metrics
 from replication.stores import StoreError, StoreFailed
 
 PASS_SECONDS = 7 * 86400.0  # From the start of one pass to the start of the next, unless a pass takes longer.
@@ -199,7 +199,7 @@ class Scrub:
         while count := self._read(descriptor, offset):
             hasher.update(memoryview(self._buffer)[:count])
             offset += count
-            metrics.metrics().scrubbed_bytes.inc(count)
+            SCRUBBED_BYTES.inc(count)
             now = clock.monotonic()
             self._due = max(self._due, now) + count / self._rate
             if self._stopping.wait(self._due - now):
@@ -224,7 +224,7 @@ class Scrub:
 
     def _report_corrupt(self, digest: Digest, reason: str) -> None:
         log.error("blob_corrupt", extra={"digest": str(digest), "reason": reason})
-        metrics.metrics().corrupt_blobs.inc()
+        CORRUPT_BLOBS.inc()
         corrupt = CorruptBlob(digest=str(digest), at_ms=clock.wall_ms(), reason=reason)
         recent = (corrupt, *self._report.corrupt)[:MAX_LISTED]
         self._report = msgspec.structs.replace(

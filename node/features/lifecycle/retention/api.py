@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from itertools import groupby
-from typing import Annotated, Any, Literal, cast
+from typing import Annotated, Any, Literal, NamedTuple, cast
 
 from msgspec import Meta
 
@@ -12,11 +12,10 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import events
 from consensus.state.commands import RemovalStep, RestoreImages
-from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
-from node.features.lifecycle.retention import runs
+from node.features.lifecycle.retention import queries, runs
 from node.features.lifecycle.retention.planner import (
     BATCH_STEPS,
     PlanInputs,
@@ -40,9 +39,6 @@ MAX_ROWS = 250_000
 
 _Repositories = Annotated[globs.RepositoryGlob, Meta(description="A glob that limits the repositories.")]
 _CONFIRM = "Check the preview, and confirm the run with --yes"
-_REMOVALS = (
-    "SELECT cursor, repository, tag, digest FROM events WHERE cursor > ? AND detail = ? ORDER BY cursor LIMIT 2000"
-)
 
 
 class RetentionQuery(ApiRequest, frozen=True):
@@ -100,17 +96,33 @@ class UndoResult(Schema, frozen=True):
     skipped: int
 
 
+class _PlanToken(NamedTuple):
+    """The log index, the time and the checksum of a previewed plan."""
+
+    log_index: int
+    now_ms: int
+    checksum: str
+
+    @classmethod
+    def parse(cls, text: str) -> _PlanToken:
+        log_index, now_ms, checksum = text.split("-")
+        return cls(int(log_index), int(now_ms), checksum)
+
+    def __str__(self) -> str:
+        return f"{self.log_index}-{self.now_ms}-{self.checksum}"
+
+
 @operation("GET", "/retention/preview", Action.DELETE, Conflict, delegated=Action.DELETE)
 async def preview_retention(services: Services, query: RetentionQuery) -> RetentionPreview:
     """Show what the retention policies would remove and keep, with a reason for each tag and manifest.
 
     The preview covers the repositories in which the caller may pull and delete.
     """
-    request, plan = await _plan(services, query.repositories, show=query.show, limit=query.limit)
+    inputs, plan = await _plan(services, query.repositories, show=query.show, limit=query.limit)
     return RetentionPreview(
-        plan=f"{request.index}-{request.now_ms}-{plan.checksum}",
+        plan=str(_PlanToken(inputs.index, inputs.now_ms, plan.checksum)),
         repositories=tuple(plan.repositories),
-        unknown_regions=tuple(request.unknown_regions),
+        unknown_regions=tuple(inputs.unknown_regions),
         items=cast("Any", plan.rows),  # The encoder copies this JSON into the response.
         total_items=plan.total_rows,
         undated_tags=plan.undated_tags,
@@ -123,13 +135,15 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
 
     Without `confirm`, nothing is removed if any repository would lose an unusual share of its content.
     """
-    *position, checksum = request.plan.split("-")
-    planned, plan = await _plan(services, request.repositories, position=[*map(int, position)], show="remove")
-    if checksum not in ("", plan.checksum):
+    previewed = _PlanToken.parse(request.plan) if request.plan else None
+    inputs, plan = await _plan(services, request.repositories, show="remove", previewed=previewed)
+    if previewed and previewed.checksum != plan.checksum:
         raise Conflict("the repositories have changed since the preview, so nothing was removed; preview again")
-    if not request.confirm and (unusual := next((each for each in plan.repositories if each.unusual), None)):
-        raise Conflict(f"in {unusual.repository}, {unusual.unusual}. Nothing was removed. {_CONFIRM}")
-    return await runs.execute(services.proposer, services.this_member.read, planned, plan, is_confirmed=True)
+
+    for removals in plan.repositories:
+        if removals.unusual and not request.confirm:
+            raise Conflict(f"in {removals.repository}, {removals.unusual}. Nothing was removed. {_CONFIRM}")
+    return await runs.execute(services.proposer, services.this_member.read, inputs, plan, is_confirmed=True)
 
 
 @operation("GET", "/retention/runs", Action.INSPECT)
@@ -147,55 +161,80 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     """
     first_cursor = await services.read(events.latest_cursor) + 1
     is_wanted = partial(_is_wanted, services, request.repositories, ROLLBACK_ACTIONS)
-    requester = services.requester(Purpose.ROLLBACK)
+    read_removals = partial(queries.removal_events, detail=runs.reason_of(request.run))
+    reason = f"undo of {runs.reason_of(request.run)}"
+
     cursor = request.run - 1
     found = 0
-    total = 0
-    reason = f"undo of {runs.reason_of(request.run)}"
-    while rows := await services.this_member.read(partial(_removals, request.run, cursor)):
-        cursor = rows[-1][0]
-        found = found + len(rows)
-        for name, group in groupby((row for row in rows if is_wanted(row[1])), key=lambda row: row[1]):
-            steps = [RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)) for _, _, tag, packed in group]
-            total += len(steps)
-            await services.registry.checks.authorize_add(requester, Addition(RepositoryName(name)))
-            for start in range(0, len(steps), BATCH_STEPS):
-                started = clock.monotonic()
-                batch = tuple(steps[start : start + BATCH_STEPS])
-                is_cached = services.registry.upstreams.is_cached(RepositoryName(name))
-                sparse = services.config.registry.sparse_indexes or is_cached
-                async with services.registry.checks.recording_refusal(requester, [RepositoryName(name)]):
-                    await propose(services.proposer, RestoreImages(RepositoryName(name), batch, reason, sparse))
-                await throttle(started)
-    if not total:
+    attempted = 0
+    while removals := await services.this_member.read(partial(read_removals, after=cursor)):
+        cursor = removals[-1].cursor
+        found += len(removals)
+        wanted = (removal for removal in removals if is_wanted(removal.repository))
+        for repository, group in groupby(wanted, key=lambda removal: removal.repository):
+            steps = [_step(removal) for removal in group]
+            attempted += len(steps)
+            await _restore(services, RepositoryName(repository), steps, reason)
+
+    if not attempted:
         raise NotFound(f"retention run {request.run} not found, or it removed nothing that you may restore")
-    if total == found:
+    if attempted == found:
         await runs.mark_undone(services.proposer, services.this_member.read, request.run)
-    counts = await services.this_member.read(partial(runs.count_events, first_cursor, reason))
+
+    counts = await services.this_member.read(partial(queries.count_events, detail=reason, first_cursor=first_cursor))
     tags = counts.get(events.EventType.TAG_SET, 0)
     manifests = counts.get(events.EventType.MANIFEST_RESTORED, 0)
-    return UndoResult(tags, manifests, max(total - tags - manifests, 0))
+    return UndoResult(tags, manifests, skipped=max(attempted - tags - manifests, 0))
+
+
+async def _restore(services: Services, repository: RepositoryName, steps: list[RemovalStep], reason: str) -> None:
+    """Authorize additions to a repository, and undo removals from it in batches."""
+    requester = services.requester(Purpose.ROLLBACK)
+    await services.registry.checks.authorize_add(requester, Addition(repository))
+
+    for start in range(0, len(steps), BATCH_STEPS):
+        started = clock.monotonic()
+        batch = tuple(steps[start : start + BATCH_STEPS])
+        is_cached = services.registry.upstreams.is_cached(repository)
+        sparse = services.config.registry.sparse_indexes or is_cached
+        async with services.registry.checks.recording_refusal(requester, [repository]):
+            await propose(services.proposer, RestoreImages(repository, batch, reason, sparse))
+        await throttle(started)
 
 
 async def _plan(
-    services: Services, glob: str, *, position: list[int] | None = None, **rows: Any
+    services: Services,
+    glob: str,
+    *,
+    show: Literal["all", "remove"],
+    limit: int = 0,
+    previewed: _PlanToken | None = None,
 ) -> tuple[PlanInputs, RetentionPlan]:
-    """Make a plan for the present, or for `position`, which is an earlier log index and time."""
+    """Make a plan for the present, or for the log index and the time of an earlier preview."""
     is_wanted = partial(_is_wanted, services, glob, (Action.PULL, Action.DELETE))
     selection = await read_in_background(services, partial(runs.select, is_wanted))
-    reported = (
-        await collect_pulls(services.cluster) if selection.uses_time else ClusterPulls({}, [], clock.cluster_ms())
-    )
+    if selection.uses_time:
+        reported = await collect_pulls(services.cluster)
+    else:
+        reported = ClusterPulls(pulls={}, unknown_regions=[], now_ms=clock.cluster_ms())
+
     index = await services.read(lambda txn: txn.applied)
     now_ms = reported.now_ms
-    if position:  # A forged token must not make anything look older than it is.
-        index = min(index, position[0])
-        now_ms = min(now_ms, position[1])
-    known = reported._replace(now_ms=now_ms)._asdict()
-    request = PlanInputs(repositories=selection.repositories, index=index, **known, **rows)
-    return request, await runs.compute_plan(
-        services.this_member.state_dir, services.this_member.read, request, selection.size
+    if previewed:  # A forged token must not make anything look older than it is.
+        index = min(index, previewed.log_index)
+        now_ms = min(now_ms, previewed.now_ms)
+
+    inputs = PlanInputs(
+        repositories=selection.repositories,
+        index=index,
+        now_ms=now_ms,
+        pulls=reported.pulls,
+        unknown_regions=reported.unknown_regions,
+        show=show,
+        limit=limit,
     )
+    plan = await runs.compute_plan(services.this_member.state_dir, services.this_member.read, inputs, selection.size)
+    return inputs, plan
 
 
 def _is_wanted(services: Services, glob: str, actions: tuple[Action, ...], repository: str) -> bool:
@@ -203,5 +242,6 @@ def _is_wanted(services: Services, glob: str, actions: tuple[Action, ...], repos
     return is_selected and all(services.caller.allows(action, repository) for action in actions)
 
 
-def _removals(run_id: int, after: int, txn: ReadTxn) -> list[tuple[int, str, str, bytes]]:
-    return txn.query(_REMOVALS, after, runs.reason_of(run_id))
+def _step(removal: queries.RemovalEvent) -> RemovalStep:
+    tag = Tag(removal.tag) if removal.tag else None
+    return RemovalStep(tag, Digest.from_bytes(removal.digest))

@@ -13,8 +13,9 @@ from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.rules import Version, parse_version
 from consensus.model.tag_order import Rank, TagAge, natural_key, rank_tags
-from node.features.lifecycle.retention.graph import ImageGraph, Item, StoredTag
+from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import RetentionPolicy
+from node.features.lifecycle.retention.queries import StoredManifest, StoredTag
 from node.features.lifecycle.retention.timeline import Timeline
 from node.units import format_duration
 
@@ -70,25 +71,29 @@ class Decisions:
         self._graph = graph
         self._given = circumstances
         self._kept: dict[Item, str] = {}
-        self._reasons: dict[Item, str] = {}
+        self._removal_reasons: dict[Item, str] = {}
         self._pull_seconds: dict[Item, int] = {}  # The last-pull rule that a removed item passes on to its children.
-        # An image that loses its last tag is left to the policies for untagged images while they would keep it.
-        expiring = (each for each in circumstances.policies.values() if each.remove_untagged_after_seconds)
-        self._untagged_pull_seconds = max((each.keep_pulled_within_seconds or 0 for each in expiring), default=0)
         self.undated: set[str] = set()
+
+        # An image that loses its last tag is left to the policies for untagged images while they would keep it.
+        expiring = [policy for policy in circumstances.policies.values() if policy.remove_untagged_after_seconds]
+        self._untagged_pull_seconds = max((policy.keep_pulled_within_seconds or 0 for policy in expiring), default=0)
+
         self._decide_tags()
         for item in (*graph.tags, *graph.manifests):
-            if item not in graph.referenced_by and (isinstance(item, bytes) or item in graph.subjects):
+            is_ordinary_tag = isinstance(item, str) and item not in graph.subjects
+            if not is_ordinary_tag and item not in graph.referenced_by:
                 self._decide_unreferenced(item)
-        roots = [*self._reasons]
-        self.removed = {item: self._reasons[item] for item in graph.cascade(roots, self._decide_dependent)}
-        self.unusual = self._check_share([item for item in roots if item not in graph.subjects])
+
+        roots = list(self._removal_reasons)
+        self.removed = {item: self._removal_reasons[item] for item in graph.cascade(roots, self._decide_dependent)}
+        self.unusual = self._reason_to_confirm([root for root in roots if root not in graph.subjects])
 
     def reason_to_keep(self, item: Item) -> str:
         """Return the reason why an item that is not in `removed` stays."""
         if item in self._kept:
             return self._kept[item]
-        source = next(each for each in self._graph.referenced_by[item] if each not in self.removed)
+        source = next(source for source in self._graph.referenced_by[item] if source not in self.removed)
         return f"{self._relation(source, item)}, which stays"
 
     def pulled_ms(self, digest: bytes) -> int:
@@ -101,28 +106,44 @@ class Decisions:
         return max(recorded_ms, self._given.pulls.get(digest, 0))
 
     def _decide_tags(self) -> None:
-        given = self._given
-        graph = self._graph
-        tags = [tag for tag in graph.tags.values() if tag.name not in graph.subjects]
-        self._kept |= {tag.name: _CHANGED for tag in tags if tag.changed_index > given.index}
-        self._kept |= dict.fromkeys(graph.named_like_attachments, "an image whose tag is reserved for attachments")
+        """Decide about the ordinary tags. Any reason to keep a tag overrides all reasons to remove it."""
+        tags = [tag for tag in self._graph.tags.values() if tag.name not in self._graph.subjects]
+        for tag in tags:
+            if tag.changed_index > self._given.index:
+                self._keep(tag.name, _CHANGED)
+        for name in self._graph.named_like_attachments:
+            self._keep(name, "an image whose tag is reserved for attachments")
+
         candidates = [self._age_of(tag) for tag in tags if tag.name not in self._kept]
-        ranks = rank_tags(candidates, graph.parents)
+        ranks = rank_tags(candidates, self._graph.parents)
         candidates.sort(key=lambda tag: (ranks.get(tag.name, _OLDEST), natural_key(tag.name)), reverse=True)
-        for name, policy in given.policies.items():
-            for each in graph.tags if policy.keep_tags else ():
-                if globs.matches(policy.keep_tags, each):
-                    self._kept.setdefault(each, f"policy {name}: matches keep_tags")
+
+        for name, policy in self._given.policies.items():
+            if policy.keep_tags:
+                self._apply_keep_tags(name, policy)
             if policy.selects_tags:
-                self._apply(name, policy, [tag for tag in candidates if globs.matches(policy.tags, tag.name)], ranks)
-        for tag in candidates:
-            if tag.name not in self._reasons:
-                self._kept.setdefault(tag.name, "no policy selects this tag")
-            elif rule := given.protecting_rule(tag.name):
-                self._kept.setdefault(tag.name, f"ImmutabilityRule {rule} forbids its deletion")
-            elif reason := self._protection(tag.digest, self._pull_seconds[tag.name]):
-                self._kept.setdefault(tag.name, reason)
-        self._reasons = {name: reason for name, reason in self._reasons.items() if name not in self._kept}
+                selected = [tag for tag in candidates if globs.matches(policy.tags, tag.name)]
+                self._apply(name, policy, selected, ranks)
+
+        for candidate in candidates:
+            if candidate.name not in self._removal_reasons:
+                self._keep(candidate.name, "no policy selects this tag")
+            elif rule := self._given.protecting_rule(candidate.name):
+                self._keep(candidate.name, f"ImmutabilityRule {rule} forbids its deletion")
+            elif reason := self._protection(candidate.digest, self._pull_seconds[candidate.name]):
+                self._keep(candidate.name, reason)
+
+        for kept in self._kept:
+            self._removal_reasons.pop(kept, None)
+
+    def _keep(self, tag: str, reason: str) -> None:
+        """Keep a tag. Only the first reason is reported."""
+        self._kept.setdefault(tag, reason)
+
+    def _apply_keep_tags(self, name: str, policy: RetentionPolicy) -> None:
+        for tag in self._graph.tags:
+            if globs.matches(policy.keep_tags, tag):
+                self._keep(tag, f"policy {name}: matches keep_tags")
 
     def _age_of(self, tag: StoredTag) -> TagAge:
         time_ms = self._given.timeline.changed_ms(tag.time_ms, tag.set_index)
@@ -130,117 +151,148 @@ class Decisions:
 
     def _apply(self, name: str, policy: RetentionPolicy, tags: list[TagAge], ranks: Mapping[str, Rank]) -> None:
         """Record the verdict of one policy on the tags that it selects, which are sorted with the newest first."""
-        versions = {
-            tag.name: version for tag in tags if policy.has_version_rule and (version := parse_version(tag.name))
-        }
-        is_kept_version = _version_rule(policy, [*versions.values()])
-        removal = f"policy {name}: {_describe_removal(policy)}"
+        versions = _semantic_versions(tags) if policy.has_version_rule else {}
+        is_kept_version = _version_rule(policy, list(versions.values()))
         newest = _newest(tags, ranks, policy.keep_last or 0)
+        removal = f"policy {name}: {_describe_removal(policy)}"
+
         for tag in tags:
             is_dated = tag.name in ranks
             set_ms = tag.source_ms if is_dated and tag.source_ms else tag.time_ms
             if not is_dated and policy.undated_tags == "keep":
                 self.undated.add(tag.name)
-                self._kept.setdefault(tag.name, f"policy {name}: imported without a usable time (see undated_tags)")
+                self._keep(tag.name, f"policy {name}: imported without a usable time (see undated_tags)")
             elif tag.name in newest:
-                self._kept.setdefault(tag.name, f"policy {name}: {newest[tag.name]}")
+                self._keep(tag.name, f"policy {name}: {newest[tag.name]}")
             elif policy.keep_younger_than_seconds and self._is_within(set_ms, policy.keep_younger_than_seconds):
-                self._kept.setdefault(tag.name, f"policy {name}: set {self._ago(set_ms)}")
+                self._keep(tag.name, f"policy {name}: set {self._ago(set_ms)}")
             elif policy.keep_pulled_within_seconds and self._is_within(tag.time_ms, policy.keep_pulled_within_seconds):
                 # This counts from the import, because the pulls from the source are unknown.
-                self._kept.setdefault(tag.name, f"policy {name}: set {self._ago(tag.time_ms)}")
+                self._keep(tag.name, f"policy {name}: set {self._ago(tag.time_ms)}")
             elif tag.name in versions and is_kept_version(versions[tag.name]):
-                self._kept.setdefault(tag.name, f"policy {name}: one of the highest versions")
+                self._keep(tag.name, f"policy {name}: one of the highest versions")
             elif tag.name not in versions and not policy.has_recency_rule:
-                self._kept.setdefault(tag.name, f"policy {name}: not a semantic version")
+                self._keep(tag.name, f"policy {name}: not a semantic version")
             else:
                 seconds = max(self._pull_seconds.get(tag.name, 0), policy.keep_pulled_within_seconds or 0)
                 self._pull_seconds[tag.name] = seconds
                 if name in self._given.active:
-                    self._reasons.setdefault(tag.name, removal)
+                    self._removal_reasons.setdefault(tag.name, removal)
 
     def _decide_unreferenced(self, item: Item) -> None:
         """Decide about an untagged image, or about an attachment whose subject is not in the repository."""
-        given = self._given
+        stored = self._graph.stored(item)
+        used_ms = self._last_used_ms(stored)
         subject = self._graph.subjects.get(item)
-        stored = self._graph.tags[item] if isinstance(item, str) else self._graph.manifests[item]
+        subject_deleted_ms = self._given.deleted_ms(subject) if subject else None
+
+        if subject_deleted_ms:
+            predates_deletion = stored.time_ms <= subject_deleted_ms
+            is_grace_over = used_ms < self._given.now_ms - PUSH_GRACE_MS
+            if predates_deletion or is_grace_over:
+                keep = self._protection(stored.digest, pull_seconds=0)
+                self._settle(item, keep, "its subject was deleted", pull_seconds=0)
+                return
+        elif subject and self._given.is_stored(subject):
+            self._settle(item, keep="attached to an image in another repository", removal="", pull_seconds=0)
+            return
+
+        self._decide_by_age(item, max(used_ms, self._given.tracked_since_ms))
+
+    def _last_used_ms(self, stored: StoredTag | StoredManifest) -> int:
+        """Return the last time at which an item was stored, or its manifest was untagged or pushed again."""
         manifest = self._graph.manifests[stored.digest]
         changed_index = max(stored.changed_index, manifest.changed_index)
         used_ms = max(stored.time_ms, manifest.untagged_ms, manifest.repushed_ms)
         if manifest.untagged_ms and manifest.untagged_ms < manifest.time_ms:  # A slow clock has dated the untagging.
-            used_ms = max(used_ms, given.timeline.changed_ms(manifest.untagged_ms, changed_index))
-        used_ms = given.timeline.changed_ms(used_ms, changed_index)
-        deleted_ms = given.deleted_ms(subject) if subject else None
-        limits = {name: each.remove_untagged_after_seconds or 0 for name, each in given.policies.items()}
-        name = max(limits, key=limits.__getitem__)
-        seconds = max(each.keep_pulled_within_seconds or 0 for each in given.policies.values())
-        keep = ""
-        if deleted_ms and (stored.time_ms <= deleted_ms or used_ms < given.now_ms - PUSH_GRACE_MS):
-            reason = "its subject was deleted"
-            seconds = 0
+            used_ms = max(used_ms, self._given.timeline.changed_ms(manifest.untagged_ms, changed_index))
+        return self._given.timeline.changed_ms(used_ms, changed_index)
+
+    def _decide_by_age(self, item: Item, used_ms: int) -> None:
+        """Apply the longest `remove_untagged_after_seconds` and the longest last-pull rule to an unreferenced item."""
+        policies = self._given.policies
+        limits = {name: policy.remove_untagged_after_seconds or 0 for name, policy in policies.items()}
+        longest = max(limits, key=lambda name: limits[name])
+        has_active_limit = any(limit and name in self._given.active for name, limit in limits.items())
+        pull_seconds = max(policy.keep_pulled_within_seconds or 0 for policy in policies.values())
+
+        state = "without a subject" if item in self._graph.subjects else "untagged"
+        removal = f"policy {longest}: {state} for {self._elapsed(used_ms)}"
+        if isinstance(item, str) and not globs.matches(policies[longest].tags, item):
+            keep = "no policy selects this tag"
+        elif not has_active_limit:
+            keep = f"{state}, and no policy sets remove_untagged_after_seconds"
+        elif self._is_within(used_ms, limits[longest]):
+            keep = f"{removal}, which is less than {format_duration(limits[longest])}"
         else:
-            used_ms = max(used_ms, given.tracked_since_ms)
-            state = "without a subject" if subject else "untagged"
-            reason = f"policy {name}: {state} for {format_duration(max(given.now_ms - used_ms, 0) / 1000)}"
-            if subject and not deleted_ms and given.is_stored(subject):
-                keep = "attached to an image in another repository"
-            elif isinstance(item, str) and not globs.matches(given.policies[name].tags, item):
-                keep = "no policy selects this tag"
-            elif not any(limit and each in given.active for each, limit in limits.items()):
-                keep = f"{state}, and no policy sets remove_untagged_after_seconds"
-            elif self._is_within(used_ms, limits[name]):
-                keep = f"{reason}, which is less than {format_duration(limits[name])}"
-        self._settle(item, keep or self._protection(stored.digest, seconds), reason, seconds)
+            keep = self._protection(self._graph.digest_of(item), pull_seconds)
+        self._settle(item, keep, removal, pull_seconds)
 
     def _decide_dependent(self, item: Item) -> bool:
         """Decide about an item to which only removed items refer, and return whether it is removed."""
-        graph = self._graph
         sources = self._graph.referenced_by[item]
-        manifest = graph.manifests[graph.tags[item].digest if isinstance(item, str) else item]
-        inherited = max(self._untagged_pull_seconds, *(self._pull_seconds[each] for each in sources))
-        seconds = 0 if item in graph.subjects else inherited
-        keep = self._protection(manifest.digest, seconds)
+        manifest = self._graph.manifests[self._graph.digest_of(item)]
+        is_attachment = item in self._graph.subjects
+        inherited_seconds = max(self._pull_seconds[source] for source in sources)
+        pull_seconds = 0 if is_attachment else max(inherited_seconds, self._untagged_pull_seconds)
+
+        keep = self._protection(manifest.digest, pull_seconds)
+        if not keep and not is_attachment and self._may_get_new_index(manifest, sources):
+            keep = "recently pushed again by digest, so an index may follow"
+        return self._settle(item, keep, f"{self._relation(sources[0], item)}, which is removed", pull_seconds)
+
+    def _may_get_new_index(self, manifest: StoredManifest, sources: list[Item]) -> bool:
+        """Return whether a manifest was pushed again recently, and later than everything that references it."""
         repushed_ms = self._given.timeline.reported_ms(manifest.repushed_ms, manifest.changed_index)
-        if repushed_ms > self._given.now_ms - PUSH_GRACE_MS and item not in graph.subjects:
-            stored = (graph.tags[each] if isinstance(each, str) else graph.manifests[each] for each in sources)
-            if all(each.time_ms < manifest.repushed_ms for each in stored):
-                keep = keep or "recently pushed again by digest, so an index may follow"
-        return self._settle(item, keep, f"{self._relation(sources[0], item)}, which is removed", seconds)
+        is_recent = repushed_ms > self._given.now_ms - PUSH_GRACE_MS
+        return is_recent and all(self._graph.stored(source).time_ms < manifest.repushed_ms for source in sources)
 
     def _settle(self, item: Item, keep: str, removal: str, pull_seconds: int) -> bool:
+        """Record the removal of an item unless there is a reason to keep it, and return whether it is removed."""
+        if item in self._kept:
+            return False
         if isinstance(item, str) and self._graph.tags[item].changed_index > self._given.index:
             keep = _CHANGED
-        if keep := self._kept.get(item, keep):
+        if keep:
             self._kept[item] = keep
-        else:
-            self._reasons[item] = removal
-            self._pull_seconds[item] = pull_seconds
-        return not keep
+            return False
+
+        self._removal_reasons[item] = removal
+        self._pull_seconds[item] = pull_seconds
+        return True
 
     def _protection(self, digest: bytes, pull_seconds: int) -> str:
         """Return why a manifest and its tags must stay, or "". `pull_seconds` is 0 if pulls do not matter."""
-        given = self._given
-        if given.is_pinned(digest):
+        if self._given.is_pinned(digest):
             return "pinned"
-        if self._graph.manifests[digest].changed_index > given.index:
+        manifest = self._graph.manifests[digest]
+        if manifest.changed_index > self._given.index:
             return _CHANGED
         if not pull_seconds:
             return ""
-        if self._is_within(pulled_ms := self.pulled_ms(digest), pull_seconds):
-            return f"pulled {self._ago(pulled_ms)}"
-        is_older = self._graph.manifests[digest].time_ms < given.tracked_since_ms
-        if is_older and self._is_within(given.tracked_since_ms, pull_seconds):
-            return f"pulls are unknown before an upgrade or restore {self._ago(given.tracked_since_ms)}"
-        return f"waiting for the pulls of region {', '.join(given.unknown_regions)}" if given.unknown_regions else ""
 
-    def _check_share(self, roots: list[Item]) -> str:
-        graph = self._graph
-        given = self._given
-        percent = min(each.max_removed_percent for name, each in given.policies.items() if name in given.active)
-        tags = [name for name in graph.tags if name not in graph.subjects]
-        total = len(tags) + sum(key not in graph.referenced_by and key not in graph.subjects for key in graph.manifests)
+        pulled_ms = self.pulled_ms(digest)
+        if self._is_within(pulled_ms, pull_seconds):
+            return f"pulled {self._ago(pulled_ms)}"
+
+        tracked_since_ms = self._given.tracked_since_ms
+        if manifest.time_ms < tracked_since_ms and self._is_within(tracked_since_ms, pull_seconds):
+            return f"pulls are unknown before an upgrade or restore {self._ago(tracked_since_ms)}"
+        if self._given.unknown_regions:
+            return f"waiting for the pulls of region {', '.join(self._given.unknown_regions)}"
+        return ""
+
+    def _reason_to_confirm(self, roots: list[Item]) -> str:
+        """Return why the removal of these ordinary tags and untagged images needs confirmation, or ""."""
+        active = [policy for name, policy in self._given.policies.items() if name in self._given.active]
+        percent = min(policy.max_removed_percent for policy in active)
+
+        tags = [name for name in self._graph.tags if name not in self._graph.subjects]
         if tags and percent < 100 and all(name in self.removed for name in tags):
             return "every tag would be removed"
+
+        untagged = self._graph.manifests.keys() - self._graph.referenced_by.keys() - self._graph.subjects.keys()
+        total = len(tags) + len(untagged)
         if len(roots) >= MIN_UNUSUAL_COUNT and 100 * len(roots) > percent * total:
             return f"{len(roots)} of {total} tags and untagged images would be removed, which is more than {percent}%"
         return ""
@@ -255,7 +307,10 @@ class Decisions:
         return time_ms > self._given.now_ms - 1000 * seconds
 
     def _ago(self, time_ms: int) -> str:
-        return f"{format_duration(max(self._given.now_ms - time_ms, 0) / 1000)} ago"
+        return f"{self._elapsed(time_ms)} ago"
+
+    def _elapsed(self, since_ms: int) -> str:
+        return format_duration(max(self._given.now_ms - since_ms, 0) / 1000)
 
 
 def _newest(tags: Sequence[TagAge], ranks: Mapping[str, Rank], count: int) -> dict[str, str]:
@@ -264,9 +319,16 @@ def _newest(tags: Sequence[TagAge], ranks: Mapping[str, Rank], count: int) -> di
     if 0 < count < len(tags):
         last = tags[count - 1]
         for tag in tags[count:]:
-            if tag.name in ranks and ranks[tag.name] == ranks[last.name] and tag.digest != last.digest:
+            is_equally_new = tag.name in ranks and ranks[tag.name] == ranks[last.name]
+            if is_equally_new and tag.digest != last.digest:
                 reasons[tag.name] = f"set together with {last.name}, which is one of the {count} newest"
     return reasons
+
+
+def _semantic_versions(tags: Sequence[TagAge]) -> dict[str, Version]:
+    """Return the versions of the tags that are semantic versions, by tag name."""
+    parsed = {tag.name: parse_version(tag.name) for tag in tags}
+    return {name: version for name, version in parsed.items() if version}
 
 
 def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Callable[[Version], bool]:
@@ -275,32 +337,45 @@ def _version_rule(policy: RetentionPolicy, versions: Sequence[Version]) -> Calla
     Only releases are ranked, so that a pre-release cannot displace one. A version with a suffix is kept with its
     release, or while its major version has no release that is at least as high.
     """
-    releases = {version[:3] for version in versions if not version.suffix}
+    releases = {version for version in versions if not version.suffix}
     kept = releases
     for depth, count in enumerate((policy.keep_majors, policy.keep_minors, policy.keep_patches)):
-        numbers = defaultdict[tuple[int, ...], set[int]](set)
-        for release in kept:
-            numbers[release[:depth]].add(release[depth])
-        lowest = {prefix: min(sorted(each, reverse=True)[:count]) for prefix, each in numbers.items()}
-        kept = {release for release in kept if release[depth] >= lowest[release[:depth]]}
-    highest = {release[0]: release for release in sorted(releases)}
-    is_limited = policy.keep_majors is not None and len(highest) >= policy.keep_majors
-    lowest_major = min(kept)[0] if is_limited else 0
+        kept = _highest_releases(kept, depth, count)
+
+    highest_by_major = {release.major: release for release in sorted(releases)}
+    is_limited = policy.keep_majors is not None and len(highest_by_major) >= policy.keep_majors
+    lowest_major = min(kept).major if is_limited else 0
 
     def is_kept(version: Version) -> bool:
-        is_ahead = version.major not in highest or version[:3] > highest[version.major]
-        return version[:3] in kept or (is_ahead and version.major >= lowest_major)
+        release = version._replace(suffix="")
+        is_ahead = version.major not in highest_by_major or release > highest_by_major[version.major]
+        return release in kept or (is_ahead and version.major >= lowest_major)
 
     return is_kept
 
 
+def _highest_releases(releases: set[Version], depth: int, count: int | None) -> set[Version]:
+    """Return the releases with one of the `count` highest numbers at `depth`, among those that agree before it.
+
+    The depth is 0 for the major version, 1 for the minor version and 2 for the patch. A count of None keeps all.
+    """
+    numbers = {release: (release.major, release.minor, release.patch) for release in releases}
+    siblings_by_prefix = defaultdict[tuple[int, ...], set[int]](set)
+    for parts in numbers.values():
+        siblings_by_prefix[parts[:depth]].add(parts[depth])
+
+    lowest = {prefix: min(sorted(siblings, reverse=True)[:count]) for prefix, siblings in siblings_by_prefix.items()}
+    return {release for release, parts in numbers.items() if parts[depth] >= lowest[parts[:depth]]}
+
+
 def _describe_removal(policy: RetentionPolicy) -> str:
-    younger = policy.keep_younger_than_seconds
-    pulled = policy.keep_pulled_within_seconds
-    phrases = (
-        policy.keep_last and f"not among the {policy.keep_last} newest",
-        younger and f"older than {format_duration(younger)}",
-        pulled and f"not pulled for {format_duration(pulled)}",
-        policy.has_version_rule and "not one of the highest versions",
-    )
-    return ", ".join(each for each in phrases if each)
+    phrases = []
+    if policy.keep_last:
+        phrases.append(f"not among the {policy.keep_last} newest")
+    if policy.keep_younger_than_seconds:
+        phrases.append(f"older than {format_duration(policy.keep_younger_than_seconds)}")
+    if policy.keep_pulled_within_seconds:
+        phrases.append(f"not pulled for {format_duration(policy.keep_pulled_within_seconds)}")
+    if policy.has_version_rule:
+        phrases.append("not one of the highest versions")
+    return ", ".join(phrases)

@@ -90,6 +90,13 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         """Whether the policy can remove tags."""
         return bool(self.tags) and (self.has_version_rule or self.has_recency_rule)
 
+    @property
+    def uses_time(self) -> bool:
+        """Whether any rule of the policy depends on the current time."""
+        return bool(
+            self.keep_pulled_within_seconds or self.keep_younger_than_seconds or self.remove_untagged_after_seconds
+        )
+
 
 RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000)
 PIN = ResourceKind(PIN_KIND, Pin)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -17,11 +16,12 @@ from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.rules import PIN_KIND, Pin
 from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
-from consensus.state.resources import StoredResource, get_resource
+from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound
+from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.kinds import PIN
 from node.management.operation import operation
 from node.management.reads import read_in_background
@@ -32,7 +32,6 @@ from node.telemetry.logs import timestamp
 
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
 MAX_DELETIONS = 1000
-_PINS = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
 _PREFIX = "auto-"  # Of the names of the pins that these operations create. Only those are deleted when they expire.
 
 
@@ -89,29 +88,29 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
     forbidden does not keep the others from being pinned. The request fails only if that is true of all images.
     """
     caller = services.caller
-    pins = dict[str, Pin]()
-    expires = datetime.fromtimestamp((clock.cluster_ms() + 999) // 1000 + request.seconds, UTC)
+    now_seconds = (clock.cluster_ms() + 999) // 1000  # Rounded up.
+    expires = datetime.fromtimestamp(now_seconds + request.seconds, UTC)
     resolved = await services.read(partial(_resolve, caller, request.images))
+
+    pins: dict[str, Pin] = {}
     for image, digest in zip(request.images, resolved, strict=True):
         if isinstance(digest, Digest):
-            name = _PREFIX + hashlib.sha256(f"{caller.name} {image.repository} {digest}".encode()).hexdigest()[:24]
+            name = _pin_name(caller.name, image.repository, digest)
             pins[name] = Pin(repository=image.repository, digest=str(digest), expires=expires, reason=request.reason)
     if not pins and isinstance(resolved[0], Exception):
         raise resolved[0]
-    actors = await read_in_background(services, _actors) | dict.fromkeys(pins, caller.name)
-    if len(actors) > PIN.max_count:
-        raise Conflict(
-            f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian retention pin delete`"
-        )
-    if Counter(actors.values())[caller.name] > MAX_PINS_PER_PRINCIPAL and not caller.allows(Action.MANAGE):
-        raise Conflict(f"{caller.name} can have at most {MAX_PINS_PER_PRINCIPAL} pins; remove some or let them expire")
+
+    await _check_limits(services, pins)
     writes = tuple(ResourceWrite(PIN_KIND, name, msgspec.json.encode(pin)) for name, pin in pins.items())
     await services.proposer.propose(WriteResources(writes))
+
     # A run may have removed an image just before its pin took effect.
     pinned = [PinnedImage(pin.repository, pin.digest) for pin in pins.values()]
     resolved += await services.read(partial(_resolve, caller, pinned))
-    problems = tuple(str(each) for each in resolved if isinstance(each, Exception))
-    return PinResult(tuple(_record(name, pin, caller.name) for name, pin in pins.items()), problems)
+    return PinResult(
+        items=tuple(_record(name, pin, caller.name) for name, pin in pins.items()),
+        problems=tuple(str(outcome) for outcome in resolved if isinstance(outcome, Exception)),
+    )
 
 
 @operation("GET", "/pins", Action.PULL, delegated=Action.PULL)
@@ -119,13 +118,12 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
     """List the pins in the repositories that the caller may pull, in one page. Some of them may have expired."""
 
     def read(txn: ReadTxn) -> list[PinRecord]:
-        records = (
-            _record(stored.name, pin, stored.actor)
-            for stored, pin in _pins(txn, globs.literal_prefix(query.repositories))
-        )
-        matching = (each for each in records if globs.matches((query.repositories,), each.repository))
-        visible = (each for each in matching if services.caller.allows(Action.PULL, each.repository))
-        return sorted(visible, key=lambda each: (each.repository, each.digest, each.name))
+        records = []
+        for stored, pin in queries.pins(txn, globs.literal_prefix(query.repositories)):
+            is_selected = globs.matches((query.repositories,), pin.repository)
+            if is_selected and services.caller.allows(Action.PULL, pin.repository):
+                records.append(_record(stored.name, pin, stored.actor))
+        return sorted(records, key=lambda record: (record.repository, record.digest, record.name))
 
     return Page(items=tuple(await read_in_background(services, read)), next=None)
 
@@ -138,42 +136,58 @@ async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
     pin = msgspec.json.decode(stored.spec, type=Pin) if stored else None
     if stored is None or pin is None or not caller.allows(Action.PULL, pin.repository):
         raise NotFound(f"pin {request.name} not found")
+
     caller.authorize(Action.PUSH if stored.actor == caller.name else Action.DELETE, pin.repository)
     if not stored.name.startswith(_PREFIX):  # An administrator has applied it as a resource.
         caller.authorize(Action.MANAGE)
+
     await services.proposer.propose(WriteResources((ResourceWrite(PIN_KIND, stored.name, None),)))
     return _record(stored.name, pin, stored.actor)
 
 
 def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:
     """Return a command that deletes expired pins unless they are renewed first, or None if there are none."""
-    expired = [stored for stored, pin in _pins(txn) if stored.name.startswith(_PREFIX) and pin.expires_ms < now_ms]
-    writes = tuple(ResourceWrite(PIN_KIND, each.name, None, each.version) for each in expired[:MAX_DELETIONS])
-    return WriteResources(writes) if writes else None
+    deletions = tuple(
+        ResourceWrite(PIN_KIND, stored.name, spec=None, expected=stored.version)
+        for stored, pin in queries.pins(txn)
+        if stored.name.startswith(_PREFIX) and pin.expires_ms < now_ms
+    )
+    return WriteResources(deletions[:MAX_DELETIONS]) if deletions else None
+
+
+def _pin_name(principal: str, repository: str, digest: Digest) -> str:
+    return _PREFIX + hashlib.sha256(f"{principal} {repository} {digest}".encode()).hexdigest()[:24]
+
+
+async def _check_limits(services: Services, new_pins: dict[str, Pin]) -> None:
+    """Raise Conflict if the cluster or the caller would have too many pins."""
+    caller = services.caller
+    actors = await read_in_background(services, queries.pin_actors)
+    actors |= dict.fromkeys(new_pins, caller.name)
+    if len(actors) > PIN.max_count:
+        raise Conflict(
+            f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian retention pin delete`"
+        )
+
+    own_count = sum(actor == caller.name for actor in actors.values())
+    if own_count > MAX_PINS_PER_PRINCIPAL and not caller.allows(Action.MANAGE):
+        raise Conflict(f"{caller.name} can have at most {MAX_PINS_PER_PRINCIPAL} pins; remove some or let them expire")
 
 
 def _resolve(caller: Caller, images: Sequence[PinnedImage], txn: ReadTxn) -> list[Digest | Exception]:
+    """Return the digest of each image, or the error that keeps the caller from pinning it."""
     results: list[Digest | Exception] = []
     for image in images:
         repository = RepositoryName.parse(image.repository)
         reference = parse_reference(image.reference)
-        if lacking := [each for each in (Action.PULL, Action.PUSH) if not caller.allows(each, repository.value)]:
+        lacking = [action for action in (Action.PULL, Action.PUSH) if not caller.allows(action, repository.value)]
+        if lacking:
             results.append(caller.denial(lacking[0], repository.value))
         elif view := txn.resolve(repository, reference):
             results.append(view.digest)
         else:
             results.append(NotFound(f"image {reference} not found in repository {repository}"))
     return results
-
-
-def _actors(txn: ReadTxn) -> dict[str, str]:
-    return dict(txn.query("SELECT name, actor FROM resources WHERE kind = ?", PIN_KIND))
-
-
-def _pins(txn: ReadTxn, text: str = "") -> list[tuple[StoredResource, Pin]]:
-    """Return the pins whose stored spec contains a text."""
-    rows = txn.query(_PINS, PIN_KIND, b'"' + text.encode())
-    return [(StoredResource(*row), msgspec.json.decode(row[2], type=Pin)) for row in rows]
 
 
 def _record(name: str, pin: Pin, actor: str) -> PinRecord:

@@ -11,14 +11,16 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, pin_expiries
 from consensus.state.view import ReadTxn, StateReader
+from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.kinds import retention_policies
@@ -29,16 +31,6 @@ from node.telemetry.logs import timestamp
 
 BATCH_STEPS = 100  # A batch ends at the next image after this many steps. Larger batches would delay pushes.
 MAX_BATCH_STEPS = 500
-
-_DELETED_MS = (
-    "SELECT d.time_ms FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id AND d.repository = ?"
-    " WHERE c.digest = ?"
-)
-_IS_STORED = "SELECT 1 FROM contents c CROSS JOIN manifests m ON m.content = c.id WHERE c.digest = ? LIMIT 1"
-_RELEASED_BYTES = (
-    "SELECT total(size_bytes) FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?"
-    " GROUP BY blob HAVING min(content IN (SELECT value FROM json_each(?))))"
-)
 
 
 class RetentionRow(Schema, frozen=True, gc=False):
@@ -113,26 +105,43 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
     rows = list[RetentionRow]()
     checksum = hashlib.sha256()
     timeline = Timeline(txn, request.now_ms)
+
     for name in request.repositories:
-        found = txn.rows("SELECT id FROM repositories WHERE name = ?", name)
-        given = _circumstances(request, txn, timeline, name, found[0][0]) if found else None
-        if given is None:
+        repository = txn.repository_id(RepositoryName(name))
+        if repository is None:
             continue
-        graph = ImageGraph(txn, found[0][0])
-        decisions = Decisions(graph, given)
-        items = [*decisions.removed, *(_kept_items(graph, decisions) if request.show == "all" else ())]
-        rows += [_row(name, graph, decisions, item) for item in items[: request.limit - len(rows)]]
-        plan.total_rows += len(items)
+        circumstances = _circumstances(request, txn, timeline, name, repository)
+        if circumstances is None:
+            continue
+        graph = ImageGraph(txn, repository)
+        decisions = Decisions(graph, circumstances)
+
+        shown = list(decisions.removed)
+        if request.show == "all":
+            shown += _kept_items(graph, decisions)
+        free_rows = request.limit - len(rows)
+        rows += [_row(name, graph, decisions, item) for item in shown[:free_rows]]
+        plan.total_rows += len(shown)
         plan.undated_tags += len(decisions.undated)
+
         for batch in _batches(graph, decisions):
             plan.batches.append((name, msgspec.Raw(batch)))
             checksum.update(name.encode() + batch)
+
         if decisions.removed:
             contents = [graph.manifests[item].content for item in decisions.removed if isinstance(item, bytes)]
-            ((size_bytes,),) = txn.rows(_RELEASED_BYTES, found[0][0], msgspec.json.encode(contents).decode())
-            counts = (len(decisions.removed) - len(contents), len(contents), int(size_bytes))
-            plan.repositories.append(RepositoryRemovals(name, *counts, (*given.policies,), decisions.unusual))
-    plan.rows, plan.checksum = msgspec.Raw(msgspec.json.encode(rows)), checksum.hexdigest()[:16]
+            removals = RepositoryRemovals(
+                repository=name,
+                tags=len(decisions.removed) - len(contents),
+                manifests=len(contents),
+                size_bytes=queries.released_bytes(txn, repository, contents),
+                policies=tuple(circumstances.policies),
+                unusual=decisions.unusual,
+            )
+            plan.repositories.append(removals)
+
+    plan.rows = msgspec.Raw(msgspec.json.encode(rows))
+    plan.checksum = checksum.hexdigest()[:16]
     return plan
 
 
@@ -141,11 +150,17 @@ def _circumstances(
 ) -> Circumstances | None:
     """Return the circumstances of a repository, or None if no active policy applies to it."""
     policies = retention_policies(txn).of(name)
-    rules = txn.rules()
     active = policies.keys() if request.active is None else policies.keys() & request.active
     if not active:
         return None
+
     expiries = txn.compiled((PIN_KIND,), pin_expiries)
+    has_rules = bool(txn.rules())
+
+    def protecting_rule(tag: str) -> str:
+        violation = txn.check_tag(name, tag, "delete") if has_rules else None
+        return violation.rule if violation else ""
+
     return Circumstances(
         policies=policies,
         active=active,
@@ -156,27 +171,26 @@ def _circumstances(
         pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
         unknown_regions=request.unknown_regions,
         is_pinned=lambda digest: expiries.get((name, digest), 0) > request.now_ms,
-        protecting_rule=lambda tag: (
-            violation.rule if rules and (violation := txn.check_tag(name, tag, "delete")) else ""
-        ),
-        deleted_ms=lambda digest: rows[0][0] if (rows := txn.rows(_DELETED_MS, repository, digest)) else None,
-        is_stored=lambda digest: bool(txn.rows(_IS_STORED, digest)),
+        protecting_rule=protecting_rule,
+        deleted_ms=partial(queries.deleted_ms, txn, repository),
+        is_stored=partial(queries.is_in_any_repository, txn),
     )
 
 
 def _kept_items(graph: ImageGraph, decisions: Decisions) -> list[Item]:
     tags = [name for name in graph.tags if name not in decisions.removed]
     tagged = {graph.tags[name].digest for name in tags}
-    return [*tags, *(key for key in graph.manifests if key not in tagged and key not in decisions.removed)]
+    untagged = [digest for digest in graph.manifests if digest not in tagged and digest not in decisions.removed]
+    return [*tags, *untagged]
 
 
 def _row(repository: str, graph: ImageGraph, decisions: Decisions, item: Item) -> RetentionRow:
-    tag, packed = (item, graph.tags[item].digest) if isinstance(item, str) else ("", item)
+    packed = graph.digest_of(item)
     removal = decisions.removed.get(item)
     pulled_ms = decisions.pulled_ms(packed)
     return RetentionRow(
         repository=repository,
-        tag=tag,
+        tag=item if isinstance(item, str) else "",
         digest=str(Digest.from_bytes(packed)),
         action="remove" if removal else "keep",
         reason=removal or decisions.reason_to_keep(item),
@@ -188,11 +202,15 @@ def _batches(graph: ImageGraph, decisions: Decisions) -> Iterator[bytes]:
     """Yield the steps in batches. An image is rarely split, so an interrupted run leaves no parts of it behind."""
     steps: list[tuple[str | None, str]] = []
     for item in decisions.removed:
-        if len(steps) >= (MAX_BATCH_STEPS if item in graph.referenced_by else BATCH_STEPS):
+        starts_image = item not in graph.referenced_by
+        max_steps = BATCH_STEPS if starts_image else MAX_BATCH_STEPS
+        if len(steps) >= max_steps:
             yield msgspec.json.encode(steps)
             steps = []
-        tag, packed = (item, graph.tags[item].digest) if isinstance(item, str) else (None, item)
-        steps.append((tag, str(Digest.from_bytes(packed))))
+
+        tag = item if isinstance(item, str) else None
+        digest = Digest.from_bytes(graph.digest_of(item))
+        steps.append((tag, str(digest)))
     if steps:
         yield msgspec.json.encode(steps)
 
@@ -202,4 +220,5 @@ def main() -> None:
     os.nice(19)
     request = msgspec.json.decode(sys.stdin.buffer.read(), type=PlanInputs)
     with closing(StateReader(Path(sys.argv[1]))) as reader:
-        sys.stdout.buffer.write(msgspec.json.encode(reader.read(lambda txn: make_plan(request, txn))))
+        plan = reader.read(partial(make_plan, request))
+        sys.stdout.buffer.write(msgspec.json.encode(plan))

@@ -12,7 +12,7 @@ import logging
 import sqlite3
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -21,12 +21,14 @@ from typing import NamedTuple, TypeVar
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import MAX_TIME_MS, LastPull, RecordPulls
+from consensus.state.commands import LastPull, RecordPulls
 from consensus.state.view import StateReader
 from consensus.system import clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
+from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.queries import PendingPull
 from node.management.controllers import Controller, ControllerContext
 from node.management.hooks import GatewayHooks, HookContext
 from node.schemas.base import Schema
@@ -39,20 +41,9 @@ LOG_INTERVAL_MS = 3_600_000
 BATCH_SIZE = 300  # Pulls per command.
 PAGE_SIZE = 600  # Pulls per reply. With the longest names, a reply still fits in the peer client's limit.
 
-_SCHEMA = (
-    "CREATE TABLE IF NOT EXISTS pulls (repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER,"
-    " PRIMARY KEY (repository, digest)) WITHOUT ROWID"
-)
-_WRITE = "INSERT INTO pulls VALUES (?1, ?2, ?3, ?3) ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)"
-_READ = (
-    "SELECT repository, digest, time_ms FROM pulls WHERE (repository, digest) > (?, ?)"
-    " AND (first_ms <= ? OR time_ms > ?) ORDER BY repository, digest LIMIT ?"
-)
-_FORGET = "DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?"
-_POSTPONE = "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?"
 
 T = TypeVar("T")
-Pull = tuple[str, str, int]  # A repository, a digest and a Unix time in milliseconds.
+_Buffer = dict[tuple[str, str, str], int]  # The Unix time in milliseconds by repository, digest and principal.
 
 log = logging.getLogger(__name__)
 
@@ -66,7 +57,7 @@ class PullRecorder:
     def __init__(self, data_dir: Path, state: StateReader) -> None:
         self._path = data_dir / PULLS_FILE
         self._state = state
-        self._buffer: dict[tuple[str, str, str], int] = {}
+        self._buffer: _Buffer = {}
         self._debounce = Debounce(self._submit, FLUSH_SECONDS)
         self._writer = ThreadPoolExecutor(1, thread_name_prefix="pulls")
         self._connection: sqlite3.Connection | None = None  # Only the writer uses this and the attributes below.
@@ -88,34 +79,42 @@ class PullRecorder:
         buffer = self._buffer
         self._buffer = {}
         with suppress(sqlite3.Error, StateRejected):  # Without the policies, every pull counts.
-            policies = self._state.read(retention_policies)
-            if ignoring := {name for name, policy in policies.all.items() if policy.ignore_pulls_by}:
-                buffer = {
-                    (repository, digest, principal): time_ms
-                    for (repository, digest, principal), time_ms in buffer.items()
-                    if not any(
-                        principal in policies.all[name].ignore_pulls_by
-                        for name in ignoring & policies.of(repository).keys()
-                    )
-                }
+            buffer = self._without_ignored(buffer)
         with suppress(RuntimeError):  # The recorder has been closed.
             self._writer.submit(self._write, buffer)
 
-    def _write(self, buffer: dict[tuple[str, str, str], int]) -> None:
+    def _without_ignored(self, buffer: _Buffer) -> _Buffer:
+        """Leave out the pulls by principals that a policy of the repository lists in `ignore_pulls_by`."""
+        policies = self._state.read(retention_policies)
+        if not any(policy.ignore_pulls_by for policy in policies.all.values()):
+            return buffer
+
+        counted = {}
+        for (repository, digest, principal), time_ms in buffer.items():
+            is_ignored = any(principal in policy.ignore_pulls_by for policy in policies.of(repository).values())
+            if not is_ignored:
+                counted[repository, digest, principal] = time_ms
+        return counted
+
+    def _write(self, buffer: _Buffer) -> None:
         for (repository, digest, _), time_ms in buffer.items():
             self._unwritten[repository, digest] = max(time_ms, self._unwritten.get((repository, digest), 0))
-        if self._unwritten:
-            try:
-                self._connection = self._connection or _open(self._path)
-                with self._connection:
-                    self._connection.executemany(_WRITE, [(*key, time_ms) for key, time_ms in self._unwritten.items()])
-                self._unwritten.clear()
-                self._has_failed = False
-            except sqlite3.Error as error:
-                if not self._has_failed:
-                    log.warning("pulls_not_recorded", extra={"reason": str(error)})
-                self._connection = None
-                self._has_failed = True
+        if not self._unwritten:
+            return
+
+        pulls = [PendingPull(repository, digest, time_ms) for (repository, digest), time_ms in self._unwritten.items()]
+        try:
+            self._connection = self._connection or _open(self._path)
+            with self._connection:
+                queries.write_pulls(self._connection, pulls)
+        except sqlite3.Error as error:
+            if not self._has_failed:
+                log.warning("pulls_not_recorded", extra={"reason": str(error)})
+            self._connection = None
+            self._has_failed = True
+        else:
+            self._unwritten.clear()
+            self._has_failed = False
 
 
 class PullQuery(Schema, frozen=True):
@@ -130,7 +129,7 @@ class PendingPulls(Schema, frozen=True):
     member: str
     region: str
     now_ms: int
-    pulls: list[Pull] | None
+    pulls: list[PendingPull] | None
 
 
 class ClusterPulls(NamedTuple):
@@ -148,32 +147,38 @@ class ClusterPulls(NamedTuple):
 async def pending_pulls(context: MemberContext, query: PullQuery) -> PendingPulls:
     """Return a page of the pulls that the member has served until now and has not moved to the log."""
     now_ms = clock.cluster_ms()
-    pulls = None
-    await asyncio.sleep(0 if query.after[0] else 2 * FLUSH_SECONDS)
-    with suppress(sqlite3.Error):
-        pulls = await _use(
-            context.this_member.state_dir.parent, partial(_read, (*query.after, MAX_TIME_MS, MAX_TIME_MS, PAGE_SIZE))
-        )
+    after_repository, _ = query.after
+    if not after_repository:  # Before the first page, the gateways need time to write their buffers.
+        await asyncio.sleep(2 * FLUSH_SECONDS)
+
+    read_page = partial(queries.read_pulls, after=query.after, limit=PAGE_SIZE)
+    try:
+        pulls = await _with_pulls_file(context.this_member.state_dir.parent, read_page)
+    except sqlite3.Error:
+        pulls = None
     return PendingPulls(context.this_member.member, context.this_member.region, now_ms, pulls)
 
 
 async def collect_pulls(cluster: ClusterClient) -> ClusterPulls:
     """Ask all members for their pulls. Read the state afterwards, because members keep moving pulls to the log."""
+    own_ms = clock.cluster_ms()
+    first_pages = await cluster.call_all(pending_pulls, PullQuery())
+
     pulls = defaultdict[str, dict[str, int]](dict)
     unknown = set[str]()
-    times = [clock.cluster_ms()]
-    for first in await cluster.call_all(pending_pulls, PullQuery()):
-        reply = first
-        times += [first.now_ms] if isinstance(first, PendingPulls) else []
+    for first_page in first_pages:
+        reply = first_page
         while isinstance(reply, PendingPulls) and reply.pulls:
             for repository, digest, time_ms in reply.pulls:
                 pulls[repository][digest] = max(time_ms, pulls[repository].get(digest, 0))
             if len(reply.pulls) < PAGE_SIZE:
                 break
-            (reply,) = await cluster.call_each([reply.member], pending_pulls, PullQuery(reply.pulls[-1][:2]))
+            (reply,) = await cluster.call_each([reply.member], pending_pulls, PullQuery(reply.pulls[-1].key))
         if isinstance(reply, UnreachableMember) or reply.pulls is None:
             unknown.add(reply.region or reply.member)
-    return ClusterPulls(pulls, sorted(unknown), min(times[0], statistics.median_low(times[1:])))
+
+    median_ms = statistics.median_low(page.now_ms for page in first_pages if isinstance(page, PendingPulls))
+    return ClusterPulls(pulls, sorted(unknown), min(own_ms, median_ms))
 
 
 async def log_pulls(context: ControllerContext) -> None:
@@ -181,27 +186,21 @@ async def log_pulls(context: ControllerContext) -> None:
     data_dir = context.config.data
     while True:
         await asyncio.sleep(CHECK_SECONDS)
-        after = ("", "")
         cutoff_ms = clock.cluster_ms() - LOG_INTERVAL_MS
         future_ms = clock.cluster_ms() + clock.MAX_CLOCK_SKEW_MS  # A pull that a fast clock has dated does not wait.
-        while pulls := await _use(data_dir, partial(_read, (*after, cutoff_ms, future_ms, BATCH_SIZE))):
-            last_pulls = (LastPull(RepositoryName(name), Digest.parse(text), time_ms) for name, text, time_ms in pulls)
-            await context.propose(RecordPulls(tuple(last_pulls)))
-            await _use(data_dir, partial(_forget, pulls))
-            after = pulls[-1][:2]
+        read_due = partial(queries.read_pulls, limit=BATCH_SIZE, cutoff_ms=cutoff_ms, future_ms=future_ms)
+
+        after = ("", "")
+        while pulls := await _with_pulls_file(data_dir, partial(read_due, after=after)):
+            last_pulls = tuple(
+                LastPull(RepositoryName(pull.repository), Digest.parse(pull.digest), pull.time_ms) for pull in pulls
+            )
+            await context.propose(RecordPulls(last_pulls))
+            await _with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
+            after = pulls[-1].key
 
 
-def _read(values: Sequence[object], connection: sqlite3.Connection) -> list[Pull]:
-    return connection.execute(_READ, values).fetchall()
-
-
-def _forget(pulls: Sequence[Pull], connection: sqlite3.Connection) -> None:
-    """Delete the pulls that are now in the log. A manifest that was pulled again meanwhile starts a new wait."""
-    connection.executemany(_FORGET, pulls)
-    connection.executemany(_POSTPONE, pulls)
-
-
-async def _use(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
+async def _with_pulls_file(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
     def run() -> T:
         with closing(_open(data_dir / PULLS_FILE)) as connection, connection:
             return function(connection)
@@ -212,7 +211,7 @@ async def _use(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T
 def _open(path: Path) -> sqlite3.Connection:
     connection = sqlite3.connect(path)
     try:
-        connection.executescript(f"PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; {_SCHEMA}")
+        queries.prepare_pulls_file(connection)
     except sqlite3.Error:
         connection.close()
         raise

@@ -12,7 +12,6 @@ from graphlib import TopologicalSorter
 from hashlib import sha256
 from typing import Annotated, NamedTuple
 
-import msgspec
 from msgspec import Meta
 
 from consensus.model import globs
@@ -24,6 +23,7 @@ from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
+from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.graph import ImageGraph, Item
 from node.features.lifecycle.retention.metrics import PURGED_MANIFESTS
 from node.features.lifecycle.retention.planner import BATCH_STEPS
@@ -46,19 +46,6 @@ OUT_OF_REACH = (
 )
 
 _EMPTY_JSON = f"sha256:{sha256(b'{}').hexdigest()}"
-_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
-_REPOSITORIES = (
-    "WITH c AS (SELECT id FROM contents WHERE digest = ?1) SELECT id, name FROM repositories WHERE id IN ("
-    "SELECT repository FROM manifests WHERE content IN c UNION SELECT repository FROM deleted_manifests"
-    " WHERE content IN c UNION SELECT repository FROM links WHERE blob = (SELECT id FROM blobs WHERE digest = ?1))"
-    " ORDER BY name"
-)
-_USERS = f"SELECT content FROM {_REFERENCES} WHERE repository = ? AND blob = (SELECT id FROM blobs WHERE digest = ?)"  # noqa: S608
-_BLOBS = (
-    "SELECT b.digest, min(n.content IN (SELECT value FROM json_each(?2))) AS is_unused"  # noqa: S608
-    f" FROM {_REFERENCES} n CROSS JOIN blobs b ON b.id = n.blob WHERE n.repository = ?1 GROUP BY n.blob"
-    " HAVING max(n.content IN (SELECT value FROM json_each(?2)))"
-)
 
 
 class PurgeRequest(ApiRequest, frozen=True):
@@ -118,6 +105,8 @@ class PurgeResult(Schema, frozen=True):
 
 
 class _Purge(NamedTuple):
+    """The plan for one repository. `deletions` leave its manifests restorable, and `expiries` then forget them."""
+
     content: PurgedContent
     deletions: list[RemovalStep]
     expiries: list[RemovalStep]
@@ -136,6 +125,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     digest = Digest.parse(request.digest)
     other_copies = await services.read(_other_copies)
     not_found = f"no repository that matches {request.repositories} has {request.digest}"
+
     if request.dry_run:
         if not purges and not await read_in_background(services, partial(_may_have_left_bytes, digest)):
             raise NotFound(not_found)
@@ -143,11 +133,16 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
 
     await _remove_from_repositories(services, request, purges)
     earlier = await read_in_background(services, partial(blobs_purged_with, digest=digest, limit=MAX_REPEATED_BLOBS))
-    blobs = sorted({request.digest, *map(str, earlier), *(blob for content in contents for blob in content.blobs)})
-    replies = await _erase_everywhere(services, blobs)
+
+    blobs = {request.digest, *map(str, earlier)}
+    for content in contents:
+        blobs.update(content.blobs)
+    replies = await _erase_everywhere(services, sorted(blobs))
+
     pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
     if not (purges or pending or any(reply.erased_blobs for reply in replies)):
         raise NotFound(f"{not_found}, and no current member's store has bytes that are left to purge")
+
     retained = sorted({reply.retained_copies for reply in replies if reply.retained_copies})
     return PurgeResult(request.dry_run, contents, shared, tuple(pending.values()), (*retained, *other_copies))
 
@@ -173,7 +168,8 @@ async def _erase_everywhere(services: Services, blobs: list[str]) -> list[Member
     results = []
     for start in range(0, len(blobs), MAX_DIGESTS):
         request = DigestsRequest(digests=tuple(blobs[start : start + MAX_DIGESTS]))
-        for reply in await asyncio.gather(*(call_member(services, name, purge_blobs, request) for name in members)):
+        calls = [call_member(services, member, purge_blobs, request) for member in members]
+        for reply in await asyncio.gather(*calls):
             if isinstance(reply, UnreachableMember):
                 results.append(MemberPurge(reply.member, reply.region, problem=reply.reason))
             else:
@@ -185,9 +181,11 @@ async def _remove_from_repositories(services: Services, request: PurgeRequest, p
     for _ in range(MAX_ATTEMPTS):
         if not purges:
             return
-        immutable = [f"{each.content.repository}:{tag}" for each in purges for tag in each.content.immutable_tags]
+
+        immutable = [f"{purge.content.repository}:{tag}" for purge in purges for tag in purge.content.immutable_tags]
         if immutable and not request.force:
             raise Conflict(f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian purge --force`")
+
         for purge in purges:
             await _apply(services, purge, Digest.parse(request.digest), force=request.force)
         purges, _ = await read_in_background(services, partial(_plan, request))  # A client may have pushed meanwhile.
@@ -200,8 +198,10 @@ async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bo
     for steps, delete_only in ((purge.deletions, True), (purge.expiries, False)):
         for start in range(0, len(steps), BATCH_STEPS):
             batch = tuple(steps[start : start + BATCH_STEPS])
-            await propose(services.proposer, PurgeImages(repository, batch, (), force, delete_only))
-    await propose(services.proposer, PurgeImages(repository, (), (digest,)))
+            command = PurgeImages(repository, steps=batch, blobs=(), force=force, delete_only=delete_only)
+            await propose(services.proposer, command)
+
+    await propose(services.proposer, PurgeImages(repository, steps=(), blobs=(digest,)))
     PURGED_MANIFESTS.inc(len(purge.content.manifests))
 
 
@@ -209,46 +209,80 @@ def _plan(request: PurgeRequest, txn: ReadTxn) -> tuple[list[_Purge], tuple[Shar
     digest = Digest.parse(request.digest)
     purges = [
         _plan_repository(txn, repository, name, digest)
-        for repository, name in txn.query(_REPOSITORIES, digest.packed)
+        for repository, name in queries.repositories_containing(txn, digest).items()
         if globs.matches((request.repositories,), name)
     ]
-    shared = {str(blob): each.content.repository for each in purges for blob in each.shared}
-    unlinked = {(each.content.repository, blob) for each in purges for blob in each.content.blobs}
-    for blob in {blob for _, blob in unlinked} - shared.keys():
-        names = txn.repositories_with(Digest.parse(blob), len(purges) + 1)
-        if other := next((name for name in names if (name, blob) not in unlinked), None):
-            shared[blob] = other
-    shared.pop(_EMPTY_JSON, None)  # It holds no secret, and purging it would delete most signatures and SBOMs.
-    return purges, tuple(SharedBlob(*each) for each in sorted(shared.items())[:MAX_SHARED_BLOBS])
+    return purges, _shared_blobs(txn, purges)
+
+
+def _shared_blobs(txn: ReadTxn, purges: list[_Purge]) -> tuple[SharedBlob, ...]:
+    """Return the blobs of the purged images that stay, because another manifest or repository has them."""
+    stays_in: dict[str, str] = {}
+    unlinked_from: dict[str, set[str]] = {}
+    for purge in purges:
+        for digest in purge.shared:
+            stays_in[str(digest)] = purge.content.repository
+        for blob in purge.content.blobs:
+            unlinked_from.setdefault(blob, set()).add(purge.content.repository)
+
+    for blob in unlinked_from.keys() - stays_in.keys():
+        repositories = txn.repositories_with(Digest.parse(blob), limit=len(purges) + 1)
+        remaining = [name for name in repositories if name not in unlinked_from[blob]]
+        if remaining:
+            stays_in[blob] = remaining[0]
+
+    stays_in.pop(_EMPTY_JSON, None)  # It holds no secret, and purging it would delete most signatures and SBOMs.
+    return tuple(SharedBlob(blob, stays_in[blob]) for blob in sorted(stays_in)[:MAX_SHARED_BLOBS])
 
 
 def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -> _Purge:
     graph = ImageGraph(txn, repository, with_deleted=True)
-    users = {content for (content,) in txn.query(_USERS, repository, digest.packed)}
-    pending = [key for key, each in graph.manifests.items() if key == digest.packed or each.content in users]
-    containing: dict[bytes, list[bytes]] = {}  # The manifests that contain the digest, each with its parents.
-    while pending:
-        if (key := pending.pop()) not in containing:
-            containing[key] = graph.parents[key]
-            pending += graph.parents[key]
-    roots = [*TopologicalSorter(containing).static_order()]
+    containing = _manifests_containing(txn, repository, graph, digest)
+    roots = list(TopologicalSorter(containing).static_order())  # An index precedes its children.
     root_tags = [tag.name for tag in graph.tags.values() if tag.digest in containing]
     other_images = set(graph.named_like_attachments)
-    removed = [*graph.cascade([*root_tags, *roots], lambda item: item not in other_images)]
+    removed = list(graph.cascade([*root_tags, *roots], lambda item: item not in other_images))
+
     tags = sorted(item for item in removed if isinstance(item, str))
-    manifests = [*(item for item in reversed(removed) if isinstance(item, bytes) and item not in containing), *roots]
-    contents = msgspec.json.encode([graph.manifests[key].content for key in manifests]).decode()
-    is_unused = {Digest.from_bytes(packed): bool(flag) for packed, flag in txn.query(_BLOBS, repository, contents)}
-    is_unused |= {digest: True} if txn.blob(RepositoryName(name), digest) else {}
+    dependents = [item for item in reversed(removed) if isinstance(item, bytes) and item not in containing]
+    manifests = dependents + roots  # The roots expire last, so that a retry finds the remaining dependents.
+
+    contents = [graph.manifests[manifest].content for manifest in manifests]
+    is_purged = queries.blob_exclusivity(txn, repository, contents)
+    if txn.blob(RepositoryName(name), digest):
+        is_purged[digest] = True
+
     content = PurgedContent(
         repository=name,
         tags=tuple(tags),
         immutable_tags=tuple(tag for tag in tags if txn.check_tag(name, tag, "delete")),
-        manifests=tuple(str(Digest.from_bytes(key)) for key in manifests),
-        blobs=tuple(str(blob) for blob, flag in is_unused.items() if flag),
+        manifests=tuple(str(Digest.from_bytes(manifest)) for manifest in manifests),
+        blobs=tuple(str(blob) for blob in is_purged if is_purged[blob]),
     )
-    shared = [blob for blob, flag in is_unused.items() if not flag]
-    return _Purge(content, [_step(graph, each) for each in removed], [_step(graph, each) for each in manifests], shared)
+    return _Purge(
+        content=content,
+        deletions=[_step(graph, item) for item in removed],
+        expiries=[_step(graph, manifest) for manifest in manifests],
+        shared=[blob for blob in is_purged if not is_purged[blob]],
+    )
+
+
+def _manifests_containing(txn: ReadTxn, repository: int, graph: ImageGraph, digest: Digest) -> dict[bytes, list[bytes]]:
+    """Map each manifest that has the digest, or contains it at any depth, to its parents."""
+    using_blob = queries.contents_using_blob(txn, repository, digest)
+    pending = [
+        manifest.digest
+        for manifest in graph.manifests.values()
+        if manifest.digest == digest.packed or manifest.content in using_blob
+    ]
+
+    containing: dict[bytes, list[bytes]] = {}
+    while pending:
+        packed = pending.pop()
+        if packed not in containing:
+            containing[packed] = graph.parents[packed]
+            pending += graph.parents[packed]
+    return containing
 
 
 def _step(graph: ImageGraph, item: Item) -> RemovalStep:

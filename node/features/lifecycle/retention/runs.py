@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from pathlib import Path
@@ -21,6 +21,7 @@ from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, R
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_REMOVED
 from node.features.lifecycle.retention.planner import PlanInputs, RepositoryRemovals, RetentionPlan, make_plan
@@ -78,15 +79,16 @@ class Selection(NamedTuple):
 def select(is_wanted: Callable[[str], bool], txn: ReadTxn) -> Selection:
     """Return the wanted repositories to which a policy applies. This examines all repositories."""
     policies = retention_policies(txn)
-    query = "SELECT name, tags + manifests FROM repositories WHERE manifests > 0 AND name <> ? ORDER BY name"
-    rows = txn.query(query, ADVISORY_REPOSITORY.value)  # Its content is in use for as long as its feeds exist.
-    sizes = {name: size for name, size in (rows if policies.all else ()) if is_wanted(name) and policies.of(name)}
-    uses_time = any(
-        each.keep_pulled_within_seconds or each.keep_younger_than_seconds or each.remove_untagged_after_seconds
-        for name in sizes
-        for each in policies.of(name).values()
-    )
-    return Selection([*sizes], sum(sizes.values()), uses_time)
+    # The content of the advisory repository is in use for as long as its feeds exist.
+    sizes = queries.repository_sizes(txn, excluded=ADVISORY_REPOSITORY.value)
+    if not policies.all:
+        return Selection(repositories=[], size=0, uses_time=False)
+
+    def uses_time(repository: str) -> bool:
+        return any(policy.uses_time for policy in policies.of(repository).values())
+
+    selected = [name for name in sizes if is_wanted(name) and policies.of(name)]
+    return Selection(selected, size=sum(sizes[name] for name in selected), uses_time=any(map(uses_time, selected)))
 
 
 async def compute_plan(state_dir: Path, read: BackgroundReader, request: PlanInputs, size: int) -> RetentionPlan:
@@ -127,38 +129,64 @@ async def execute(
 
     The run ends early if a retention policy changes.
     """
-    held = {each.repository: each for each in plan.repositories if each.unusual and not is_confirmed}
-    applied = [each for each in plan.repositories if each.repository not in held]
+    held = {removals.repository: removals for removals in plan.repositories if removals.unusual and not is_confirmed}
+    applied = [removals for removals in plan.repositories if removals.repository not in held]
     run = RetentionRun(
         id=None,
         started=timestamp(clock.cluster_ms()),
         actor=current_actor.get().name,
         policies=_policies_of(plan.repositories, request),
-        held=(*held.values(),)[:MAX_HELD],
+        held=tuple(held.values())[:MAX_HELD],
         held_policies=_policies_of([*held.values()], request),
         unknown_regions=tuple(request.unknown_regions),
     )
     if not plan.batches:
         return replace(run, finished=True)
-    while not run.id or not await _record(proposer, read, run, expected=0):  # Another run may take the id first.
-        run = replace(run, id=max(await read(events.latest_cursor), run.id or 0) + 1)
-    for name, batch in plan.batches:
-        if name not in held:
-            started = clock.monotonic()
-            conditions = (request.index, request.now_ms, plan.policy_version)
-            command = RemoveImages(RepositoryName(name), _steps(batch), *conditions, reason_of(run.id))
-            if (await proposer.propose(command)).status is not ResultStatus.DONE:
-                break
-            await throttle(started)
-    counts = await read(partial(count_events, run.id, reason_of(run.id)))
+
+    run_id = 0
+    is_recorded = False
+    while not is_recorded:  # Another run may take the id first.
+        latest_cursor = await read(events.latest_cursor)
+        run_id = max(latest_cursor, run_id) + 1
+        run = replace(run, id=run_id)
+        is_recorded = await _record(proposer, read, run, expected=0)
+
+    reason = reason_of(run_id)
+    await _apply_batches(proposer, request, plan, held, reason)
+
+    counts = await read(partial(queries.count_events, detail=reason, first_cursor=run_id))
     tags = counts.get(events.EventType.TAG_DELETED, 0)
     manifests = counts.get(events.EventType.MANIFEST_DELETED, 0)
-    skipped = sum(each.tags + each.manifests for each in applied) - tags - manifests
+    skipped = sum(removals.tags + removals.manifests for removals in applied) - tags - manifests
     RETENTION_REMOVED.labels("tag").inc(tags)
     RETENTION_REMOVED.labels("manifest").inc(manifests)
+
     run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
     await _record(proposer, read, run, expected=None)
     return run
+
+
+async def _apply_batches(
+    proposer: Proposer, request: PlanInputs, plan: RetentionPlan, held: Container[str], reason: str
+) -> None:
+    """Propose the removals from the repositories that are not held, until a batch is rejected."""
+    for repository, batch in plan.batches:
+        if repository in held:
+            continue
+
+        started = clock.monotonic()
+        command = RemoveImages(
+            repository=RepositoryName(repository),
+            steps=_steps(batch),
+            planned_index=request.index,
+            planned_ms=request.now_ms,
+            policy_version=plan.policy_version,
+            reason=reason,
+        )
+        result = await proposer.propose(command)
+        if result.status is not ResultStatus.DONE:
+            return
+        await throttle(started)
 
 
 def reason_of(run_id: int) -> str:
@@ -166,15 +194,9 @@ def reason_of(run_id: int) -> str:
     return f"retention run {run_id}"
 
 
-def count_events(first_cursor: int, detail: str, txn: ReadTxn) -> dict[str, int]:
-    """Count the events with a detail by their type, starting at a cursor."""
-    query = "SELECT type, count(*) FROM events WHERE cursor >= ? AND detail = ? GROUP BY type"
-    return dict(txn.query(query, first_cursor, detail))
-
-
 def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
     """Return the records of the last runs, newest first."""
-    return [msgspec.json.decode(each.spec, type=RetentionRun) for each in reversed(list_resources(txn, RUN_KIND))]
+    return [msgspec.json.decode(stored.spec, type=RetentionRun) for stored in reversed(list_resources(txn, RUN_KIND))]
 
 
 async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -> None:
@@ -187,14 +209,18 @@ async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -
 async def _record(proposer: Proposer, read: BackgroundReader, run: RetentionRun, expected: int | None) -> bool:
     """Store a run's record if it has the expected version, and delete the oldest records. Return whether it had."""
     name = f"{run.id:018d}"
-    others = [each.name for each in await read(lambda txn: list_resources(txn, RUN_KIND)) if each.name != name]
-    deletions = (ResourceWrite(RUN_KIND, each, None) for each in others[: 1 - MAX_RUNS])
+    records = await read(lambda txn: list_resources(txn, RUN_KIND))
+    others = [record.name for record in records if record.name != name]
+    kept_others = MAX_RUNS - 1
+    deletions = [ResourceWrite(RUN_KIND, oldest, spec=None) for oldest in others[:-kept_others]]
+
     write = ResourceWrite(RUN_KIND, name, msgspec.json.encode(run), expected)
-    return (await proposer.propose(WriteResources((write, *deletions)))).status is ResultStatus.DONE
+    result = await proposer.propose(WriteResources((write, *deletions)))
+    return result.status is ResultStatus.DONE
 
 
 def _policies_of(repositories: Sequence[RepositoryRemovals], request: PlanInputs) -> tuple[str, ...]:
-    names = {name for each in repositories for name in each.policies}
+    names = {name for removals in repositories for name in removals.policies}
     return tuple(sorted(names if request.active is None else names & request.active))
 
 

@@ -12,12 +12,7 @@ from typing import NamedTuple
 
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-
-_EVENTS_BY_MINUTE = (
-    "SELECT min(entry), min(time_ms), max(entry), max(time_ms) FROM events WHERE time_ms <= ? GROUP BY time_ms / 60000"
-)
-_TRACKED_SINCE = "SELECT tracked_since_ms FROM meta"
-_LAST_ENTRY_SINCE = "SELECT max(entry) FROM events WHERE time_ms >= ?"
+from node.features.lifecycle.retention import queries
 
 
 class _Sample(NamedTuple):
@@ -46,10 +41,11 @@ class Timeline:
     @cached_property
     def tracked_since_ms(self) -> int:
         """The time of the upgrade or restore before which any manifest may have been pulled or untagged."""
-        ((time_ms,),) = self._txn.rows(_TRACKED_SINCE)
+        time_ms = queries.tracked_since_ms(self._txn)
         if not clock.is_future(time_ms, self._now_ms):
-            return int(time_ms)
-        ((index,),) = self._txn.query(_LAST_ENTRY_SINCE, time_ms)
+            return time_ms
+
+        index = queries.last_entry_since(self._txn, time_ms)
         return self._next_time_ms(index) if index else self._now_ms
 
     def _next_time_ms(self, index: int) -> int:
@@ -63,9 +59,9 @@ class Timeline:
     def _samples(self) -> list[_Sample]:
         """The first and last event of each minute in the order of the log, without those whose time is wrong."""
         candidates = []
-        minutes = self._txn.query(_EVENTS_BY_MINUTE, self._now_ms + clock.MAX_CLOCK_SKEW_MS)
-        for first_entry, first_ms, last_entry, last_ms in minutes:
-            candidates += [_Sample(first_entry, first_ms), _Sample(last_entry, last_ms)]
+        for minute in queries.event_minutes(self._txn, self._now_ms + clock.MAX_CLOCK_SKEW_MS):
+            candidates.append(_Sample(minute.first_entry, minute.first_ms))
+            candidates.append(_Sample(minute.last_entry, minute.last_ms))
 
         samples: list[_Sample] = []
         for sample in sorted(candidates):

@@ -1,0 +1,331 @@
+"""The queries of retention and purges, on the replicated state and on a member's file of pulls.
+
+An integer `repository` is a repository's id, and a `content` is a manifest's id. Digests of type bytes are packed.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgpack
+import msgspec
+
+from consensus.model.names import Digest
+from consensus.model.rules import PIN_KIND, Pin
+from consensus.model.tag_order import TAG_ORDER_VERSION
+from consensus.state.catalog import with_tag_order
+from consensus.state.commands import MAX_TIME_MS
+from consensus.state.resources import StoredResource
+from consensus.state.view import ReadTxn
+
+_BLOB_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
+
+
+class StoredTag(NamedTuple):
+    """A tag, with the log index of its last change. `TagAge` describes the other fields."""
+
+    name: str
+    digest: bytes
+    time_ms: int
+    changed_index: int
+    set_index: int
+    source_ms: int | None
+
+
+class StoredManifest(NamedTuple):
+    """A manifest. The following fields are 0 for a deleted one.
+
+    Attributes:
+        changed_index: The log index of its last change or use.
+        pulled_ms, pulled_index: The time of the last pull in the log, and the entry that recorded it.
+        untagged_ms: The time at which a client last took a tag from it.
+        repushed_ms: The time at which it was last pushed again by digest.
+    """
+
+    digest: bytes
+    content: int
+    subject: bytes | None
+    artifact_type: str | None
+    time_ms: int
+    changed_index: int = 0
+    pulled_ms: int = 0
+    untagged_ms: int = 0
+    repushed_ms: int = 0
+    pulled_index: int = 0
+
+
+class RestorableManifest(NamedTuple):
+    """A deleted manifest that has not expired, and its children."""
+
+    manifest: StoredManifest
+    children: list[bytes]
+
+
+class FormerAttachment(NamedTuple):
+    """A deleted manifest, and a manifest that was attached to it by a tag."""
+
+    subject: bytes
+    attachment: bytes
+
+
+class FormerTagTarget(NamedTuple):
+    """A tag, and a manifest to which it pointed before it was moved."""
+
+    tag: str
+    digest: bytes
+
+
+class StoredPin(NamedTuple):
+    """The resource of a pin, and its decoded spec."""
+
+    resource: StoredResource
+    pin: Pin
+
+
+class RemovalEvent(NamedTuple):
+    """The removal of a tag or, if `tag` is empty, of a manifest."""
+
+    cursor: int
+    repository: str
+    tag: str
+    digest: bytes
+
+
+class EventMinute(NamedTuple):
+    """The lowest and highest log index and time among the events that are dated within one minute."""
+
+    first_entry: int
+    first_ms: int
+    last_entry: int
+    last_ms: int
+
+
+class PendingPull(NamedTuple):
+    """The last pull of a manifest from one member, which is not in the log yet."""
+
+    repository: str
+    digest: str
+    time_ms: int
+
+    @property
+    def key(self) -> tuple[str, str]:
+        """The repository and the digest, by which pulls are sorted."""
+        return self.repository, self.digest
+
+
+# The content of repositories
+
+
+def repository_sizes(txn: ReadTxn, *, excluded: str) -> dict[str, int]:
+    """Return the number of tags and manifests of each repository that has manifests, sorted by name."""
+    query = "SELECT name, tags + manifests FROM repositories WHERE manifests > 0 AND name <> ? ORDER BY name"
+    return dict(txn.query(query, excluded))
+
+
+def tags(txn: ReadTxn, repository: int) -> list[StoredTag]:
+    """Return all tags of a repository, sorted by name."""
+    query = (
+        "SELECT t.name, c.digest, t.time_ms, t.mod_index, {set_index}, {source_ms} FROM tags t"
+        " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? ORDER BY t.name"
+    )
+    return [StoredTag(*row) for row in txn.query(with_tag_order(txn, query), repository)]
+
+
+def manifests(txn: ReadTxn, repository: int) -> list[StoredManifest]:
+    """Return all manifests of a repository, sorted by id."""
+    query = (
+        "SELECT c.digest, c.id, m.subject, m.artifact_type, m.time_ms, max(m.mod_index, m.used_index), m.pulled_ms,"
+        " m.untagged_ms, m.repushed_ms, {pulled_index} FROM manifests m CROSS JOIN contents c ON c.id = m.content"
+        " WHERE m.repository = ? ORDER BY m.content"
+    )
+    pulled_index = "m.pulled_index" if txn.cluster_version >= TAG_ORDER_VERSION else txn.applied + 1
+    return [StoredManifest(*row) for row in txn.query(query.format(pulled_index=pulled_index), repository)]
+
+
+def restorable_manifests(txn: ReadTxn, repository: int) -> list[RestorableManifest]:
+    """Return the deleted manifests of a repository, sorted by id. Their `time_ms` is that of the deletion."""
+    query = (
+        "SELECT c.digest, c.id, d.subject, d.artifact_type, d.time_ms, d.children FROM deleted_manifests d"
+        " CROSS JOIN contents c ON c.id = d.content WHERE d.repository = ? ORDER BY d.content"
+    )
+    return [
+        RestorableManifest(StoredManifest(*columns), msgpack.unpackb(children))
+        for *columns, children in txn.query(query, repository)
+    ]
+
+
+def former_attachments(txn: ReadTxn, repository: int) -> list[FormerAttachment]:
+    """Return the attachments that the deleted manifests of a repository had through tags."""
+    query = (
+        "SELECT c.digest, a.digest FROM deleted_attachments a CROSS JOIN contents c ON c.id = a.content"
+        " WHERE a.repository = ? AND a.tag <> ''"
+    )
+    return [FormerAttachment(*row) for row in txn.query(query, repository)]
+
+
+def replaced_attachments(txn: ReadTxn, repository: int) -> list[FormerTagTarget]:
+    """Return the former targets of the tags that start with `sha256-`, as far back as the events reach."""
+    query = (
+        "SELECT DISTINCT tag, previous FROM events WHERE repository = (SELECT name FROM repositories WHERE id = ?)"
+        " AND tag <> '' AND tag > 'sha256-' AND tag < 'sha256.' AND type = 'tag.set' AND previous <> x''"
+    )
+    return [FormerTagTarget(*row) for row in txn.query(query, repository)]
+
+
+def deleted_ms(txn: ReadTxn, repository: int, digest: bytes) -> int | None:
+    """Return the time at which a manifest was deleted from a repository, or None if it is not restorable."""
+    query = (
+        "SELECT d.time_ms FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id AND d.repository = ?"
+        " WHERE c.digest = ?"
+    )
+    rows = txn.rows(query, repository, digest)
+    return rows[0][0] if rows else None
+
+
+def is_in_any_repository(txn: ReadTxn, digest: bytes) -> bool:
+    """Return whether any repository has a manifest."""
+    query = "SELECT 1 FROM contents c CROSS JOIN manifests m ON m.content = c.id WHERE c.digest = ? LIMIT 1"
+    return bool(txn.rows(query, digest))
+
+
+def released_bytes(txn: ReadTxn, repository: int, contents: list[int]) -> int:
+    """Return the total size of the blobs that a repository needs only for the given manifests."""
+    query = (
+        "SELECT total(size_bytes) FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?"
+        " GROUP BY blob HAVING min(content IN (SELECT value FROM json_each(?))))"
+    )
+    ((size_bytes,),) = txn.rows(query, repository, msgspec.json.encode(contents).decode())
+    return int(size_bytes)
+
+
+# Purges, for which restorable manifests count too
+
+
+def repositories_containing(txn: ReadTxn, digest: Digest) -> dict[int, str]:
+    """Map the id of each repository that has a digest as a manifest or a blob to its name, sorted by name."""
+    query = (
+        "WITH c AS (SELECT id FROM contents WHERE digest = ?1) SELECT id, name FROM repositories WHERE id IN ("
+        "SELECT repository FROM manifests WHERE content IN c UNION SELECT repository FROM deleted_manifests"
+        " WHERE content IN c UNION SELECT repository FROM links WHERE blob = (SELECT id FROM blobs WHERE digest = ?1))"
+        " ORDER BY name"
+    )
+    return dict(txn.query(query, digest.packed))
+
+
+def contents_using_blob(txn: ReadTxn, repository: int, blob: Digest) -> set[int]:
+    """Return the ids of the manifests of a repository that reference a blob."""
+    query = (
+        f"SELECT content FROM {_BLOB_REFERENCES}"  # noqa: S608
+        " WHERE repository = ? AND blob = (SELECT id FROM blobs WHERE digest = ?)"
+    )
+    return {content for (content,) in txn.query(query, repository, blob.packed)}
+
+
+def blob_exclusivity(txn: ReadTxn, repository: int, contents: list[int]) -> dict[Digest, bool]:
+    """Map each blob of some manifests to whether they are the only ones in the repository that reference it."""
+    query = (
+        "SELECT b.digest, min(n.content IN (SELECT value FROM json_each(?2)))"  # noqa: S608
+        f" FROM {_BLOB_REFERENCES} n CROSS JOIN blobs b ON b.id = n.blob WHERE n.repository = ?1 GROUP BY n.blob"
+        " HAVING max(n.content IN (SELECT value FROM json_each(?2)))"
+    )
+    rows = txn.query(query, repository, msgspec.json.encode(contents).decode())
+    return {Digest.from_bytes(packed): bool(is_exclusive) for packed, is_exclusive in rows}
+
+
+# Pins
+
+
+def pin_actors(txn: ReadTxn) -> dict[str, str]:
+    """Map the name of each pin to the principal that last changed it."""
+    return dict(txn.query("SELECT name, actor FROM resources WHERE kind = ?", PIN_KIND))
+
+
+def pins(txn: ReadTxn, prefix: str = "") -> list[StoredPin]:
+    """Return the pins in whose spec any string, such as the repository, starts with a prefix."""
+    query = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
+    resources = [StoredResource(*row) for row in txn.query(query, PIN_KIND, b'"' + prefix.encode())]
+    return [StoredPin(resource, msgspec.json.decode(resource.spec, type=Pin)) for resource in resources]
+
+
+# Events and their times
+
+
+def removal_events(txn: ReadTxn, detail: str, after: int) -> list[RemovalEvent]:
+    """Return up to 2,000 events that follow a cursor and have the detail of a run, oldest first."""
+    query = (
+        "SELECT cursor, repository, tag, digest FROM events WHERE cursor > ? AND detail = ? ORDER BY cursor LIMIT 2000"
+    )
+    return [RemovalEvent(*row) for row in txn.query(query, after, detail)]
+
+
+def count_events(txn: ReadTxn, detail: str, first_cursor: int) -> dict[str, int]:
+    """Count the events with a detail by their type, starting at a cursor."""
+    query = "SELECT type, count(*) FROM events WHERE cursor >= ? AND detail = ? GROUP BY type"
+    return dict(txn.query(query, first_cursor, detail))
+
+
+def event_minutes(txn: ReadTxn, until_ms: int) -> list[EventMinute]:
+    """Summarize the events up to a time by minute. This scans all events."""
+    query = (
+        "SELECT min(entry), min(time_ms), max(entry), max(time_ms) FROM events WHERE time_ms <= ?"
+        " GROUP BY time_ms / 60000"
+    )
+    return [EventMinute(*row) for row in txn.query(query, until_ms)]
+
+
+def last_entry_since(txn: ReadTxn, time_ms: int) -> int:
+    """Return the highest log index among the events that are dated `time_ms` or later, or 0 if there are none."""
+    ((entry,),) = txn.query("SELECT max(entry) FROM events WHERE time_ms >= ?", time_ms)
+    return entry or 0
+
+
+def tracked_since_ms(txn: ReadTxn) -> int:
+    """Return the stored time since which pulls and untagging are recorded."""
+    ((time_ms,),) = txn.rows("SELECT tracked_since_ms FROM meta")
+    return int(time_ms)
+
+
+# A member's file of pulls, in which `first_ms` is the time since which a row has waited to be moved to the log
+
+
+def prepare_pulls_file(connection: sqlite3.Connection) -> None:
+    """Configure a new connection, and create the table if it is missing."""
+    connection.executescript(
+        "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;"
+        " CREATE TABLE IF NOT EXISTS pulls (repository TEXT, digest TEXT, time_ms INTEGER, first_ms INTEGER,"
+        " PRIMARY KEY (repository, digest)) WITHOUT ROWID"
+    )
+
+
+def write_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> None:
+    """Advance the last-pull times of manifests."""
+    connection.executemany(
+        "INSERT INTO pulls VALUES (?1, ?2, ?3, ?3) ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)",
+        pulls,
+    )
+
+
+def read_pulls(
+    connection: sqlite3.Connection,
+    after: tuple[str, str],
+    limit: int,
+    *,
+    cutoff_ms: int = MAX_TIME_MS,
+    future_ms: int = MAX_TIME_MS,
+) -> list[PendingPull]:
+    """Return up to `limit` pulls after a key that have waited since `cutoff_ms`, or are dated after `future_ms`."""
+    query = (
+        "SELECT repository, digest, time_ms FROM pulls WHERE (repository, digest) > (?, ?)"
+        " AND (first_ms <= ? OR time_ms > ?) ORDER BY repository, digest LIMIT ?"
+    )
+    return [PendingPull(*row) for row in connection.execute(query, (*after, cutoff_ms, future_ms, limit))]
+
+
+def forget_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> None:
+    """Delete the pulls that are now in the log. A manifest that was pulled again meanwhile starts a new wait."""
+    connection.executemany("DELETE FROM pulls WHERE repository = ? AND digest = ? AND time_ms = ?", pulls)
+    connection.executemany(
+        "UPDATE pulls SET first_ms = time_ms WHERE repository = ? AND digest = ? AND time_ms > ?", pulls
+    )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections import defaultdict
 from functools import partial
 from typing import Annotated, NamedTuple
 
@@ -83,15 +82,14 @@ async def promote_images(services: Services, request: PromotionRequest) -> Promo
         require_access(requester, pair.source.value, Action.PULL)
         require_access(requester, pair.target.value, Action.PUSH)
     _check_distinct(request, pairs)
+
     for _ in range(MAX_ATTEMPTS):
         images = await services.read(partial(_resolve, pairs))
-        sparse = services.config.registry.sparse_indexes
-        preview = await services.this_member.read(partial(preview_promotion, images, sparse=sparse))
+        make_preview = partial(preview_promotion, images, sparse=services.config.registry.sparse_indexes)
+        preview = await services.this_member.read(make_preview)
         withheld = await _blocked_attachments(services, preview)
         if withheld:
-            preview = await services.this_member.read(
-                partial(preview_promotion, images, sparse=sparse, withheld=withheld)
-            )
+            preview = await services.this_member.read(partial(make_preview, withheld=withheld))
             if await _blocked_attachments(services, preview):  # One was attached after the first preview.
                 continue
         promoted = await _authorize(services, preview)
@@ -150,9 +148,9 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
             raise Conflict(f"cannot promote from {image.source} to {image.target}: {error}") from error
 
     await asyncio.gather(*map(authorize_source, preview.command.images))
-    in_thread = dataclasses.replace(
-        checks, read=services.this_member.read, confirm=None
-    )  # There can be thousands of layers.
+
+    # The targets are checked in a thread, because there can be thousands of layers.
+    in_thread = dataclasses.replace(checks, read=services.this_member.read, confirm=None)
     grant = await in_thread.authorize_add(requester, *preview.additions)
 
     promoted = []
@@ -164,12 +162,13 @@ async def _authorize(services: Services, preview: PromotionPreview) -> tuple[Pro
 
 def _parse(pair: ImagePair, field: str) -> _Pair:
     name, has_digest, digest = pair.source.partition("@")
-    (source, has_tag, tag) = name.partition(":")
-    (target, has_new_tag, new_tag) = pair.target.partition(":")
+    source, has_tag, tag = name.partition(":")
+    target, has_new_tag, new_tag = pair.target.partition(":")
     try:
         expected = Digest.parse(digest) if has_digest else None
         source_tag = Tag.parse(tag) if has_tag else None
-        if not (reference := source_tag or expected):
+        reference = source_tag or expected
+        if not reference:
             raise InvalidRequest(Problem(f"the source {pair.source!r} needs a tag or a digest", f"{field}.source"))
         target_tag = Tag.parse(new_tag) if has_new_tag else source_tag
         return _Pair(RepositoryName.parse(source), reference, expected, RepositoryName.parse(target), target_tag)
@@ -178,9 +177,12 @@ def _parse(pair: ImagePair, field: str) -> _Pair:
 
 
 def _check_distinct(request: PromotionRequest, pairs: list[_Pair]) -> None:
-    first: dict[tuple[RepositoryName, Tag], int] = {}
+    first_to_set: dict[tuple[RepositoryName, Tag], int] = {}
     for number, pair in enumerate(pairs):
-        if pair.tag and (other := first.setdefault((pair.target, pair.tag), number)) != number:
+        if not pair.tag:
+            continue
+        other = first_to_set.setdefault((pair.target, pair.tag), number)
+        if other != number:
             sources = f"{request.images[other].source} and {request.images[number].source}"
             message = f"{sources} would both set {pair.target}:{pair.tag}. Give them different targets."
             raise InvalidRequest(Problem(message, f"images[{number}].target"))
@@ -188,17 +190,23 @@ def _check_distinct(request: PromotionRequest, pairs: list[_Pair]) -> None:
 
 def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
     txn.observe(txn.applied)  # The preview that follows relies on the whole local state being up to date.
-    tags = defaultdict[tuple[RepositoryName, Digest, RepositoryName], list[Tag]](list)
+    tags_by_image: dict[tuple[RepositoryName, Digest, RepositoryName], list[Tag]] = {}
     for pair in pairs:
-        if (view := txn.resolve(pair.source, pair.reference)) is None:
+        view = txn.resolve(pair.source, pair.reference)
+        if view is None:
             raise NotFound(str(errors.ManifestUnknown(pair.source, pair.reference)))
         if pair.expected not in (None, view.digest):
             raise Conflict(
                 f"{pair.source}:{pair.reference} points to {view.digest} and not to {pair.expected}, so nothing was "
                 "promoted. Check which image you want."
             )
-        tags[pair.source, view.digest, pair.target] += [pair.tag] if pair.tag else []
-    return tuple(Promotion(*image, tuple(names)) for image, names in tags.items())
+
+        tags = tags_by_image.setdefault((pair.source, view.digest, pair.target), [])
+        if pair.tag:
+            tags.append(pair.tag)
+    return tuple(
+        Promotion(source, digest, target, tuple(tags)) for (source, digest, target), tags in tags_by_image.items()
+    )
 
 
 async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
@@ -207,12 +215,13 @@ async def _wait_for_copies(services: Services, preview: PromotionPreview) -> lis
     locations = list[RecordBlobs]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):
-            for each in preview.additions:
-                locations += await ensure_copies(each.repository, (*each.blobs,), preview.policy, services.address)
+            for addition in preview.additions:
+                blobs = tuple(addition.blobs)
+                locations += await ensure_copies(addition.repository, blobs, preview.policy, services.address)
     except (TimeoutError, errors.WriteQuorumNotMet) as error:
         raise NotDurable(
             f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "
-            f"{each.repository} requires. Check that enough regions are up, and retry; copied data is kept."
+            f"{addition.repository} requires. Check that enough regions are up, and retry; copied data is kept."
         ) from error
     except (Overloaded, ClientLimitExceeded) as error:
         raise errors.TooManyRequests(str(error)) from error
@@ -224,17 +233,20 @@ async def _commit(services: Services, preview: PromotionPreview, locations: list
     for image in preview.command.images:  # A proposal can take effect although it fails, so the records come first.
         target = ContentDestination(repository=image.target)
         record_read(services.requester(Purpose.PROMOTION), image.source, manifest=image.digest, destination=target)
+
     result = await services.proposer.propose(preview.command)
     if result.status is ResultStatus.DONE:
         PROMOTED_IMAGES.inc(len(preview.images))
         for command in locations:  # These apply only to blobs that the target has.
             await services.proposer.propose(command)
-    elif result.violation:
+        return True
+
+    if result.violation:
         targets = [addition.repository for addition in preview.additions]
         async with services.registry.checks.recording_refusal(services.requester(Purpose.PROMOTION), targets):
             raise errors.RuleViolated(result.violation, services.state.read(ReadTxn.rules))
-    elif result.digests:
+    if result.digests:
         raise refusal_error(result.reason, result.digests[0])
-    elif result.reason is not ResultReason.RESOURCE_CHANGED:
+    if result.reason is not ResultReason.RESOURCE_CHANGED:
         raise errors.OutcomeUnknown(f"the command was rejected: {result.reason}")
-    return result.status is ResultStatus.DONE
+    return False

@@ -23,6 +23,7 @@ from consensus.state.images.promotion import (
 )
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
+from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
 from node.features.security.scanning.settings import SETTINGS_KINDS
@@ -31,8 +32,6 @@ from node.registry.rules import Addition
 from node.schemas.base import Schema
 
 MAX_WITHHELD = 500  # Their digests must fit in the command.
-
-_SIZES = "SELECT digest, size_bytes FROM {} WHERE id IN"
 
 
 class PromotedTag(Schema, frozen=True):
@@ -98,32 +97,52 @@ def preview_promotion(
         plans = txn.inspect(partial(plan_promotions, command=command, cluster_version=txn.cluster_version))
     except PromotionRefused as error:
         raise refusal_error(error.reason, error.digest) from error
-    tags = defaultdict[RepositoryName, dict[Tag, Digest]](dict)
-    described = [_describe(txn, image, plan, tags[image.target]) for image, plan in zip(images, plans, strict=True)]
+
+    planned = list(zip(images, plans, strict=True))
+    tags_by_target = defaultdict[RepositoryName, dict[Tag, Digest]](dict)
+    described = [_describe(txn, image, plan, tags_by_target[image.target]) for image, plan in planned]
     for (position, attachment), reason in withheld.items():
         if all(manifest.digest != attachment for manifest in plans[position].manifests):  # It can also be an entry.
             warnings = (*described[position].warnings, f"an attachment is left out, because {reason}")
             described[position] = replace(described[position], warnings=warnings)
 
-    additions = []
-    for target, new_tags in tags.items():
-        copied = [each for i, plan in zip(images, plans, strict=True) if i.target == target for each in plan.manifests]
-        manifests = _sizes(txn, "contents", {each.content for each in copied})
-        blobs = _sizes(txn, "blobs", {blob for each in copied for blob in each.blobs})
-        copies = [(image.source, image.digest) for image in images if image.target == target]
-        additions.append(Addition(target, new_tags, manifests, blobs, copies=copies))
+    additions = [_addition(txn, target, new_tags, planned) for target, new_tags in tags_by_target.items()]
 
-    checked = [position for position, image in enumerate(images) if _policies_of(txn, image)]
-    attachments = [
-        (position, digest) for position in checked for digest in sorted(plans[position].attachments, key=str)
-    ]
+    policies: list[AdmissionPolicy] = []
+    attachments: list[tuple[int, Digest]] = []
+    for position, (image, plan) in enumerate(planned):
+        image_policies = _policies_of(txn, image)
+        if image_policies:
+            policies += image_policies
+            attachments += [(position, digest) for digest in sorted(plan.attachments, key=str)]
+
     if txn.cluster_version >= PromoteImages.withheld_since:
         unchanged = {kind: txn.kind_mod_index(kind) for kind in SETTINGS_KINDS}  # The verdicts depend on these.
-        command = replace(command, plan_digest=digest_of_plans(plans) if checked else None, unchanged=unchanged)
-        policies = [policy for image in images for policy in _policies_of(txn, image)]
+        plan_digest = digest_of_plans(plans) if policies else None
+        command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
         if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
             command = _with_scans_digest(txn, command, plans)
     return PromotionPreview(command, described, additions, current.policy, attachments)
+
+
+def _addition(
+    txn: ReadTxn, target: RepositoryName, new_tags: dict[Tag, Digest], planned: list[tuple[Promotion, PromotionPlan]]
+) -> Addition:
+    """Return everything that a promotion adds to one of its targets."""
+    copies = []
+    content_ids: set[int] = set()
+    blob_ids: set[int] = set()
+    for image, plan in planned:
+        if image.target != target:
+            continue
+        copies.append((image.source, image.digest))
+        for manifest in plan.manifests:
+            content_ids.add(manifest.content)
+            blob_ids.update(manifest.blobs)
+
+    manifests = queries.manifest_sizes(txn, content_ids)
+    blobs = queries.blob_sizes(txn, blob_ids)
+    return Addition(target, new_tags, manifests, blobs, copies=copies)
 
 
 def _with_scans_digest(txn: ReadTxn, command: PromoteImages, plans: list[PromotionPlan]) -> PromoteImages:
@@ -170,24 +189,30 @@ def _describe(txn: ReadTxn, image: Promotion, plan: PromotionPlan, new_tags: dic
         view = txn.resolve(image.target, tag)
         return view.digest if view else None
 
-    warnings = [
-        f"{image.target}:{tag} already has other content and is kept, so what {image.source}:{tag} attaches to the "
-        "image is not found in the target. Sign or attach it again there."
-        for tag, digest in plan.attachment_tags
-        if new_tags.setdefault(tag, digest_of(tag) or digest) != digest
-    ]
-    new_tags |= dict.fromkeys(image.tags, image.digest)
-    attached = {digest for _, digest in plan.attachment_tags} | {m.digest for m in plan.manifests if m.facts.subject}
+    warnings = []
+    for tag, digest in plan.attachment_tags:
+        new_tags.setdefault(tag, digest_of(tag) or digest)
+        if new_tags[tag] != digest:
+            warnings.append(
+                f"{image.target}:{tag} already has other content and is kept, so what {image.source}:{tag} attaches "
+                "to the image is not found in the target. Sign or attach it again there."
+            )
+
+    tags = []
+    for tag in image.tags:
+        new_tags[tag] = image.digest
+        previous = digest_of(tag)
+        tags.append(PromotedTag(tag.value, str(previous) if previous else None))
+
+    attached = {digest for _, digest in plan.attachment_tags}
+    attached |= {manifest.digest for manifest in plan.manifests if manifest.facts.subject}
+    attached.discard(image.digest)
     return PromotedImage(
         source=image.source.value,
         target=image.target.value,
         digest=str(image.digest),
-        tags=tuple(PromotedTag(tag.value, str(old) if (old := digest_of(tag)) else None) for tag in image.tags),
+        tags=tuple(tags),
         manifests=len(plan.manifests),
-        attachments=sum(each.digest in attached and each.digest != image.digest for each in plan.manifests),
+        attachments=sum(manifest.digest in attached for manifest in plan.manifests),
         warnings=tuple(warnings),
     )
-
-
-def _sizes(txn: ReadTxn, table: str, ids: set[int]) -> dict[Digest, int]:
-    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in txn.rows_in(_SIZES.format(table), [*ids])}

@@ -13,6 +13,8 @@ from consensus.model.rules import (
     IMMUTABILITY_KIND,
     NAMING_KIND,
     QUOTA_KIND,
+    ImmutabilityRule,
+    Quota,
     Rules,
     TagChange,
     attachment_subject,
@@ -86,37 +88,40 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
 
     A caller without the permission inspect sees the quotas whose repositories it can all pull.
     """
-    caller = services.caller
+
+    def is_visible(quota: Quota) -> bool:
+        if services.caller.allows(Action.INSPECT):
+            return True
+        return all(services.caller.allows(Action.PULL, glob) for glob in quota.repositories)
+
     rules = await services.read(ReadTxn.rules)
-    names = [
-        name
-        for name, quota in rules.quotas.all.items()
-        if name > query.after
-        and (caller.allows(Action.INSPECT) or all(caller.allows(Action.PULL, each) for each in quota.repositories))
-    ]
-    statuses = await services.read(lambda txn: [*quota_statuses(txn, names[: query.limit + 1])])
-    return page_of(statuses, query.limit, lambda item: item.name)
+    names = [name for name, quota in rules.quotas.all.items() if name > query.after and is_visible(quota)]
+    statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
+    return page_of(statuses, query.limit, lambda status: status.name)
 
 
 @operation("GET", "/repositories/{repository}/rules", Action.PULL)
 async def get_repository_rules(services: Services, query: RulesQuery) -> RepositoryRules:
     """Show the immutability rules, tag naming rules and quotas that apply to a repository, or to one of its tags."""
     repository = RepositoryName.parse(query.repository).value
-    tag = query.tag and Tag.parse(query.tag).value
+    tag = Tag.parse(query.tag).value if query.tag else ""
     rules = await services.read(ReadTxn.rules)
     changes: tuple[TagChange, ...] = ("create", "move", "delete") if tag else ()
     forbidden = await services.read(
         lambda txn: tuple(change for change in changes if txn.check_tag(repository, tag, change))
     )
+
     # Without a suffix, the exemption depends on the manifest that is pushed, so the rules are shown.
     is_exempt = bool(attachment_subject(tag)) and "." in tag and not forbidden
-    return RepositoryRules(rules=(*_applied_rules(rules, repository, tag, is_exempt=is_exempt),), forbidden=forbidden)
+    applied = tuple(_applied_rules(rules, repository, tag, is_exempt=is_exempt))
+    return RepositoryRules(rules=applied, forbidden=forbidden)
 
 
 def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[QuotaStatus]:
     """Yield the status of the named quotas, or of all of them."""
     specs = txn.rules().quotas.all
-    for name in filter(specs.__contains__, specs if names is None else names):
+    existing = list(specs) if names is None else [name for name in names if name in specs]
+    for name in existing:
         usage = txn.inspect(partial(quotas.usage, name=name))
         yield QuotaStatus(
             name=name,
@@ -133,12 +138,28 @@ def _applied_rules(rules: Rules, repository: str, tag: str, *, is_exempt: bool) 
     if not is_exempt:
         for name, rule in rules.immutability.of(repository).items():
             if not tag or rule.protects(tag):
-                verbs = "deleting" if rule.allow_move else "moving" if rule.allow_delete else "moving and deleting"
-                exceptions = f" except {', '.join(rule.except_tags)}" if rule.except_tags else ""
-                yield AppliedRule(IMMUTABILITY_KIND, name, f"forbids {verbs} {', '.join(rule.tags)}{exceptions}")
+                yield AppliedRule(IMMUTABILITY_KIND, name, _describe_immutability(rule))
         for name, naming in rules.naming.of(repository).items():
             yield AppliedRule(NAMING_KIND, name, describe_naming_rule(naming))
     for name, quota in rules.quotas.of(repository).items():
-        limits = [] if quota.max_bytes is None else [format_size(quota.max_bytes)]
-        limits += [] if quota.max_tags is None else [f"{quota.max_tags} tags"]
-        yield AppliedRule(QUOTA_KIND, name, f"allows {' and '.join(limits)}" if limits else "has no limit")
+        yield AppliedRule(QUOTA_KIND, name, _describe_quota(quota))
+
+
+def _describe_immutability(rule: ImmutabilityRule) -> str:
+    if rule.allow_move:
+        verbs = "deleting"
+    elif rule.allow_delete:
+        verbs = "moving"
+    else:
+        verbs = "moving and deleting"
+    exceptions = f" except {', '.join(rule.except_tags)}" if rule.except_tags else ""
+    return f"forbids {verbs} {', '.join(rule.tags)}{exceptions}"
+
+
+def _describe_quota(quota: Quota) -> str:
+    limits = []
+    if quota.max_bytes is not None:
+        limits.append(format_size(quota.max_bytes))
+    if quota.max_tags is not None:
+        limits.append(f"{quota.max_tags} tags")
+    return f"allows {' and '.join(limits)}" if limits else "has no limit"

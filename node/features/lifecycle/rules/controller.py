@@ -20,17 +20,18 @@ async def report_quotas(context: ControllerContext) -> None:
     usage = writes_while(lambda txn: list_resources(txn, QUOTA_KIND, limit=1))
     try:
         async for _ in context.watch(QUOTA_KIND, usage):
-            _report(await context.read(lambda txn: [*quota_statuses(txn)]))
+            quotas = await context.read(lambda txn: list(quota_statuses(txn)))
+            _report(quotas)
             await asyncio.sleep(INTERVAL_SECONDS)
     finally:
         _report(())  # The next leader reports the quotas.
 
 
-def _report(statuses: Sequence[QuotaStatus]) -> None:
-    QUOTA_USED_BYTES.replace_series({each.name: each.size_bytes for each in statuses})
-    QUOTA_USED_TAGS.replace_series({each.name: each.tags for each in statuses})
-    QUOTA_LIMIT_BYTES.replace_series({s.name: s.max_bytes for s in statuses if s.max_bytes is not None})
-    QUOTA_LIMIT_TAGS.replace_series({s.name: s.max_tags for s in statuses if s.max_tags is not None})
+def _report(quotas: Sequence[QuotaStatus]) -> None:
+    QUOTA_USED_BYTES.replace_series({quota.name: quota.size_bytes for quota in quotas})
+    QUOTA_USED_TAGS.replace_series({quota.name: quota.tags for quota in quotas})
+    QUOTA_LIMIT_BYTES.replace_series({quota.name: quota.max_bytes for quota in quotas if quota.max_bytes is not None})
+    QUOTA_LIMIT_TAGS.replace_series({quota.name: quota.max_tags for quota in quotas if quota.max_tags is not None})
 
 
 CONTROLLER = Controller("quotas", report_quotas)

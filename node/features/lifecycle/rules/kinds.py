@@ -21,8 +21,10 @@ MAX_RULES = 1000  # Of each kind.
 
 async def review_globs(review: Review) -> None:
     """Warn about each repository glob of a new or changed resource that leaves out nested repositories."""
-    for kind, name, spec in sorted({*review.after} - {*review.before}):
-        for glob in filter(globs.ends_in_single_star, dict.fromkeys(msgspec.json.decode(spec)["repositories"])):
+    changed = set(review.after) - set(review.before)
+    for kind, name, spec in sorted(changed):
+        unique_globs = dict.fromkeys(msgspec.json.decode(spec)["repositories"])
+        for glob in filter(globs.ends_in_single_star, unique_globs):
             review.warnings.append(
                 f"pattern {glob} of {kind} {name} does not match nested repositories; use {glob}* to include them"
             )
@@ -34,6 +36,6 @@ _TYPES: dict[str, type[ScopedSpec]] = {
     QUOTA_KIND: Quota,
 }
 KINDS = tuple(
-    ResourceKind(name, spec_type, max_count=MAX_RULES, review=review_globs, related=(*_TYPES,))
+    ResourceKind(name, spec_type, max_count=MAX_RULES, review=review_globs, related=tuple(_TYPES))
     for name, spec_type in _TYPES.items()
 )

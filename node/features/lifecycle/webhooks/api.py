@@ -19,8 +19,9 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import Gone, InvalidRequest, NotFound, Problem
 from node.features.content.history.events import LATEST
+from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_spec
-from node.features.lifecycle.webhooks.kinds import WEBHOOK
+from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
 from node.features.lifecycle.webhooks.payload import build_body
 from node.management.operation import operation
 from node.management.reads import read_in_background
@@ -33,8 +34,6 @@ from node.telemetry.logs import timestamp
 
 TEST_EVENT = "webhook.test"
 MAX_COUNTED_EVENTS = 2000
-
-_PENDING = "SELECT type, repository, tag FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?"
 
 
 class WebhookRequest(ApiRequest, frozen=True):
@@ -102,7 +101,7 @@ async def list_webhooks(services: Services, _: ApiRequest) -> Page[WebhookStatus
 
     def read(txn: ReadTxn) -> tuple[WebhookStatus, ...]:
         progress = webhook_progress(txn)
-        return tuple(_status(txn, each, progress[each.name]) for each in list_resources(txn, WEBHOOK.name))
+        return tuple(_status(txn, stored, progress[stored.name]) for stored in list_resources(txn, WEBHOOK.name))
 
     return Page(items=await read_in_background(services, read), next=None)
 
@@ -110,8 +109,13 @@ async def list_webhooks(services: Services, _: ApiRequest) -> Page[WebhookStatus
 @operation("GET", "/webhooks/{name}/deliveries", Action.INSPECT, NotFound)
 async def list_webhook_deliveries(services: Services, request: WebhookRequest) -> Page[WebhookDelivery]:
     """List the last 100 attempts of a webhook, newest first."""
-    attempts = await services.read(lambda txn: delivery_log(txn, _find(request.name, txn)[0].name))
-    return Page(items=tuple(_to_delivery(services, each) for each in attempts), next=None)
+
+    def read(txn: ReadTxn) -> list[DeliveryAttempt]:
+        stored, _ = _find(request.name, txn)
+        return delivery_log(txn, stored.name)
+
+    attempts = await services.read(read)
+    return Page(items=tuple(_to_delivery(services, attempt) for attempt in attempts), next=None)
 
 
 @operation("POST", "/webhooks/{name}/test", Action.MANAGE, NotFound)
@@ -121,16 +125,15 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     The status is 200 even if the attempt fails. The attempt is added to the delivery log, and is not repeated.
     """
     stored, progress = await services.read(partial(_find, request.name))
-    origin = (services.caller.name, "", services.config.node.region)
-    subject = ("", "", "", "", f"{WEBHOOK.name}/{stored.name}", "")
-    event = events.Event(0, 0, clock.cluster_ms(), TEST_EVENT, *origin, *subject, entropy.token_bytes(32))
+    event = _test_event(services, stored.name)
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
         body = await build_body(services.read, services.this_member, services.requester(Purpose.WEBHOOK), event)
         attempt = await endpoint.send(event, body)
     finally:
         await endpoint.close()
-    await propose(services.proposer, RecordDeliveries(stored.name, progress.generation, 0, (attempt,)))
+
+    await propose(services.proposer, RecordDeliveries(stored.name, progress.generation, cursor=0, attempts=(attempt,)))
     return _to_delivery(services, attempt)
 
 
@@ -160,29 +163,61 @@ def _find(name: str, txn: ReadTxn) -> tuple[StoredResource, WebhookProgress]:
     raise NotFound(f"webhook {name} not found. List the webhooks with `meridian webhook list`.")
 
 
+def _test_event(services: Services, webhook: str) -> events.Event:
+    return events.Event(
+        cursor=0,
+        entry=0,
+        time_ms=clock.cluster_ms(),
+        type=TEST_EVENT,
+        actor=services.caller.name,
+        address="",
+        region=services.config.node.region,
+        repository="",
+        tag="",
+        digest="",
+        previous="",
+        resource=f"{WEBHOOK.name}/{webhook}",
+        detail="",
+        hash=entropy.token_bytes(32),
+    )
+
+
 def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> WebhookStatus:
     spec = public_spec(stored)
-    rows = txn.query(_PENDING, max(progress.cursor, events.anchor(txn).cursor), MAX_COUNTED_EVENTS + 1)
+    cursor = max(progress.cursor, events.anchor(txn).cursor)
+    unsent = queries.events_after(txn, cursor, MAX_COUNTED_EVENTS + 1)
     return WebhookStatus(
         name=stored.name,
         host=urlsplit(spec.url).netloc,
-        state="paused" if spec.paused else "failing" if progress.error else "ok",
+        state=_state(spec, progress),
         cursor=str(progress.cursor),
-        pending=sum(spec.selects(*row) for row in rows[:MAX_COUNTED_EVENTS]),
-        more_pending=len(rows) > MAX_COUNTED_EVENTS,
+        pending=sum(spec.selects(event.type, event.repository, event.tag) for event in unsent[:MAX_COUNTED_EVENTS]),
+        more_pending=len(unsent) > MAX_COUNTED_EVENTS,
         failing_since=timestamp(progress.failing_since_ms) if progress.error else None,
         error=progress.error,
     )
 
 
+def _state(spec: Webhook, progress: WebhookProgress) -> Literal["ok", "failing", "paused"]:
+    if spec.paused:
+        return "paused"
+    return "failing" if progress.error else "ok"
+
+
+def _may_see(services: Services, subject: str) -> bool:
+    """Return whether a subject names no image, or one in a repository that the caller may pull or audit."""
+    repository, separator, _ = subject.replace("@", ":").partition(":")
+    if not separator:
+        return True
+    return services.caller.allows(Action.PULL, repository) or services.caller.allows(Action.AUDIT, repository)
+
+
 def _to_delivery(services: Services, attempt: DeliveryAttempt) -> WebhookDelivery:
-    repository, separator, _ = attempt.subject.replace("@", ":").partition(":")
-    is_visible = not separator or any(services.caller.allows(each, repository) for each in (Action.PULL, Action.AUDIT))
     return WebhookDelivery(
         time=timestamp(attempt.time_ms),
         cursor=str(attempt.cursor),
         type=attempt.type,
-        subject=attempt.subject if is_visible else "",
+        subject=attempt.subject if _may_see(services, attempt.subject) else "",
         status=attempt.status,
         error=attempt.error,
         duration_ms=attempt.duration_ms,

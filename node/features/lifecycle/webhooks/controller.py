@@ -101,9 +101,17 @@ class _Sender:
         metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(len(missed))
 
         self._cursor = missed[-1]
-        error = f"the events {missed[0]} to {missed[-1]} were trimmed before they could be sent"
-        member = self._context.config.node.name
-        self._unsaved_attempts.append(DeliveryAttempt(clock.cluster_ms(), self._cursor, "", "", 0, error, 0, member))
+        attempt = DeliveryAttempt(
+            time_ms=clock.cluster_ms(),
+            cursor=self._cursor,
+            type="",
+            subject="",
+            status=0,
+            error=f"the events {missed[0]} to {missed[-1]} were trimmed before they could be sent",
+            duration_ms=0,
+            member=self._context.config.node.name,
+        )
+        self._unsaved_attempts.append(attempt)
 
     async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> None:
         """Send an event until the receiver accepts it."""

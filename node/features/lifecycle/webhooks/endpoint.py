@@ -46,21 +46,30 @@ class WebhookEndpoint:
         try:
             headers = await self._headers(payload.message_id(event), body)
             status = await self._session.post(self.spec.url, headers, body, seconds=self.spec.timeout_seconds)
-            if status // 100 != 2:
-                error = f"the receiver returned {status}{', and redirects are not followed' * (status // 100 == 3)}"
+            if 300 <= status < 400:
+                error = f"the receiver returned {status}, and redirects are not followed"
+            elif not 200 <= status < 300:
+                error = f"the receiver returned {status}"
         except TimeoutError:
             error = f"the receiver did not respond within {self.spec.timeout_seconds:g} s"
         except (OutboundError, SecretUnavailable) as failure:
             error = str(failure).encode("unicode_escape").decode()[:255]
-        subject = payload.subject_of(event)[:400]
-        duration_ms = round(1000 * (clock.monotonic() - started))
+
         return DeliveryAttempt(
-            time_ms, event.cursor, str(event.type), subject, status, error, duration_ms, self._member
+            time_ms=time_ms,
+            cursor=event.cursor,
+            type=str(event.type),
+            subject=payload.subject_of(event)[:400],
+            status=status,
+            error=error,
+            duration_ms=round(1000 * (clock.monotonic() - started)),
+            member=self._member,
         )
 
     async def _headers(self, message_id: str, body: bytes) -> dict[str, str]:
         if self._decrypted is None:
             self._decrypted = await self._keyring.decrypt_spec(WEBHOOK, self._stored.name, self._stored.spec)
+
         now_seconds = clock.cluster_ms() // 1000
         headers = {
             "Content-Type": payload.CONTENT_TYPE,

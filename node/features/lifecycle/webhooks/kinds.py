@@ -76,10 +76,14 @@ class Webhook(ResourceSpec, frozen=True):
         decoded = _decoded_key(self.secret)
         if self.secret.startswith(SECRET_PREFIX):
             keys = [decoded]
+        elif len(decoded) >= MIN_DECODED_KEY_BYTES:
+            keys = [self.secret.encode(), decoded]
         else:
-            keys = [self.secret.encode(), decoded if len(decoded) >= MIN_DECODED_KEY_BYTES else b""]
+            keys = [self.secret.encode()]
+
         content = f"{message_id}.{timestamp}.".encode() + body
-        return " ".join(f"v1,{base64.b64encode(hmac.digest(key, content, 'sha256')).decode()}" for key in keys if key)
+        signatures = [hmac.digest(key, content, "sha256") for key in keys if key]
+        return " ".join(f"v1,{base64.b64encode(signature).decode()}" for signature in signatures)
 
 
 def _decoded_key(secret: str) -> bytes:
@@ -95,7 +99,7 @@ async def review_webhooks(review: Review) -> None:
         review.warnings.extend(
             f"Webhook/{name}: {pattern} matches no event type. The types are {', '.join(EventType)}"
             for pattern in spec.get("events", ())
-            if not any(globs.matches((pattern,), each) for each in EventType)
+            if not any(globs.matches((pattern,), event_type) for event_type in EventType)
         )
         if "secret" not in spec:
             review.warnings.append(f"Webhook/{name} has no secret, so its receiver cannot verify the sender")

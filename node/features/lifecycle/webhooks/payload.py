@@ -17,10 +17,12 @@ from consensus.system import clock
 from node.cluster.this_member import ThisMember
 from node.errors import BlobUnknown, RegionDenied
 from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
+from node.features.lifecycle.webhooks import queries
 from node.management.controllers import ControllerContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.watch import EVENTS
 from node.registry.checks import ContentChecks
+from node.registry.images import queries as image_queries
 from node.registry.images.description import JsonValue, kind_of, platform_of
 from node.registry.purposes import Exemption, Requester
 from node.telemetry.logs import timestamp
@@ -31,15 +33,6 @@ PARENT_WAIT_SECONDS = 2.0  # Clients push an index after its children.
 MAX_PARENTS = 10
 
 _FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
-_MANIFEST = (
-    "SELECT c.bytes, m.media_type, m.artifact_type, m.image_bytes, m.subject IS NOT NULL"
-    " OR EXISTS (SELECT 1 FROM tags INDEXED BY tags_by_content WHERE repository = ?1 AND content = c.id)"
-    " FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE c.digest = ?2"
-)
-_PARENTS = (
-    "SELECT c.digest FROM manifest_children k INDEXED BY manifest_children_by_child"
-    " CROSS JOIN contents c ON c.id = k.content WHERE k.repository = ? AND k.child = ? ORDER BY k.content DESC LIMIT ?"
-)
 
 
 class _Image(NamedTuple):
@@ -79,7 +72,9 @@ async def wait_for_parent(context: ControllerContext, event: Event) -> None:
 
 async def build_body(read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event) -> bytes:
     """Return the body for an event."""
-    data: dict[str, Any] = {"cursor": str(event.cursor), **{name: getattr(event, name) for name in _FIELDS}}
+    data: dict[str, Any] = {"cursor": str(event.cursor)}
+    data |= {name: getattr(event, name) for name in _FIELDS}
+
     image = await read(partial(_describe, event))
     if image:
         checks = ContentChecks(this_member.region, read)
@@ -87,13 +82,15 @@ async def build_body(read: BackgroundReader, this_member: ThisMember, requester:
         of_manifest = requester.exempt(Exemption.MOVES_NO_BLOB_DATA)
         await checks.authorize_read(of_manifest, repository, manifest=Digest.parse(event.digest), tag=event.tag)
         data["image"] = image.fields
+
         if image.config and not image.fields["platform"]:
             with suppress(StoreError, InvalidName, BlobUnknown, RegionDenied):
                 of_config = requester.exempt(Exemption.RECORDED_BY_REQUEST)
                 grant = await checks.authorize_read(of_config, repository, blob=Digest.parse(image.config))
                 config = await this_member.read_blob(grant, MAX_DOCUMENT_BYTES)
                 image.fields["platform"] = platform_of(_parse(config))
-    ((cluster_id,),) = await read(lambda txn: txn.rows("SELECT cluster_id FROM meta"))
+
+    cluster_id = await read(queries.cluster_id)
     attributes = {
         "specversion": "1.0",
         "id": message_id(event),
@@ -111,26 +108,39 @@ def _describe(event: Event, txn: ReadTxn) -> _Image | None:
     """Describe the manifest that an event names, if its repository has it now."""
     if not event.digest or event.type.startswith("blob."):
         return None
-    key = txn.repository_id(RepositoryName(event.repository)), Digest.parse(event.digest).packed
-    if not (rows := txn.rows(_MANIFEST, *key)):
+
+    repository = txn.repository_id(RepositoryName(event.repository))
+    digest = Digest.parse(event.digest)
+    stored = queries.event_manifest(txn, repository, digest)
+    if stored is None:
         return None
-    ((content, media_type, artifact_type, size_bytes, is_referenced),) = rows
-    manifest = _parse(content)
-    parents = [packed for (packed,) in txn.rows(_PARENTS, *key, MAX_PARENTS)]
-    siblings = _children(_parse(txn.rows(_MANIFEST, key[0], parents[0])[0][0])) if parents else []
+
+    manifest = _parse(stored.body)
+    parents = image_queries.parents(txn, repository, digest, MAX_PARENTS, newest_first=True)
+    newest_parent = queries.event_manifest(txn, repository, parents[0]) if parents else None
     fields = {
-        "media_type": media_type,
-        "size_bytes": size_bytes,
-        "platform": next((each["platform"] for each in siblings if each["digest"] == event.digest), ""),
-        "parents": [str(Digest.from_bytes(each)) for each in parents],
+        "media_type": stored.media_type,
+        "size_bytes": stored.image_bytes,
+        "platform": _platform_in(_parse(newest_parent.body), event.digest) if newest_parent else "",
+        "parents": [str(parent) for parent in parents],
         "children": _children(manifest),
     }
-    config = manifest["config"]["digest"].text if kind_of(artifact_type, manifest) == "image" else ""
-    return _Image(fields, config, not (is_referenced or parents))
+    config = manifest["config"]["digest"].text if kind_of(stored.artifact_type, manifest) == "image" else ""
+    return _Image(fields, config, may_get_parent=not (stored.has_tag_or_subject or parents))
+
+
+def _platform_in(index: JsonValue, digest: str) -> str:
+    """Return the platform that an index states for one of its entries, or ""."""
+    for entry in index["manifests"]:
+        if entry["digest"].text == digest:
+            return platform_of(entry["platform"])
+    return ""
 
 
 def _children(index: JsonValue) -> list[dict[str, str]]:
-    return [{"digest": each["digest"].text, "platform": platform_of(each["platform"])} for each in index["manifests"]]
+    return [
+        {"digest": entry["digest"].text, "platform": platform_of(entry["platform"])} for entry in index["manifests"]
+    ]
 
 
 def _parse(content: bytes) -> JsonValue:

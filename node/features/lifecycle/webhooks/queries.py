@@ -1,0 +1,53 @@
+"""The queries for the status of webhooks and the bodies of their deliveries."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.names import Digest
+from consensus.state.view import ReadTxn
+
+
+class FilteredFields(NamedTuple):
+    """The fields of an event that the filters of a webhook examine."""
+
+    type: str
+    repository: str
+    tag: str
+
+
+class EventManifest(NamedTuple):
+    """A manifest that an event names. `image_bytes` is the size of the whole image."""
+
+    body: bytes
+    media_type: str
+    artifact_type: str | None
+    image_bytes: int
+    has_tag_or_subject: bool
+
+
+def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
+    """Return up to `limit` events that follow a cursor, oldest first."""
+    query = "SELECT type, repository, tag FROM events WHERE cursor > ? ORDER BY cursor LIMIT ?"
+    return [FilteredFields(*row) for row in txn.query(query, cursor, limit)]
+
+
+def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> EventManifest | None:
+    """Return a manifest, or None if the repository with this id does not have it."""
+    query = (
+        "SELECT c.bytes, m.media_type, m.artifact_type, m.image_bytes, m.subject IS NOT NULL"
+        " OR EXISTS (SELECT 1 FROM tags INDEXED BY tags_by_content WHERE repository = ?1 AND content = c.id)"
+        " FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE c.digest = ?2"
+    )
+    rows = txn.rows(query, repository, digest.packed)
+    if not rows:
+        return None
+
+    body, media_type, artifact_type, image_bytes, has_tag_or_subject = rows[0]
+    return EventManifest(body, media_type, artifact_type, image_bytes, bool(has_tag_or_subject))
+
+
+def cluster_id(txn: ReadTxn) -> str:
+    """Return the id of the cluster that owns the state."""
+    ((owner,),) = txn.rows("SELECT cluster_id FROM meta")
+    return str(owner)

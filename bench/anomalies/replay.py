@@ -17,8 +17,8 @@ from node.features.identity.anomalies.detector import (
     SIGNALS,
     TAG_EVENTS,
     WEEK_MS,
+    ActivityAlarm,
     ActivityDetector,
-    Alarm,
 )
 from node.features.identity.anomalies.summary import summarize
 from node.telemetry.audit import AuditRecord
@@ -37,7 +37,7 @@ class Evaluation:
     """
 
     delays: dict[Attack, float | None]
-    false_alarms: list[Alarm]
+    false_alarms: list[ActivityAlarm]
     days: float
     principal_days: float
 
@@ -46,13 +46,13 @@ def _time_ms(record: AuditRecord) -> int:
     return round(1000 * datetime.fromisoformat(record.time).timestamp())
 
 
-def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, Alarm]]:
+def replay(trace: Trace, detector: ActivityDetector) -> Iterator[tuple[int, ActivityAlarm]]:
     """Yield each alarm with its time."""
     tags = defaultdict[tuple[str, str], list[Event]](list)
     for interval, group in groupby([*trace.history, *trace.records], lambda record: _time_ms(record) // INTERVAL_MS):
         now_ms = (interval + 1) * INTERVAL_MS
         records = [*group]
-        alarms = list[Alarm]()
+        alarms = list[ActivityAlarm]()
         for record in records:
             if record.type.startswith("tag.") and RELEASE_TAG.fullmatch(record.tag):
                 origin = (record.principal, record.address, record.region)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 from msgspec import Meta
@@ -83,18 +84,19 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
     """List the local users, and the users of identity providers who have logged in, sorted by name."""
     state = await services.read(services.access.load)
     names = sorted(name for name in state.accounts if name.startswith("user:") and name > f"user:{query.after}")
-    items = [
+    accounts = [state.accounts[name] for name in names[: query.limit + 1]]
+    users = [
         UserSummary(
             name=account.resource,
             provider=account.provider,
             groups=state.grants(account).groups,
             disabled=bool(account.spec.get("disabled")),
             has_password=account.credential("password") is not None,
-            tokens=sum(each.type == "key" for each in account.credentials.values()),
+            tokens=sum(credential.type == "key" for credential in account.credentials.values()),
         )
-        for account in map(state.accounts.__getitem__, names[: query.limit + 1])
+        for account in accounts
     ]
-    return page_of(items, query.limit, lambda item: item.name)
+    return page_of(users, query.limit, lambda user: user.name)
 
 
 @operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
@@ -117,11 +119,18 @@ async def set_password(services: Services, change: PasswordChange) -> AccountCha
     """
     caller = services.caller
     principal = f"user:{change.name}"
-    if not caller.allows(Action.MANAGE) and not (caller.name == principal and _has_sent_password(caller)):
+    knows_current_password = caller.name == principal and _has_sent_password(caller)
+    if not caller.allows(Action.MANAGE) and not knows_current_password:
         raise Forbidden("access denied: setting a password needs the current password, or the permission manage")
+
     account = await find_account(services, principal)
     password = await new_password(change.password)
-    await change_credentials(services, account, lambda old: [password, *(c for c in old if c.type != "password")])
+
+    def replace_password(credentials: list[Credential]) -> list[Credential]:
+        others = [credential for credential in credentials if credential.type != "password"]
+        return [password, *others]
+
+    await change_credentials(services, account, replace_password)
     return AccountChanged(principal=principal)
 
 
@@ -133,7 +142,8 @@ def _has_sent_password(caller: object) -> bool:
 
 async def find_account(services: Services, principal: str) -> Account:
     """Return the account of a principal, or raise NotFound."""
-    account = (await services.read(services.access.load)).accounts.get(principal)
+    state = await services.read(services.access.load)
+    account = state.accounts.get(principal)
     if account is None:
         raise NotFound(f"{principal.replace(':', ' ', 1)} not found")
     return account
@@ -147,11 +157,12 @@ async def change_credentials(
     Raises:
         Conflict: the account or the caller's own credential has changed since the request was authorized.
     """
-    own = services.caller.login.credential if isinstance(services.caller, Principal) else ""
+    caller_credential_id = services.caller.login.credential if isinstance(services.caller, Principal) else ""
 
     def update(spec: Spec | None) -> Spec:
         credentials = credentials_of(spec or {})
-        is_revoked = services.caller.name == account.name and all(each.id != own for each in credentials)
+        credential_ids = {credential.id for credential in credentials}
+        is_revoked = services.caller.name == account.name and caller_credential_id not in credential_ids
         if spec is None or is_revoked or spec.get("repositories") != account.spec.get("repositories"):
             raise Conflict(f"{account.name} has changed in the meantime; retry")
         return with_credentials(spec, change(credentials))
@@ -172,16 +183,21 @@ async def delete_users_of_deleted_providers(context: ControllerContext) -> None:
         return
     async for batch in context.events("resource.deleted"):
         for event in batch.events:
-            if event.resource.partition("/")[0] in (OIDC_PROVIDER.name, LDAP_PROVIDER.name):
-                while writes := await context.read(lambda txn: _deletions(txn, event.resource, event.entry)):  # noqa: B023
-                    await context.proposer.propose(WriteResources(writes))
+            kind, _, provider = event.resource.partition("/")
+            if kind not in (OIDC_PROVIDER.name, LDAP_PROVIDER.name):
+                continue
+
+            next_deletions = partial(_deletions, provider=provider, deleted_index=event.entry)
+            while writes := await context.read(next_deletions):
+                await context.proposer.propose(WriteResources(writes))
 
 
-def _deletions(txn: ReadTxn, provider: str, deleted_at: int) -> tuple[ResourceWrite, ...]:
-    prefix = f"{provider.partition('/')[2]}/"
+def _deletions(txn: ReadTxn, provider: str, deleted_index: int) -> tuple[ResourceWrite, ...]:
+    """Return a batch of deletions of a provider's users who were last written before a log index."""
+    prefix = f"{provider}/"
     users = list_resources(txn, EXTERNAL_USER, after=prefix)
-    outdated = [each for each in users if each.name.startswith(prefix) and each.version < deleted_at]
-    return tuple(ResourceWrite(each.kind, each.name, None, each.version) for each in outdated[:CLEANUP_BATCH_SIZE])
+    outdated = [user for user in users if user.name.startswith(prefix) and user.version < deleted_index]
+    return tuple(ResourceWrite(user.kind, user.name, None, user.version) for user in outdated[:CLEANUP_BATCH_SIZE])
 
 
 CONTROLLER = Controller("external-users", delete_users_of_deleted_providers)

@@ -26,15 +26,18 @@ async def create_first_admin(context: ControllerContext) -> None:
     """Create the user `admin` if the cluster has never had a user. A deleted administrator therefore stays deleted."""
     if not context.config.auth.initial_admin_password_file or not await context.read(_has_never_had_users):
         return
+
     password = await asyncio.to_thread(read_initial_password, context.config)
-    user = with_credentials(msgspec.to_builtins(User()), [await new_password(password)])
+    credential = await new_password(password)
+    user = with_credentials(msgspec.to_builtins(User()), [credential])
     binding = RoleBinding(subjects=(f"user:{NAME}",), role="admin", repositories=("**",))
     writes = (
-        ResourceWrite(USER.name, NAME, msgspec.json.encode(user), 0, OWNER),
-        ResourceWrite(ROLE_BINDING.name, BINDING, msgspec.json.encode(binding), 0, OWNER),
+        ResourceWrite(USER.name, NAME, msgspec.json.encode(user), expected=0, owner=OWNER),
+        ResourceWrite(ROLE_BINDING.name, BINDING, msgspec.json.encode(binding), expected=0, owner=OWNER),
     )
-    command = WriteResources(writes, unchanged={USER.name: 0})
-    if (await context.proposer.propose(command)).status is ResultStatus.DONE:
+
+    result = await context.proposer.propose(WriteResources(writes, unchanged={USER.name: 0}))
+    if result.status is ResultStatus.DONE:
         log.info("first_admin_created", extra={"user": NAME})
 
 

@@ -98,14 +98,14 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
     maintainer therefore gains nothing if an administrator later widens the robot or reuses its name.
     """
     account = await _find_robot(services, request.name)
-    limit = account.confinement if not services.caller.allows(Action.MANAGE) else None
-    key, secret = new_key(repositories=limit.repositories if limit else ())
+    confinement = None if services.caller.allows(Action.MANAGE) else account.confinement
+    key, secret = new_key(repositories=confinement.repositories if confinement else ())
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
 
-    def rotate(old: list[Credential]) -> list[Credential]:
+    def rotate(credentials: list[Credential]) -> list[Credential]:
         if not request.overlap_seconds:  # A deadline from a fast clock would leave the old keys valid.
             return _with_key([], key)
-        kept = [replace(each, expires_ms=min(each.expires_ms or deadline_ms, deadline_ms)) for each in old]
+        kept = [replace(old, expires_ms=min(old.expires_ms or deadline_ms, deadline_ms)) for old in credentials]
         return _with_key(kept, key)
 
     await change_credentials(services, account, rotate)
@@ -178,8 +178,8 @@ def _own_account(services: Services) -> Account:
 
 def _with_key(credentials: list[Credential], key: Credential) -> list[Credential]:
     """Add a key. An expired key stays until its name or its place is needed, because the clock may be fast."""
-    kept = [each for each in credentials if not each.has_expired(key.created_ms)]
-    if key.name and any(each.name == key.name for each in kept):
+    kept = [old for old in credentials if not old.has_expired(key.created_ms)]
+    if key.name and any(old.name == key.name for old in kept):
         raise Conflict(f"a token named {key.name} exists already; revoke it, or choose another name")
     free_places = MAX_KEYS - sum(credential.type == "key" for credential in kept)
     if free_places <= 0:
@@ -190,13 +190,17 @@ def _with_key(credentials: list[Credential], key: Credential) -> list[Credential
         expired = [old for old in expired if old.name != key.name]
     expired.sort(key=lambda old: old.expires_ms, reverse=True)
     kept += expired[: free_places - 1]
-    return [*(old for old in credentials if old in kept), key]
+    in_original_order = [old for old in credentials if old in kept]
+    return [*in_original_order, key]
 
 
 async def _delete_key(services: Services, account: Account, id_or_name: str) -> AccountChanged:
-    def delete(old: list[Credential]) -> list[Credential]:
-        kept = [each for each in old if each.type != "key" or id_or_name not in (each.id, each.name)]
-        if kept == old:
+    def is_requested(credential: Credential) -> bool:
+        return credential.type == "key" and id_or_name in (credential.id, credential.name)
+
+    def delete(credentials: list[Credential]) -> list[Credential]:
+        kept = [credential for credential in credentials if not is_requested(credential)]
+        if kept == credentials:
             raise NotFound(f"{account.name} has no such key or token")
         return kept
 
@@ -225,5 +229,6 @@ def _new_key(account: Account, key: Credential, secret: str) -> NewKey:
 
 
 def _expiry(account: Account, key: Credential) -> str | None:
-    expires_ms = min(filter(None, (account.expires_ms, key.expires_ms)), default=0)
-    return timestamp(min(expires_ms, MAX_TIME_MS)) if expires_ms else None
+    """Return the time at which the key or its account expires, or None if neither does."""
+    expiries_ms = [time_ms for time_ms in (account.expires_ms, key.expires_ms) if time_ms]
+    return timestamp(min(*expiries_ms, MAX_TIME_MS)) if expiries_ms else None

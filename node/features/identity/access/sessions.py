@@ -17,7 +17,6 @@ from node.auth.principal import Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
 from node.auth.rules import Decision
-from node.auth.state import Account
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import Conflict, NotFound
 from node.features.identity.access.accounts import AccountChanged, change_credentials, find_account
@@ -86,7 +85,10 @@ class AuthorizationUrl(Schema, frozen=True):
 async def get_identity(services: Services, _: ApiRequest) -> CallerIdentity:
     """Get the caller's name, groups and actions."""
     caller = services.caller
-    actions = (*filter(caller.allows_some, sorted(REPOSITORY_ACTIONS)), *filter(caller.allows, sorted(CLUSTER_ACTIONS)))
+    repository_actions = [action for action in sorted(REPOSITORY_ACTIONS) if caller.allows_some(action)]
+    cluster_actions = [action for action in sorted(CLUSTER_ACTIONS) if caller.allows(action)]
+    actions = (*repository_actions, *cluster_actions)
+
     if isinstance(caller, Principal) and caller.account:
         username = caller.account.login_name
         groups = caller.grants.groups
@@ -104,14 +106,9 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
     caller = services.caller
     action = Action(query.action)
     repositories = ALL_REPOSITORIES if action in CLUSTER_ACTIONS else query.repositories
+
     if query.principal:
-        state = await services.read(services.access.load)
-        account = state.accounts.get(query.principal)
-        is_own_robot = account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.spec)
-        if not is_own_robot and (action in CLUSTER_ACTIONS or not caller.allows(Action.GRANT, repositories)):
-            caller.authorize(Action.INSPECT)
-        account = None if query.principal == ANONYMOUS else await find_account(services, query.principal)
-        decision = state.decide(account, action, repositories)
+        decision = await _decide_for(services, query.principal, action, repositories)
     elif isinstance(caller, Principal):
         decision = caller.decide(action, repositories)
     else:
@@ -119,34 +116,52 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
     return PermissionAnswer(principal=query.principal or caller.name, allowed=decision.allowed, reason=decision.reason)
 
 
+async def _decide_for(services: Services, principal: str, action: Action, repositories: str) -> Decision:
+    """Authorize a question about a named principal, and answer it."""
+    caller = services.caller
+    state = await services.read(services.access.load)
+    account = state.accounts.get(principal)
+    is_own_robot = account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.spec)
+    may_grant = action not in CLUSTER_ACTIONS and caller.allows(Action.GRANT, repositories)
+    if not is_own_robot and not may_grant:
+        caller.authorize(Action.INSPECT)
+
+    account = None if principal == ANONYMOUS else await find_account(services, principal)
+    return state.decide(account, action, repositories)
+
+
 @operation("POST", "/auth/logout", Action.CONNECT, Conflict)
 async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
     """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
     caller = services.caller
+    if not (isinstance(caller, Principal) and caller.account and _has_session(caller)):
+        return AccountChanged(principal=caller.name)
+
+    login = caller.login
     now_ms = clock.cluster_ms()
-    if isinstance(caller, Principal) and (account := _session_owner(caller)):
-        login = caller.login
 
-        def end(credential: Credential) -> Credential:
-            ended = {session: until for session, until in credential.ended_sessions.items() if until > now_ms}
-            if request.everywhere or len(ended) >= MAX_ENDED_SESSIONS:
-                return replace(credential, id=new_id(), ended_sessions={})
-            ended |= {login.session: now_ms + 1000 * MAX_SESSION_SECONDS} if login.session else {}
-            return replace(credential, ended_sessions=ended)
+    def end_session(credential: Credential) -> Credential:
+        if credential.id != login.credential:
+            return credential
 
-        await change_credentials(
-            services, account, lambda old: [end(c) if c.id == login.credential else c for c in old]
-        )
+        ended = {session: until_ms for session, until_ms in credential.ended_sessions.items() if until_ms > now_ms}
+        if request.everywhere or len(ended) >= MAX_ENDED_SESSIONS:
+            return replace(credential, id=new_id(), ended_sessions={})  # All existing tokens name the old id.
+        if login.session:
+            ended[login.session] = now_ms + 1000 * MAX_SESSION_SECONDS
+        return replace(credential, ended_sessions=ended)
+
+    await change_credentials(services, caller.account, lambda credentials: list(map(end_session, credentials)))
     return AccountChanged(principal=caller.name)
 
 
 @operation("GET", "/auth/providers", Action.PUBLIC)
 async def list_providers(services: Services, _: ApiRequest) -> Page[ProviderSummary]:
     """List the identity providers at which users can log in."""
-    providers = (await services.read(services.access.load)).providers
+    state = await services.read(services.access.load)
     items = tuple(
         ProviderSummary(name=name, type="oidc" if stored.kind == OIDC_PROVIDER.name else "ldap")
-        for name, stored in sorted(providers.items())
+        for name, stored in sorted(state.providers.items())
     )
     return Page(items=items, next=None)
 
@@ -168,14 +183,15 @@ async def start_device_login(services: Services, request: DeviceLoginRequest) ->
     return await client.start_device(provider, request.code_challenge)
 
 
-def _session_owner(caller: Principal) -> Account | None:
-    has_session = caller.credential and caller.credential.type != "key" and caller.name.startswith("user:")
-    return caller.account if has_session else None
+def _has_session(caller: Principal) -> bool:
+    return caller.credential is not None and caller.credential.type != "key" and caller.name.startswith("user:")
 
 
 async def _oidc(services: Services, name: str) -> tuple[OidcClient, Any]:
     if services.logins is None:
         raise Conflict('this node has no logins, because its auth.mode is "none"')
     services.logins.count_provider_request(services.address)
-    external = services.logins.external
-    return external.oidc, await external.oidc_provider(await services.read(services.access.load), name)
+
+    state = await services.read(services.access.load)
+    provider = await services.logins.external.oidc_provider(state, name)
+    return services.logins.external.oidc, provider

@@ -39,4 +39,5 @@ POLICY = ResourceKind("AnomalyPolicy", AnomalyPolicy, singleton=True)
 @operation("GET", "/anomalies", Action.INSPECT, Conflict)
 async def list_anomalies(services: Services, query: AnomalyQuery) -> Page[EventRecord]:
     """List the `activity.unusual` events, newest first. A page can be empty although `next` is set."""
-    return await list_recent_events.handler(services, RecentEventQuery("", "activity.*", "", query.after, query.limit))
+    event_query = RecentEventQuery(types="activity.*", after=query.after, limit=query.limit)
+    return await list_recent_events.handler(services, event_query)

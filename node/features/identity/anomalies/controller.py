@@ -5,6 +5,8 @@ import re
 import zlib
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -14,10 +16,23 @@ from consensus.state.scans.commands import Notice, RecordNotices
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.calls import MemberContext, peer_call
+from node.cluster.client import ClusterClient
 from node.features.identity.anomalies.api import POLICY, AnomalyPolicy
-from node.features.identity.anomalies.detector import RELEASE_TAG, TAG_EVENTS, ActivityDetector, PrincipalProfile
+from node.features.identity.anomalies.detector import (
+    RELEASE_TAG,
+    TAG_EVENTS,
+    ActivityAlarm,
+    ActivityDetector,
+    PrincipalProfile,
+)
 from node.features.identity.anomalies.metrics import UNUSUAL_ACTIVITY
-from node.features.identity.anomalies.summary import ActivityCursor, MemberActivity, recent_activity, summarize
+from node.features.identity.anomalies.summary import (
+    ActivityCursor,
+    ActivitySummary,
+    MemberActivity,
+    recent_activity,
+    summarize,
+)
 from node.management.controllers import Controller, ControllerContext
 from node.management.events import read_new_events
 from node.schemas.base import Schema
@@ -36,6 +51,22 @@ class SavedProfiles(Schema, frozen=True):
     content: bytes
 
 
+class _ReleaseChange(NamedTuple):
+    """The `tag.set` event of a release tag, and the tag's earlier events, newest first."""
+
+    event: Event
+    earlier: list[Event]
+
+
+class _Changes(NamedTuple):
+    """The new events up to `cursor`. `trimmed_ms` is the time of the last event that has been trimmed."""
+
+    cursor: int
+    records: list[AuditRecord]
+    releases: list[_ReleaseChange]
+    trimmed_ms: int
+
+
 @peer_call("anomalies/profiles")
 async def save_profiles(context: MemberContext, saved: SavedProfiles) -> MemberActivity:
     """Store the leader's profiles, with which this member continues if it becomes the leader."""
@@ -46,55 +77,103 @@ async def save_profiles(context: MemberContext, saved: SavedProfiles) -> MemberA
 
 async def detect(context: ControllerContext) -> None:
     """Report the unusual activity of all members, starting now."""
-    cluster = context.cluster
-    profiles = dict[str, PrincipalProfile]()
-    cursors = dict[str, ActivityCursor]()
-    with suppress(FileNotFoundError, zlib.error, *DECODE_ERRORS):
-        content = zlib.decompress(await asyncio.to_thread((context.config.data / PROFILES_FILE).read_bytes))
-        profiles = msgspec.msgpack.decode(content, type=dict[str, PrincipalProfile])
+    profiles = await _load_profiles(context.config.data / PROFILES_FILE)
     detector = ActivityDetector(profiles)
-    after = await context.read(latest_cursor)
+    event_cursor = await context.read(latest_cursor)
+    member_cursors: dict[str, ActivityCursor] = {}
     save_at = clock.monotonic() + SAVE_SECONDS
     has_changed = False
+
     while True:
         policy = await context.read(POLICY.get) or AnomalyPolicy()
-        after, changes, tags = await context.read(partial(_read_changes, after))
         detector.learning_ms = 1000 * policy.learning_seconds
         detector.ignored = policy.ignored_principals
-        members = [cluster.this_member.member, *cluster.others] if policy.enabled else []
-        cursors = {name: cursors.get(name, ActivityCursor()) for name in members}
-        calls = (cluster.call_each([name], recent_activity, cursor) for name, cursor in cursors.items())
-        if replies := [each for (each,) in await asyncio.gather(*calls) if isinstance(each, MemberActivity)]:
-            cursors |= {each.member: each.cursor for each in replies}
-            summaries = [*summarize(changes), *(each for reply in replies for each in reply.summaries)]
-            alarms = [alarm for each in summaries for alarm in detector.observe(each, clock.cluster_ms())]
-            for signal, principal, reason in [*alarms, *(a for each in tags for a in detector.observe_tag(*each))]:
-                resource, detail = (re.sub("[^ -~]", "?", text) for text in (f"{signal}/{principal}", reason))
-                notice = Notice("activity.unusual", detail[:1000], resource=resource[:255])
-                await context.propose(RecordNotices((notice,)))
-                UNUSUAL_ACTIVITY.labels(signal).inc()
+
+        changes = await context.read(partial(_read_changes, event_cursor))
+        event_cursor = changes.cursor
+
+        members = [context.cluster.this_member.member, *context.cluster.others] if policy.enabled else []
+        member_cursors = {member: member_cursors.get(member, ActivityCursor()) for member in members}
+        replies = await _fetch_activity(context.cluster, member_cursors)
+        if replies:
+            summaries = summarize(changes.records)
+            for reply in replies:
+                member_cursors[reply.member] = reply.cursor
+                summaries += reply.summaries
+            for alarm in _observe(detector, summaries, changes):
+                await _record_alarm(context, alarm)
             has_changed |= bool(summaries)
+
         if has_changed and clock.monotonic() >= save_at:
-            await cluster.call_all(save_profiles, await asyncio.to_thread(_pack, [*profiles.items()]))
+            saved = await asyncio.to_thread(_pack, list(profiles.items()))
+            await context.cluster.call_all(save_profiles, saved)
             save_at = clock.monotonic() + SAVE_SECONDS
             has_changed = False
         await asyncio.sleep(INTERVAL_SECONDS)
 
 
-def _read_changes(after: int, txn: ReadTxn) -> tuple[int, list[AuditRecord], list[tuple[Event, list[Event], int]]]:
-    """Return the newest cursor, the changes after a cursor, and the arguments for `observe_tag`."""
+async def _load_profiles(file: Path) -> dict[str, PrincipalProfile]:
+    """Return the saved profiles, or none if the file is missing or damaged."""
+    try:
+        compressed = await asyncio.to_thread(file.read_bytes)
+        return msgspec.msgpack.decode(zlib.decompress(compressed), type=dict[str, PrincipalProfile])
+    except (FileNotFoundError, zlib.error, *DECODE_ERRORS):
+        return {}
+
+
+async def _fetch_activity(cluster: ClusterClient, cursors: dict[str, ActivityCursor]) -> list[MemberActivity]:
+    """Return the activity of each reachable member since its cursor."""
+    calls = [cluster.call_each([member], recent_activity, cursor) for member, cursor in cursors.items()]
+    replies = await asyncio.gather(*calls)
+    return [reply for (reply,) in replies if isinstance(reply, MemberActivity)]
+
+
+def _observe(detector: ActivityDetector, summaries: list[ActivitySummary], changes: _Changes) -> list[ActivityAlarm]:
+    alarms = []
+    for summary in summaries:
+        alarms += detector.observe(summary, clock.cluster_ms())
+    for release in changes.releases:
+        alarms += detector.observe_tag(release.event, release.earlier, changes.trimmed_ms)
+    return alarms
+
+
+async def _record_alarm(context: ControllerContext, alarm: ActivityAlarm) -> None:
+    resource = _printable(f"{alarm.signal}/{alarm.principal}")
+    detail = _printable(alarm.reason)
+    notice = Notice("activity.unusual", detail[:1000], resource=resource[:255])
+    await context.propose(RecordNotices((notice,)))
+    UNUSUAL_ACTIVITY.labels(alarm.signal).inc()
+
+
+def _printable(text: str) -> str:
+    return re.sub("[^ -~]", "?", text)
+
+
+def _read_changes(after: int, txn: ReadTxn) -> _Changes:
     latest = latest_cursor(txn)
-    oldest = anchor(txn)
-    found = read_new_events(txn, max(after, latest - MAX_EVENTS), types="", limit=MAX_EVENTS).events
-    releases = (e for e in found if e.type == "tag.set" and RELEASE_TAG.fullmatch(e.tag) and e.actor[:7] != "system:")
-    tags = [(e, tag_history(txn, e.repository, e.tag, e.cursor, TAG_EVENTS), oldest.time_ms) for e in releases]
-    return latest, [AuditRecord("", e.type, e.actor, e.address, e.region) for e in found], tags
+    events = read_new_events(txn, max(after, latest - MAX_EVENTS), types="", limit=MAX_EVENTS).events
+
+    records = []
+    releases = []
+    for event in events:
+        records.append(
+            AuditRecord(time="", type=event.type, principal=event.actor, address=event.address, region=event.region)
+        )
+        sets_release = event.type == "tag.set" and RELEASE_TAG.fullmatch(event.tag)
+        if sets_release and not event.actor.startswith("system:"):
+            earlier = tag_history(txn, event.repository, event.tag, before=event.cursor, limit=TAG_EVENTS)
+            releases.append(_ReleaseChange(event, earlier))
+    return _Changes(latest, records, releases, trimmed_ms=anchor(txn).time_ms)
 
 
 def _pack(profiles: list[tuple[str, PrincipalProfile]]) -> SavedProfiles:
     """Compress the profiles. If they do not fit in one request, leave out those that were used least recently."""
     content = zlib.compress(msgspec.msgpack.encode(dict(profiles)))
-    return SavedProfiles(content) if len(content) < 0.7 * MAX_BODY_BYTES else _pack(profiles[len(profiles) // 4 + 1 :])
+    if len(content) < 0.7 * MAX_BODY_BYTES:  # This leaves room for base64.
+        return SavedProfiles(content)
+
+    left_out = len(profiles) // 4 + 1
+    return _pack(profiles[left_out:])
 
 
 CONTROLLER = Controller("anomalies", detect)

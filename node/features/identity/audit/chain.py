@@ -1,6 +1,6 @@
-"""The events as audit records, and the verification of their hash chain.
+"""The hash chain of the events: listing a member's copy, and verifying it.
 
-The rows may have been tampered with, so reading them makes no assumption about their content or about gaps.
+The events may have been tampered with, so this module makes no assumption about their content or about gaps.
 """
 
 from __future__ import annotations
@@ -14,10 +14,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from consensus.errors import InvalidName
-from consensus.model.names import Digest
 from consensus.state.commands import MAX_TIME_MS
-from consensus.state.events import Event, chain_hash
+from consensus.state.events import chain_hash
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
@@ -25,6 +23,7 @@ from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import ChainBroken, Gone, MemberUnknown, MemberUnreachable, Problem
 from node.features.content.history.trimming import history_policy
+from node.features.identity.audit.queries import anchor_row, cursor_range, read_changes
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NumberCursor
@@ -36,7 +35,6 @@ MAX_REPLY_BYTES = 192 * 1024  # A reply between members can have 256 KiB.
 MAX_LOOKAHEAD = 100_000  # How many events are searched for one that is not in its place.
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
-_COLUMNS = ", ".join([*Event._fields[:3], *(f"CAST({name} AS BLOB)" for name in Event._fields[3:])])
 
 
 class ChainQuery(ApiRequest, frozen=True):
@@ -75,13 +73,16 @@ async def audit_chain(context: MemberContext, query: ChainQuery) -> ChainPage:
 
     def read(txn: ReadTxn) -> ChainPage:
         found = read_changes(txn, int(query.after or -1), query.limit + 1)
+        anchor, latest = cursor_range(txn)
+
         items = []
         size_bytes = 0
-        anchor, latest = cursor_range(txn)
         for record in found[: query.limit]:
-            if size_bytes < MAX_REPLY_BYTES:
-                items.append(as_anchor(record) if record.cursor == anchor else record)
-                size_bytes += len(msgspec.json.encode(record))
+            if size_bytes >= MAX_REPLY_BYTES:
+                break
+            items.append(as_anchor(record) if record.cursor == anchor else record)
+            size_bytes += len(msgspec.json.encode(record))
+
         return ChainPage(
             member=context.this_member.member,
             region=context.this_member.region,
@@ -102,18 +103,13 @@ async def list_audit_chain(services: Services, query: ChainQuery) -> ChainPage:
     member = query.member or services.this_member.member
     if services.cluster.unknown([member]):
         raise MemberUnknown([member])
+
     (page,) = await services.cluster.call_each([member], audit_chain, query)
     if isinstance(page, UnreachableMember):
         raise MemberUnreachable(f"member {member} is unreachable: {page.reason}")
     if query.after and int(query.after) < page.anchor:
         raise Gone(Problem(f"the events up to cursor {page.anchor} have been trimmed; start again", "after"))
     return page
-
-
-def cursor_range(txn: ReadTxn) -> tuple[int, int]:
-    """Return the cursors of the anchor and of the newest event."""
-    ((anchor, latest),) = txn.query("SELECT (SELECT min(cursor) FROM events), (SELECT max(cursor) FROM events)")
-    return anchor or 0, latest or 0
 
 
 def as_anchor(event: AuditRecord) -> AuditRecord:
@@ -123,41 +119,24 @@ def as_anchor(event: AuditRecord) -> AuditRecord:
 
 def _trimmed_by_policy(txn: ReadTxn) -> int:
     """Judge the anchor by unsigned data. This reveals only careless tampering, but needs no checkpoint."""
-    (policy, version) = history_policy(txn)
-    latest = cursor_range(txn)[1]
+    anchor = anchor_row(txn)
+    if anchor is None:
+        return 0
+
+    policy, policy_version = history_policy(txn)
+    if policy_version >= anchor.entry:  # The policy has changed since, so an earlier one may have trimmed the event.
+        return anchor.cursor
+
     oldest_ms = clock.cluster_ms() - 1000 * policy.event_retention_seconds + clock.MAX_CLOCK_SKEW_MS
-    for cursor, entry, time_ms in txn.query("SELECT cursor, entry, time_ms FROM events ORDER BY cursor LIMIT 1"):
-        # If the policy has changed since that event, an earlier policy may have trimmed it.
-        if version >= entry or time_ms < oldest_ms or cursor <= latest - policy.max_events:
-            return int(cursor)
-    return 0
-
-
-def read_changes(txn: ReadTxn, after: int, limit: int, condition: str = "1", *values: object) -> list[AuditRecord]:
-    """Return up to `limit` rows that follow a cursor and meet an SQL condition. After -1, the first is the anchor."""
-    query = f"SELECT {_COLUMNS} FROM events WHERE cursor > ? AND {condition} ORDER BY cursor LIMIT ?"  # noqa: S608
-    return [_to_record(*row) for row in txn.query(query, after, *values, limit)]
-
-
-def _to_record(cursor: int, index: int, time_ms: int, *columns: bytes) -> AuditRecord:
-    names = ("type", "principal", "address", "region", "repository", "tag", "digest", "previous", "resource", "detail")
-    fields = {
-        name: _digest(value) if value and name in ("digest", "previous") else value.decode(errors="replace")
-        for name, value in zip(names, columns, strict=False)
-    }
-    time = timestamp(min(max(time_ms, 0), MAX_TIME_MS))
-    return AuditRecord(time, cursor=cursor, index=index, hash=columns[-1].hex(), **fields)
-
-
-def _digest(packed: bytes) -> str:
-    with suppress(InvalidName):
-        return str(Digest.from_bytes(packed))
-    return packed.hex()
+    is_too_old = anchor.time_ms < oldest_ms
+    exceeds_count = anchor.cursor <= cursor_range(txn).latest - policy.max_events
+    return anchor.cursor if is_too_old or exceeds_count else 0
 
 
 def to_milliseconds(time: datetime) -> int:
     """Convert a time to Unix milliseconds, within the range that events can have."""
-    return min(max((time - _EPOCH) // timedelta(milliseconds=1), 0), MAX_TIME_MS)
+    time_ms = (time - _EPOCH) // timedelta(milliseconds=1)
+    return min(max(time_ms, 0), MAX_TIME_MS)
 
 
 def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Mapping[int, str]) -> AuditRecord:
@@ -168,10 +147,13 @@ def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Map
     Raises:
         ChainBroken: an event was altered, removed or moved. The message names the first such event.
     """
+    # Without a checkpoint, the hash of the anchor is known only if nothing has been trimmed.
+    assumed_hash = anchor.hash if anchor.cursor else "0" * 64
+    if signed.get(anchor.cursor, assumed_hash) != anchor.hash:
+        raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered")
+
     previous = anchor
     confirmed = anchor.cursor
-    if signed.get(anchor.cursor, anchor.hash if anchor.cursor else "0" * 64) != anchor.hash:
-        raise ChainBroken(f"event {anchor.cursor}, with which the chain starts, was altered")
     for event in events:
         cursor = previous.cursor + 1
         if event.cursor != cursor or not _follows(previous, event):
@@ -179,8 +161,10 @@ def verify_chain(anchor: AuditRecord, events: Iterator[AuditRecord], signed: Map
         if signed.get(cursor, event.hash) != event.hash:
             span = f"one of the events {confirmed + 1} to {cursor}" if cursor > confirmed + 1 else f"event {cursor}"
             raise ChainBroken(f"{span} was altered, and the hashes were recomputed: checkpoint {cursor} differs")
+
         previous = event
-        confirmed = cursor if cursor in signed else confirmed
+        if cursor in signed:
+            confirmed = cursor
     return previous
 
 
@@ -200,7 +184,8 @@ def _diagnose(previous: AuditRecord, found: AuditRecord, rest: Iterator[AuditRec
 def _follows(previous: AuditRecord, event: AuditRecord) -> bool:
     """Return whether an event has the hash that it would have as the successor of `previous`."""
     with suppress(ValueError, TypeError):  # A time or a hash is malformed.
-        head = (previous.cursor + 1, event.index, to_milliseconds(datetime.fromisoformat(event.time)), event.type)
+        time_ms = to_milliseconds(datetime.fromisoformat(event.time))
+        head = (previous.cursor + 1, event.index, time_ms, event.type)
         origin = (event.principal, event.address, event.region)
         subject = (event.repository, event.tag, event.digest, event.previous, event.resource, event.detail)
         return chain_hash(bytes.fromhex(previous.hash), (*head, *origin, *subject)).hex() == event.hash

@@ -28,7 +28,8 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import ChainBroken, Conflict, SecretUnavailable
 from node.features.content.history import trimming
-from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds, verify_chain
+from node.features.identity.audit.chain import to_milliseconds, verify_chain
+from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -73,7 +74,9 @@ class AuditCheckpoint(Schema, frozen=True):
 
     def signed_text(self) -> bytes:
         """Return the text that the signature covers."""
-        return "\n".join(map(str, ("meridian-audit-checkpoint", *msgspec.structs.astuple(self)[:-2]))).encode()
+        *signed_fields, _key, _signature = msgspec.structs.astuple(self)
+        lines = ["meridian-audit-checkpoint", *map(str, signed_fields)]
+        return "\n".join(lines).encode()
 
 
 class AuditCheckpoints(Schema, frozen=True):
@@ -98,12 +101,13 @@ async def list_checkpoints(services: Services, _: ApiRequest) -> AuditCheckpoint
     """List the signed checkpoints of the events, and their public keys."""
 
     def read(txn: ReadTxn) -> AuditCheckpoints:
-        checkpoints = stored_checkpoints(txn)
+        checkpoints = tuple(stored_checkpoints(txn).values())
+        # Each checkpoint is followed by the event that stored it.
+        implied_cursors = [checkpoint.cursor + 1 for checkpoint in checkpoints]
         return AuditCheckpoints(
-            checkpoints=tuple(checkpoints.values()),
-            keys=tuple(each.name for each in _by_age(txn, SIGNER_KIND)),
-            # Each checkpoint is followed by the event that stored it.
-            latest=max([cursor_range(txn)[1], *(each.cursor + 1 for each in checkpoints.values())]),
+            checkpoints=checkpoints,
+            keys=_public_keys(txn),
+            latest=max([cursor_range(txn).latest, *implied_cursors]),
             index=txn.applied,
             members=(services.this_member.member, *services.cluster.others),
         )
@@ -124,21 +128,20 @@ async def sign_checkpoint(read: BackgroundReader, proposer: Proposer, keyring: K
         ChainBroken: the chain has been tampered with, which a new signature would conceal.
         SecretUnavailable: a key is needed, and a member is unreachable.
     """
-    stored, (_, latest) = await read(lambda txn: (stored_checkpoints(txn), cursor_range(txn)))
-    newest = [*stored.values()][-1:]
-    if newest and latest == newest[0].cursor + 1:
-        return newest[0]
+    stored, cursors = await read(lambda txn: (stored_checkpoints(txn), cursor_range(txn)))
+    newest = next(reversed(stored.values()), None)
+    if newest and cursors.latest == newest.cursor + 1:
+        return newest
+
     private = await _private_key(read, proposer, keyring)
-    keys, (anchor, latest) = await read(lambda txn: (_by_age(txn, SIGNER_KIND), cursor_range(txn)))
-    signed = signed_hashes(newest, [each.name for each in keys])
-    cursor = max([anchor, *signed])
-    while cursor < (head := await read(partial(_verify_batch, cursor, signed))).cursor < latest:
-        cursor = head.cursor
+    head = await _verify_since(read, newest)
     checkpoint = await read(partial(_unsigned_checkpoint, head, _public(private)))
     signature = base64.b64encode(private.sign(checkpoint.signed_text())).decode()
     checkpoint = msgspec.structs.replace(checkpoint, signature=signature)
+
     name = str(len(stored)) if len(stored) < MAX_CHECKPOINTS else next(iter(stored))
-    await propose(proposer, WriteResources((ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint)),)))
+    write = ResourceWrite(CHECKPOINT_KIND, name, msgspec.json.encode(checkpoint))
+    await propose(proposer, WriteResources((write,)))
     return checkpoint
 
 
@@ -149,16 +152,16 @@ def signed_hashes(checkpoints: Sequence[AuditCheckpoint], keys: Collection[str])
         ChainBroken: a checkpoint was not signed with one of the public keys, or contradicts another.
     """
     hashes: dict[int, str] = {}
-    for each in checkpoints:
-        if each.key not in keys:
-            raise ChainBroken(f"checkpoint {each.cursor} names the key {each.key!r}, which is not trusted")
+    for checkpoint in checkpoints:
+        if checkpoint.key not in keys:
+            raise ChainBroken(f"checkpoint {checkpoint.cursor} names the key {checkpoint.key!r}, which is not trusted")
         try:
-            key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(each.key))
-            key.verify(base64.b64decode(each.signature), each.signed_text())
+            key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(checkpoint.key))
+            key.verify(base64.b64decode(checkpoint.signature), checkpoint.signed_text())
         except (InvalidSignature, ValueError) as error:
-            raise ChainBroken(f"checkpoint {each.cursor} was altered: its signature is invalid") from error
-        if hashes.setdefault(each.cursor, each.hash) != each.hash:
-            raise ChainBroken(f"two checkpoints of event {each.cursor} state different hashes")
+            raise ChainBroken(f"checkpoint {checkpoint.cursor} was altered: its signature is invalid") from error
+        if hashes.setdefault(checkpoint.cursor, checkpoint.hash) != checkpoint.hash:
+            raise ChainBroken(f"two checkpoints of event {checkpoint.cursor} state different hashes")
     return hashes
 
 
@@ -170,8 +173,24 @@ def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: i
     Raises:
         ChainBroken: the policy would have kept the event at `anchor`.
     """
-    earlier = [each for each in checkpoints if each.trimmed < anchor]
-    # The anchor's own time cannot be verified, but it is no earlier than `earliest_ms`.
+    earliest_ms = _earliest_anchor_ms(checkpoints, anchor)
+    max_age_ms = clock.cluster_ms() - earliest_ms + clock.MAX_CLOCK_SKEW_MS
+    for checkpoint in checkpoints:
+        if checkpoint.trimmed >= anchor:
+            continue
+
+        is_policy_current = checkpoint.cursor >= max(anchor, policy_change)  # A trimmed event may have changed it too.
+        is_within_count = last - anchor < checkpoint.max_events
+        is_within_age = max_age_ms < 1000 * checkpoint.retention_seconds
+        if is_policy_current and is_within_count and is_within_age:
+            raise ChainBroken(
+                f"the start of the chain is missing: the history policy in checkpoint {checkpoint.cursor} does not "
+                f"allow trimming the events {checkpoint.trimmed + 1} to {anchor}"
+            )
+
+
+def _earliest_anchor_ms(checkpoints: Sequence[AuditCheckpoint], anchor: int) -> int:
+    """Return the earliest time that the checkpoints allow for the anchor, whose own time cannot be verified."""
     earliest_ms = 0
     following_ms = clock.cluster_ms()
     for checkpoint in reversed(checkpoints):
@@ -182,14 +201,7 @@ def verify_trimming(checkpoints: Sequence[AuditCheckpoint], anchor: int, last: i
         if checkpoint.trimmed < anchor and not clock.is_future(bound_ms, following_ms):
             earliest_ms = max(earliest_ms, bound_ms)
         following_ms = min(following_ms, signed_ms)
-    max_age_ms = clock.cluster_ms() - earliest_ms + clock.MAX_CLOCK_SKEW_MS
-    for each in earlier:
-        is_policy_current = each.cursor >= max(anchor, policy_change)  # A trimmed event may have changed it too.
-        if is_policy_current and last - anchor < each.max_events and max_age_ms < 1000 * each.retention_seconds:
-            raise ChainBroken(
-                f"the start of the chain is missing: the history policy in checkpoint {each.cursor} does not allow "
-                f"trimming the events {each.trimmed + 1} to {anchor}"
-            )
+    return earliest_ms
 
 
 def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
@@ -201,10 +213,11 @@ def stored_checkpoints(txn: ReadTxn) -> dict[str, AuditCheckpoint]:
 
 
 def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditCheckpoint:
-    (policy, _) = trimming.history_policy(txn)
-    (anchor, _) = cursor_range(txn)
+    policy, _ = trimming.history_policy(txn)
+    anchor = cursor_range(txn).anchor
     now_ms = clock.cluster_ms()
-    oldest_ms = min([now_ms, *(time_ms for _, time_ms in event_times(txn, anchor, trimming.BATCH_SIZE))])
+    next_trimmed_ms = [event.time_ms for event in event_times(txn, anchor, trimming.BATCH_SIZE)]
+    oldest_ms = min([now_ms, *next_trimmed_ms])
     return AuditCheckpoint(
         cluster_id=_cluster_id(txn),
         cursor=head.cursor,
@@ -218,10 +231,24 @@ def _unsigned_checkpoint(head: AuditRecord, key: str, txn: ReadTxn) -> AuditChec
     )
 
 
+async def _verify_since(read: BackgroundReader, checkpoint: AuditCheckpoint | None) -> AuditRecord:
+    """Verify a checkpoint and the events after it, or all events if there is none. Return the last event."""
+    keys, cursors = await read(lambda txn: (_public_keys(txn), cursor_range(txn)))
+    signed = signed_hashes([checkpoint], keys) if checkpoint else {}
+
+    cursor = max([cursors.anchor, *signed])
+    while True:
+        head = await read(partial(_verify_batch, cursor, signed))
+        if head.cursor <= cursor or head.cursor >= cursors.latest:
+            return head
+        cursor = head.cursor
+
+
 def _verify_batch(cursor: int, signed: dict[int, str], txn: ReadTxn) -> AuditRecord:
-    cursor = max(cursor, cursor_range(txn)[0])  # Events may have been trimmed in the meantime.
+    cursor = max(cursor, cursor_range(txn).anchor)  # Events may have been trimmed in the meantime.
     events = iter(read_changes(txn, cursor - 1, BATCH_SIZE))
-    if (first := next(events, None)) is None or first.cursor != cursor:
+    first = next(events, None)
+    if first is None or first.cursor != cursor:
         raise ChainBroken(f"event {cursor} is missing")
     return verify_chain(first, events, signed)
 
@@ -234,6 +261,7 @@ async def _private_key(read: BackgroundReader, proposer: Proposer, keyring: Keyr
         with suppress(SecretUnavailable):  # If the secret key has been lost, so has this key.
             seed = await keyring.decrypt(sealed, f"{SIGNER_KIND}/{signers[-1].name}")
             return Ed25519PrivateKey.from_private_bytes(bytes.fromhex(seed))
+
     private = Ed25519PrivateKey.from_private_bytes(entropy.token_bytes(32))
     sealed = await keyring.encrypt(private.private_bytes_raw().hex(), f"{SIGNER_KIND}/{_public(private)}")
     spec = msgspec.json.encode({"private": sealed})
@@ -245,8 +273,12 @@ def _public(private: Ed25519PrivateKey) -> str:
     return private.public_key().public_bytes_raw().hex()
 
 
+def _public_keys(txn: ReadTxn) -> tuple[str, ...]:
+    return tuple(signer.name for signer in _by_age(txn, SIGNER_KIND))
+
+
 def _by_age(txn: ReadTxn, kind: str) -> list[StoredResource]:
-    return sorted(list_resources(txn, kind), key=lambda each: each.version)
+    return sorted(list_resources(txn, kind), key=lambda resource: resource.version)
 
 
 def _cluster_id(txn: ReadTxn) -> str:

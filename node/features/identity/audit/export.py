@@ -20,10 +20,11 @@ from consensus.state.events import controller_cursor
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file
 from node.config.schema import Config
-from node.features.identity.audit.chain import cursor_range, read_changes, to_milliseconds
+from node.features.identity.audit.chain import to_milliseconds
 from node.features.identity.audit.checkpoints import CHECKPOINT_KIND, AuditCheckpoint, stored_checkpoints
 from node.features.identity.audit.files import START, Position, scan_files
 from node.features.identity.audit.metrics import AUDIT_EXPORTED
+from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import EVENTS
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
@@ -40,10 +41,12 @@ _Logs = Mapping[str, AuditRecord | AuditCheckpoint]  # The keys are unique ids, 
 async def export_files(context: ControllerContext) -> None:
     """Send the records in this member's audit files."""
     config = context.config
-    directory = context.config.data / AUDIT_DIRECTORY
+    directory = config.data / AUDIT_DIRECTORY
+    positions_file = directory / "exported"
     positions: dict[str, Position] = {}
     with suppress(FileNotFoundError, *DECODE_ERRORS):
-        positions = msgspec.json.decode((directory / "exported").read_bytes(), type=dict[str, Position])
+        positions = msgspec.json.decode(positions_file.read_bytes(), type=dict[str, Position])
+
     while config.audit.otlp_endpoint:
         saved = dict(positions)
         has_more = False
@@ -51,11 +54,13 @@ async def export_files(context: ControllerContext) -> None:
             start = positions.get(category, START)
             scan = await asyncio.to_thread(scan_files, directory / category, config.node.name, start, BATCH_BYTES)
             await _send(config, {record.id: record for _, record in scan.records})
-            positions |= {category: scan.end} if scan.end != start else {}
+            if scan.end != start:
+                positions[category] = scan.end
             has_more |= scan.reached is not None
+
         if positions != saved:
             with suppress(OSError):  # If the disk is full, the export continues, and a restart repeats some records.
-                await asyncio.to_thread(atomic_file.put, directory / "exported", msgspec.json.encode(positions))
+                await asyncio.to_thread(atomic_file.put, positions_file, msgspec.json.encode(positions))
         await asyncio.sleep(0 if has_more else BATCH_SECONDS)
 
 
@@ -75,18 +80,25 @@ async def export_events(context: ControllerContext) -> None:
             await changes.wait()
 
     async for _ in context.every(DISABLED_SECONDS):  # The cursor of an earlier export must not delay trimming.
-        saved, (_anchor, latest) = await context.read(lambda t: (controller_cursor(t, context.name), cursor_range(t)))
-        if saved not in (None, latest):
-            await context.propose(SaveCursor(context.name, latest))
+        saved, cursors = await context.read(lambda txn: (controller_cursor(txn, context.name), cursor_range(txn)))
+        if saved not in (None, cursors.latest):
+            await context.propose(SaveCursor(context.name, cursors.latest))
 
 
 def _next_events(controller: str, txn: ReadTxn) -> tuple[_Logs, int]:
-    events = read_changes(txn, max(controller_cursor(txn, controller) or 0, cursor_range(txn)[0]), BATCH_SIZE)
-    logs: dict[str, AuditRecord | AuditCheckpoint] = {f"event/{each.hash}": each for each in events}
-    if resources := {each.resource for each in events if each.resource.startswith(f"{CHECKPOINT_KIND}/")}:
-        stored = stored_checkpoints(txn).items()
-        logs |= {f"checkpoint/{each.hash}": each for name, each in stored if f"{CHECKPOINT_KIND}/{name}" in resources}
-    return logs, events[-1].cursor if events else 0
+    """Return the next batch to export, and the cursor of its last event."""
+    saved = controller_cursor(txn, controller) or 0
+    events = read_changes(txn, max(saved, cursor_range(txn).anchor), BATCH_SIZE)
+    if not events:
+        return {}, 0
+
+    logs: dict[str, AuditRecord | AuditCheckpoint] = {f"event/{event.hash}": event for event in events}
+    new_checkpoints = {event.resource for event in events if event.resource.startswith(f"{CHECKPOINT_KIND}/")}
+    if new_checkpoints:
+        for name, checkpoint in stored_checkpoints(txn).items():
+            if f"{CHECKPOINT_KIND}/{name}" in new_checkpoints:
+                logs[f"checkpoint/{checkpoint.hash}"] = checkpoint
+    return logs, events[-1].cursor
 
 
 async def _send(config: Config, logs: _Logs) -> None:
@@ -100,10 +112,9 @@ async def _send(config: Config, logs: _Logs) -> None:
     timeout = aiohttp.ClientTimeout(TIMEOUT_SECONDS)
     body = _encode(config, logs)
     try:
-        async with aiohttp.request(
-            "POST", url, data=body, headers=headers, timeout=timeout, allow_redirects=False
-        ) as r:
-            problem = "" if 200 <= r.status < 300 else f"status {r.status}"
+        request = aiohttp.request("POST", url, data=body, headers=headers, timeout=timeout, allow_redirects=False)
+        async with request as response:
+            problem = "" if 200 <= response.status < 300 else f"status {response.status}"
     except (aiohttp.ClientError, TimeoutError) as error:
         problem = type(error).__name__  # The message could contain a password from the URL.
     if problem:
@@ -118,13 +129,16 @@ def _encode(config: Config, logs: _Logs) -> bytes:
     source = request.resource_logs.add()
     for key, value in {"service.name": "meridian", "service.instance.id": config.node.name}.items():
         source.resource.attributes.add(key=key).value.string_value = value
+
     scope = source.scope_logs.add()
     scope.scope.name = "meridian.audit"
-    for uid, each in logs.items():
-        entry = scope.log_records.add(event_name=each.type if isinstance(each, AuditRecord) else "checkpoint.signed")
+
+    for uid, record in logs.items():
+        event_name = record.type if isinstance(record, AuditRecord) else "checkpoint.signed"
+        entry = scope.log_records.add(event_name=event_name)
         with suppress(ValueError, TypeError):  # A damaged time must not block the export.
-            entry.time_unix_nano = 1_000_000 * to_milliseconds(datetime.fromisoformat(each.time))
-        entry.body.string_value = msgspec.json.encode(each).decode()
+            entry.time_unix_nano = 1_000_000 * to_milliseconds(datetime.fromisoformat(record.time))
+        entry.body.string_value = msgspec.json.encode(record).decode()
         entry.attributes.add(key="log.record.uid").value.string_value = uid
     return bytes(request.SerializeToString())
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, BinaryIO
+from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -31,16 +31,22 @@ START = (0, 0)
 _decode = msgspec.json.Decoder(AuditRecord).decode
 
 
+class ScannedRecord(NamedTuple):
+    """A record, and the position from which it would be read again."""
+
+    position: Position
+    record: AuditRecord
+
+
 class AuditScan(Schema, frozen=True):
     """The records that were selected from a part of one source, in the source's order.
 
     Attributes:
-        records: Each record, with the position from which it would be read again.
         end: The position from which to continue.
         reached: The latest time that was scanned, or None if the source has no more records.
     """
 
-    records: list[tuple[Position, AuditRecord]]
+    records: list[ScannedRecord]
     end: Position
     reached: str | None
 
@@ -58,41 +64,57 @@ def scan_files(
 
     This blocks, and reads at most about MAX_SCANNED_BYTES. It skips the parts of files that lie outside `times_ms`.
     """
-    records: list[tuple[Position, AuditRecord]] = []
-    scanned = 0
+    records: list[ScannedRecord] = []
+    scanned_bytes = 0
     reached = ""
-    too_late = timestamp(min(times_ms[1] + MAX_DELAY_MS, MAX_TIME_MS))
+    since_ms, until_ms = times_ms
+    too_late = timestamp(min(until_ms + MAX_DELAY_MS, MAX_TIME_MS))
+
     for file in audit_files(directory):
         number = int(file.stem)
-        for offset, line in _lines(file, position, times_ms[0]) if number >= position[0] else ():
-            if scanned >= MAX_SCANNED_BYTES or (records and max_bytes <= 0):
+        for offset, line in _lines(file, position, since_ms):
+            is_full = bool(records) and max_bytes <= 0
+            if is_full or scanned_bytes >= MAX_SCANNED_BYTES:
                 return AuditScan(records=records, end=position, reached=reached)
+
             position = (number, offset + len(line))
-            scanned = scanned + len(line)
+            scanned_bytes += len(line)
             try:
                 record = _decode(line)
             except DECODE_ERRORS:
                 continue
             if record.time > too_late:
                 break
+
             reached = max(reached, record.time)
             if select(record):
                 record = msgspec.structs.replace(record, id=f"{member}/{directory.name}/{number}/{offset}")
-                records.append(((number, offset), record))
+                records.append(ScannedRecord((number, offset), record))
                 max_bytes -= len(line) + 2 * len(record.id)
     return AuditScan(records=records, end=position, reached=None)
 
 
 def _lines(file: Path, position: Position, since_ms: int) -> Iterator[tuple[int, bytes]]:
     """Yield the offset and content of each line after `position`, except for one that is still being written."""
+    first_number, first_offset = position
+    number = int(file.stem)
+    if number < first_number:
+        return
+
     with suppress(FileNotFoundError), file.open("rb") as stream:
-        if 1000 * file.stat().st_mtime + MAX_DELAY_MS >= since_ms:
-            size = file.stat().st_size
-            start = min(position[1], size) if int(file.stem) == position[0] else 0
-            offset = stream.seek(_skip_older(stream, start, size, timestamp(max(since_ms - MAX_DELAY_MS, 0))))
-            while (line := stream.readline(MAX_LINE_BYTES)).endswith(b"\n") or len(line) == MAX_LINE_BYTES:
-                yield offset, line
-                offset += len(line)
+        status = file.stat()
+        if 1000 * status.st_mtime + MAX_DELAY_MS < since_ms:
+            return
+
+        start = min(first_offset, status.st_size) if number == first_number else 0
+        earliest = timestamp(max(since_ms - MAX_DELAY_MS, 0))
+        offset = stream.seek(_skip_older(stream, start, status.st_size, earliest))
+        while line := stream.readline(MAX_LINE_BYTES):
+            is_unfinished = not line.endswith(b"\n") and len(line) < MAX_LINE_BYTES
+            if is_unfinished:
+                return
+            yield offset, line
+            offset += len(line)
 
 
 def _skip_older(stream: BinaryIO, start: int, stop: int, time: str) -> int:
@@ -104,7 +126,11 @@ def _skip_older(stream: BinaryIO, start: int, stop: int, time: str) -> int:
             is_older = _decode(stream.readline(MAX_LINE_BYTES)).time < time
         except DECODE_ERRORS:
             is_older = False
-        start, stop = (offset, stop) if is_older else (start, middle)
+
+        if is_older:
+            start = offset
+        else:
+            stop = middle
     return start
 
 
@@ -125,7 +151,8 @@ async def expire_files(context: ControllerContext) -> None:
 
     while True:
         await asyncio.sleep(EXPIRY_SECONDS)
-        if (files := await asyncio.to_thread(lambda: [*expired()])) and await context.is_clock_in_sync():
+        files = await asyncio.to_thread(lambda: list(expired()))
+        if files and await context.is_clock_in_sync():
             for file in files:
                 await asyncio.to_thread(file.unlink, missing_ok=True)
 

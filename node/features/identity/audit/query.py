@@ -12,11 +12,11 @@ import heapq
 import zlib
 from datetime import datetime
 from functools import cache, partial
-from itertools import islice, takewhile
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
@@ -27,8 +27,9 @@ from node.access import ALL_REPOSITORIES, Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import UnreachableMember
 from node.errors import InvalidRequest, Problem
-from node.features.identity.audit.chain import MAX_REPLY_BYTES, cursor_range, read_changes, to_milliseconds
-from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, scan_files
+from node.features.identity.audit.chain import MAX_REPLY_BYTES, to_milliseconds
+from node.features.identity.audit.files import MAX_DELAY_MS, START, AuditScan, Position, ScannedRecord, scan_files
+from node.features.identity.audit.queries import ChangeFilter, cursor_range, read_changes, search_changes
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Limit
@@ -39,8 +40,15 @@ from node.telemetry.logs import timestamp
 MAX_SCANNED_EVENTS = 100_000
 MAX_CURSOR_BYTES = 32_768  # Before compression, without which the cursor of a large cluster would not fit in a URL.
 
-_LOG = ("", "events")  # The source that is not a member and a category.
 _Text = Annotated[str, Meta(max_length=255)]
+
+
+class _Source(NamedTuple):
+    member: str
+    category: str
+
+
+_LOG = _Source(member="", category="events")  # Its positions have the file number 0, and a cursor as the offset.
 
 
 class AuditQuery(ApiRequest, frozen=True):
@@ -82,14 +90,18 @@ class AuditSearch(Schema, frozen=True, kw_only=True):
         """The earliest and the latest time."""
         return to_milliseconds(datetime.fromisoformat(self.since)), to_milliseconds(datetime.fromisoformat(self.until))
 
+    def position_in(self, member: str, category: str) -> Position:
+        """Return the position from which to continue in one source."""
+        return self.positions.get(member, {}).get(category, START)
+
     def matches(self, record: AuditRecord) -> bool:
         """Return whether a record passes the filters."""
-        name = record.repository
+        repository = record.repository
         return (
             self.principal in ("", record.principal)
             and self.since <= record.time <= self.until
             and (not self.types or globs.matches((self.types,), record.type))
-            and (not self.repositories or (name != "" and globs.matches((self.repositories,), name)))
+            and (not self.repositories or (repository != "" and globs.matches((self.repositories,), repository)))
         )
 
 
@@ -113,18 +125,19 @@ async def audit_requests(context: MemberContext, search: AuditSearch) -> MemberA
     """Search a part of each category of the member's audit files."""
 
     def scan() -> MemberAuditScans:
+        member = context.this_member.member
+        root = context.this_member.state_dir.parent / AUDIT_DIRECTORY
         scans = {}
-        remaining = MAX_REPLY_BYTES
-        positions = search.positions.get(context.this_member.member, {})
-        for done, category in enumerate(CATEGORIES):
-            directory = context.this_member.state_dir.parent / AUDIT_DIRECTORY / category
-            position = positions.get(category, START)
-            share = remaining // min(2, len(CATEGORIES) - done)
+        remaining_bytes = MAX_REPLY_BYTES
+        for number, category in enumerate(CATEGORIES, 1):
+            is_last = number == len(CATEGORIES)
+            max_bytes = remaining_bytes if is_last else remaining_bytes // 2
+            position = search.position_in(member, category)
             scans[category] = scan_files(
-                directory, context.this_member.member, position, share, select=search.matches, times_ms=search.times_ms
+                root / category, member, position, max_bytes, select=search.matches, times_ms=search.times_ms
             )
-            remaining -= len(msgspec.json.encode(scans[category]))
-        return MemberAuditScans(member=context.this_member.member, region=context.this_member.region, scans=scans)
+            remaining_bytes -= len(msgspec.json.encode(scans[category]))
+        return MemberAuditScans(member=member, region=context.this_member.region, scans=scans)
 
     return await asyncio.to_thread(scan)
 
@@ -138,36 +151,63 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     cursor = _parse_cursor(query.after)
     since_ms = _parse_time(query.since, "since", 0)
     until_ms = _parse_time(query.until, "until", MAX_TIME_MS)
-    search = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
-    wanted = msgspec.structs.replace(
-        search, principal=query.principal, repositories=query.repositories, types=query.types
-    )
-    may_see = cache(lambda glob: services.caller.allows(Action.AUDIT, glob or ALL_REPOSITORIES))
+    by_time = AuditSearch(since=timestamp(since_ms), until=timestamp(until_ms), positions=cursor.positions)
+    wanted = replace(by_time, principal=query.principal, repositories=query.repositories, types=query.types)
+
+    @cache
+    def may_see(repositories: str) -> bool:
+        return services.caller.allows(Action.AUDIT, repositories or ALL_REPOSITORIES)
+
+    def is_listed(record: AuditRecord) -> bool:
+        return wanted.matches(record) and may_see(record.repository)
+
     # If the sources filtered records that are hidden from the caller, their positions would reveal which ones match.
-    search = wanted if may_see(query.repositories) else search
+    search = wanted if may_see(query.repositories) else by_time
+    scans, unreachable = await _scan_sources(services, search, files_until_ms=min(until_ms, cursor.end_ms))
+    for scan in scans.values():
+        scan.records[:] = [scanned for scanned in scan.records if is_listed(scanned.record)]
+
+    records = _take_oldest(list(scans.values()), query.limit)
+    return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
+
+
+async def _scan_sources(
+    services: Services, search: AuditSearch, files_until_ms: int
+) -> tuple[dict[_Source, AuditScan], dict[str, str]]:
+    """Return a scan of each source, and the reason for each member that is unreachable."""
     await services.read(cursor_range)  # From now on, the local state has every acknowledged change.
     scans = {_LOG: await services.this_member.read(partial(_scan_events, search))}
+
     unreachable = {}
-    search = msgspec.structs.replace(search, until=timestamp(min(until_ms, cursor.end_ms)))
-    for reply in await services.cluster.call_all(audit_requests, search):
+    file_search = replace(search, until=timestamp(files_until_ms))
+    for reply in await services.cluster.call_all(audit_requests, file_search):
         if isinstance(reply, UnreachableMember):
             unreachable[reply.member] = reply.reason
         else:
-            scans |= {(reply.member, category): scan for category, scan in reply.scans.items()}
-    for scan in scans.values():
-        scan.records[:] = [each for each in scan.records if wanted.matches(each[1]) and may_see(each[1].repository)]
-    items = _take_oldest(list(scans.values()), query.limit)
-    for (member, category), scan in scans.items():
-        if (position := scan.records[0][0] if scan.records else scan.end) != START:
-            cursor.positions.setdefault(member, {})[category] = position
+            scans |= {_Source(reply.member, category): scan for category, scan in reply.scans.items()}
+    return scans, unreachable
+
+
+def _next_cursor(cursor: _Cursor, scans: dict[_Source, AuditScan]) -> str | None:
+    """Advance a cursor to the records that are left in the scans, and encode it. Return None after the last page."""
     has_more = any(scan.records or scan.reached is not None for scan in scans.values())
-    after = base64.urlsafe_b64encode(zlib.compress(msgspec.msgpack.encode(cursor))).decode() if has_more else None
-    return AuditPage(items=items, next=after, unreachable=unreachable)
+    if not has_more:
+        return None
+
+    for (member, category), scan in scans.items():
+        position = scan.records[0].position if scan.records else scan.end
+        if position != START:
+            cursor.positions.setdefault(member, {})[category] = position
+
+    compressed = zlib.compress(msgspec.msgpack.encode(cursor))
+    return base64.urlsafe_b64encode(compressed).decode()
 
 
 def _parse_time(text: str, field: str, default_ms: int) -> int:
+    if not text:
+        return default_ms
     try:
-        return to_milliseconds(msgspec.convert(text, Annotated[datetime, Meta(tz=True)])) if text else default_ms
+        return to_milliseconds(msgspec.convert(text, Annotated[datetime, Meta(tz=True)]))
     except msgspec.ValidationError as error:
         raise InvalidRequest(Problem("expected a time such as 2026-01-31T12:00:00Z", field)) from error
 
@@ -184,23 +224,44 @@ def _parse_cursor(text: str) -> _Cursor:
 
 def _scan_events(search: AuditSearch, txn: ReadTxn) -> AuditScan:
     anchor, latest = cursor_range(txn)
-    after = max(anchor, search.positions.get(_LOG[0], {}).get(_LOG[1], START)[1])
-    upto = min(latest, after + MAX_SCANNED_EVENTS)
-    condition = (
-        "cursor <= ? AND time_ms BETWEEN ? AND ? AND ? IN ('', actor) AND instr(repository, ?) = 1"
-        " AND instr(type, ?) = 1"
+    _, cursor = search.position_in(_LOG.member, _LOG.category)
+    after = max(anchor, cursor)
+    since_ms, until_ms = search.times_ms
+    wanted = ChangeFilter(
+        last_cursor=min(latest, after + MAX_SCANNED_EVENTS),
+        since_ms=since_ms,
+        until_ms=until_ms,
+        principal=search.principal,
+        repository_prefix=globs.literal_prefix(search.repositories),
+        type_prefix=globs.literal_prefix(search.types),
     )
-    prefixes = map(globs.literal_prefix, (search.repositories, search.types))
-    found = read_changes(txn, after, MAX_PAGE_SIZE, condition, upto, *search.times_ms, search.principal, *prefixes)
-    upto = found[-1].cursor if len(found) == MAX_PAGE_SIZE else upto
-    reached = max(each.time for each in [*found, *read_changes(txn, upto - 1, 1)]) if upto < latest else None
-    records = [((0, each.cursor - 1), each) for each in found if search.matches(each)]
-    return AuditScan(records=records, end=(0, upto), reached=reached)
+    found = search_changes(txn, after, MAX_PAGE_SIZE, wanted)
+
+    end_cursor = found[-1].cursor if len(found) == MAX_PAGE_SIZE else wanted.last_cursor
+    reached = None
+    if end_cursor < latest:
+        last_scanned = read_changes(txn, after=end_cursor - 1, limit=1)
+        reached = max(record.time for record in found + last_scanned)
+
+    records = [ScannedRecord((0, record.cursor - 1), record) for record in found if search.matches(record)]
+    return AuditScan(records=records, end=(0, end_cursor), reached=reached)
 
 
 def _take_oldest(scans: list[AuditScan], limit: int) -> tuple[AuditRecord, ...]:
     """Remove and return up to `limit` records, but only up to the time to which every source has been scanned."""
     reached = min((scan.reached for scan in scans if scan.reached is not None), default=timestamp(MAX_TIME_MS))
-    sources = [[(record.time, scan) for _, record in scan.records] for scan in scans]
-    merged = takewhile(lambda each: each[0] <= reached, heapq.merge(*sources, key=lambda each: each[0]))
-    return tuple(scan.records.pop(0)[1] for _, scan in islice(merged, limit))
+    # The heap has the time of the first record of each scan, and the number of that scan.
+    heads = [(scan.records[0].record.time, number) for number, scan in enumerate(scans) if scan.records]
+    heapq.heapify(heads)
+
+    taken: list[AuditRecord] = []
+    while heads and len(taken) < limit:
+        time, number = heapq.heappop(heads)
+        if time > reached:
+            break
+
+        remaining = scans[number].records
+        taken.append(remaining.pop(0).record)
+        if remaining:
+            heapq.heappush(heads, (remaining[0].record.time, number))
+    return tuple(taken)

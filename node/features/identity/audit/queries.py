@@ -1,0 +1,123 @@
+"""The events as audit records.
+
+The rows may have been tampered with, so these queries make no assumption about their content or about gaps.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest
+from consensus.state.commands import MAX_TIME_MS
+from consensus.state.view import ReadTxn
+from node.telemetry.audit import AuditRecord
+from node.telemetry.logs import timestamp
+
+
+class CursorRange(NamedTuple):
+    """The cursors of the anchor and of the newest event."""
+
+    anchor: int
+    latest: int
+
+
+class AnchorRow(NamedTuple):
+    """The cursor, the log index and the time of the anchor, which is the last event that was trimmed."""
+
+    cursor: int
+    entry: int
+    time_ms: int
+
+
+class ChangeFilter(NamedTuple):
+    """Conditions on events. The bounds are inclusive, and empty text matches every event."""
+
+    last_cursor: int
+    since_ms: int
+    until_ms: int
+    principal: str
+    repository_prefix: str
+    type_prefix: str
+
+
+class _RawEvent(NamedTuple):
+    """A row of the table `events`. Text is read as bytes, because it may not be valid UTF-8."""
+
+    cursor: int
+    entry: int
+    time_ms: int
+    type: bytes
+    actor: bytes
+    address: bytes
+    region: bytes
+    repository: bytes
+    tag: bytes
+    digest: bytes
+    previous: bytes
+    resource: bytes
+    detail: bytes
+    hash: bytes
+
+
+_NUMBERS = ("cursor", "entry", "time_ms")
+_COLUMNS = ", ".join(name if name in _NUMBERS else f"CAST({name} AS BLOB)" for name in _RawEvent._fields)
+_EVENTS_AFTER = f"SELECT {_COLUMNS} FROM events WHERE cursor > ?"  # noqa: S608
+
+
+def cursor_range(txn: ReadTxn) -> CursorRange:
+    """Return the lowest and the highest cursor, or zeros if all rows are missing."""
+    ((anchor, latest),) = txn.query("SELECT (SELECT min(cursor) FROM events), (SELECT max(cursor) FROM events)")
+    return CursorRange(anchor or 0, latest or 0)
+
+
+def anchor_row(txn: ReadTxn) -> AnchorRow | None:
+    """Return the anchor, or None if all rows are missing."""
+    rows = txn.query("SELECT cursor, entry, time_ms FROM events ORDER BY cursor LIMIT 1")
+    return AnchorRow(*rows[0]) if rows else None
+
+
+def read_changes(txn: ReadTxn, after: int, limit: int) -> list[AuditRecord]:
+    """Return up to `limit` events that follow a cursor. After -1, the first is the anchor."""
+    rows = txn.query(f"{_EVENTS_AFTER} ORDER BY cursor LIMIT ?", after, limit)
+    return [_to_record(_RawEvent(*row)) for row in rows]
+
+
+def search_changes(txn: ReadTxn, after: int, limit: int, wanted: ChangeFilter) -> list[AuditRecord]:
+    """Return up to `limit` events that follow a cursor and pass a filter."""
+    query = (
+        f"{_EVENTS_AFTER} AND cursor <= ? AND time_ms BETWEEN ? AND ? AND ? IN ('', actor)"
+        " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 ORDER BY cursor LIMIT ?"
+    )
+    rows = txn.query(query, after, *wanted, limit)  # The filter's fields are in the order of the conditions.
+    return [_to_record(_RawEvent(*row)) for row in rows]
+
+
+def _to_record(event: _RawEvent) -> AuditRecord:
+    return AuditRecord(
+        cursor=event.cursor,
+        index=event.entry,
+        time=timestamp(min(max(event.time_ms, 0), MAX_TIME_MS)),
+        type=_text(event.type),
+        principal=_text(event.actor),
+        address=_text(event.address),
+        region=_text(event.region),
+        repository=_text(event.repository),
+        tag=_text(event.tag),
+        digest=_digest(event.digest),
+        previous=_digest(event.previous),
+        resource=_text(event.resource),
+        detail=_text(event.detail),
+        hash=event.hash.hex(),
+    )
+
+
+def _text(column: bytes) -> str:
+    return column.decode(errors="replace")
+
+
+def _digest(packed: bytes) -> str:
+    try:
+        return str(Digest.from_bytes(packed)) if packed else ""
+    except InvalidName:
+        return packed.hex()

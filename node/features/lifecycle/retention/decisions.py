@@ -80,7 +80,8 @@ class Decisions:
         self._untagged_pull_seconds = max((policy.keep_pulled_within_seconds or 0 for policy in expiring), default=0)
 
         self._decide_tags()
-        for item in (*graph.tags, *graph.manifests):
+        items: list[Item] = [*graph.tags, *graph.manifests]
+        for item in items:
             is_ordinary_tag = isinstance(item, str) and item not in graph.subjects
             if not is_ordinary_tag and item not in graph.referenced_by:
                 self._decide_unreferenced(item)

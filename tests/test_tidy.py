@@ -44,6 +44,7 @@ WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")  # Splits snake_case and Came
 ORDINARY_PHRASE = re.compile(r"on[- ]premises|zookeeper", re.IGNORECASE)
 
 UNFINISHED = re.compile(r"\b(TO" r"DO|FIX" r"ME|XX" r"X)\b")
+DELAY_NAME = re.compile(r"backoff|delay|pause|interval|retry|wait|seconds", re.IGNORECASE)
 LOG_LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 EVENT_NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)+")
 PRIVATE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/[\w.]+")
@@ -240,6 +241,31 @@ def check_log_events(source: Source) -> Iterator[str]:
                     yield source.finding(node, "the first argument is not an event name")
 
 
+def check_shared_mechanisms(source: Source) -> Iterator[str]:
+    """Only `consensus.system` computes an exponential backoff or unwraps an exception group."""
+    if source.package not in PRODUCT or source.name in ("consensus/system/backoff.py", "consensus/system/tasks.py"):
+        return
+    for node in source.nodes:
+        match node:
+            case ast.Subscript(ast.Attribute(attr="exceptions")):
+                yield source.finding(node, "use consensus.system.tasks")
+            case ast.Assign() | ast.AugAssign() | ast.BinOp() if _grows_a_delay(node):
+                yield source.finding(node, "use consensus.system.backoff")
+
+
+def _grows_a_delay(node: ast.AST) -> bool:
+    """Return whether code multiplies a delay by a power, or replaces it with a multiple of itself."""
+    match node:
+        case ast.BinOp(right=ast.BinOp(ast.Constant(), ast.Pow(), ast.Constant())):  # A conversion of units.
+            return False
+        case ast.AugAssign(delay, ast.Mult()) | ast.BinOp(delay, ast.Mult(), ast.BinOp(op=ast.Pow())):
+            return bool(DELAY_NAME.search(ast.unparse(delay)))
+        case ast.Assign([ast.Name(name) | ast.Attribute(attr=name)], value) if DELAY_NAME.search(name):
+            multiple = rf"(?<![\d.])[1-9][\d.]* \* (max\(|self\.)*{name}\b|\b{name} \* [1-9]"
+            return bool(re.search(multiple, ast.unparse(value)))
+    return False
+
+
 def check_test_imports(source: Source) -> Iterator[str]:
     """Tests share code through tests/support and conftest.py files, and never import each other."""
     for node, full, _ in source.imports:
@@ -274,6 +300,7 @@ PYTHON_CHECKS = (
     check_size,
     check_module_name,
     check_log_events,
+    check_shared_mechanisms,
     check_test_imports,
 )
 TEXT_CHECKS = (check_leftovers, check_vocabulary)
@@ -337,6 +364,10 @@ BAD_EXAMPLES = {
         "os.pidfd_open(1)\n",
     ),
     "node/a.py:2: the attribute a hides a name in this annotation": (check_portability, "class A:\n a: a.B\n"),
+    "node/a.py:1: use consensus.system.tasks": (check_shared_mechanisms, "raise errors.exceptions[0]\n"),
+    "node/a.py:1: use consensus.system.backoff": (check_shared_mechanisms, "delay = min(2 * delay, 9)\n"),
+    "node/b.py:1: use consensus.system.backoff": (check_shared_mechanisms, "self.pause *= 1.5\n"),
+    "node/c.py:1: use consensus.system.backoff": (check_shared_mechanisms, "sleep(MIN_SECONDS * 2**attempt)\n"),
     "node/a.py:1: 601 lines, at most 600": (check_size, "\n" * 601),
     "node/a.py:2: f has 61 lines, at most 60": (check_size, "\ndef f():\n" + " x\n" * 60),
     "node/a.py:1: f has 6 positional parameters, at most 5": (check_size, "def f(a, b, c, d, e, f): pass\n"),

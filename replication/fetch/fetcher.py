@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from replication.fetch import ledbat, stripes
-from replication.fetch.progress import Subscription
+from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS
 from replication.fetch.sources import (
@@ -239,7 +239,7 @@ class Fetcher:
         self._stats.sample(self._transfers.values())
         return self._stats.misses
 
-    def subscribe(self, request: BlobRequest, start: int, stop: int) -> Subscription:
+    def subscribe(self, request: BlobRequest, start: int, stop: int) -> RangeSubscription:
         """Subscribe to the bytes from `start` to `stop` (exclusive), starting a transfer if necessary.
 
         Raises:
@@ -255,7 +255,7 @@ class Fetcher:
             self._stats.record_failure(request.digest, error)
             raise
 
-    def _subscribe(self, request: BlobRequest, start: int, stop: int) -> Subscription:
+    def _subscribe(self, request: BlobRequest, start: int, stop: int) -> RangeSubscription:
         if self.status.subscriptions >= MAX_SUBSCRIPTIONS:
             raise TooManyTransfers(
                 f"{MAX_SUBSCRIPTIONS} requests are already waiting for blobs; retry later", request.digest

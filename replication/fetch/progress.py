@@ -18,7 +18,7 @@ COALESCE_BYTES = 128 * 1024
 COALESCE_SECONDS = 0.1
 
 
-class Progress:
+class TransferProgress:
     """The progress of a download, or the reason why it ended.
 
     `on_last_unsubscribe` is called when the last reader unsubscribes.
@@ -29,7 +29,7 @@ class Progress:
         self.resumed_bytes = 0  # Bytes that were already present when the download was opened.
         self.verified = False
         self.failure: TransferError | StoreError | None = None
-        self.subscriptions: set[Subscription] = set()
+        self.subscriptions: set[RangeSubscription] = set()
         self.on_last_unsubscribe = on_last_unsubscribe
         self.changed = asyncio.Event()
 
@@ -93,13 +93,13 @@ class Progress:
             yield bytes(buffer)
 
 
-class Subscription:
+class RangeSubscription:
     """One reader's subscription to a range of a blob that is being downloaded.
 
     `limit` is the offset up to which the reader has been allowed to read. End the subscription with `unsubscribe`.
     """
 
-    def __init__(self, transfer: Progress, start: int, stop: int) -> None:
+    def __init__(self, transfer: TransferProgress, start: int, stop: int) -> None:
         self.transfer = transfer
         self.limit = start
         self.stop = stop

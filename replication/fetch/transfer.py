@@ -27,7 +27,7 @@ from consensus.model.names import StoreId
 from consensus.system import clock
 from consensus.system.coalesce import result_of
 from replication.fetch import ledbat, stripes
-from replication.fetch.progress import Progress, Subscription
+from replication.fetch.progress import RangeSubscription, TransferProgress
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS, FailureCause, RangeRequest, RangeScheduler
 from replication.fetch.sources import (
@@ -60,7 +60,7 @@ HASH_BYTES = 1024 * 1024  # Hashed at a time, as soon as that many contiguous by
 POLL_SECONDS = 0.25  # The time between two checks for slow requests.
 
 
-class Transfer(Progress):
+class Transfer(TransferProgress):
     """The download of one blob. Call `run` once.
 
     `max_requests` limits the concurrent range requests and may be changed at any time. 0 pauses the transfer.
@@ -157,10 +157,10 @@ class Transfer(Progress):
         finally:
             self.notify()
 
-    def subscribe(self, start: int, stop: int) -> Subscription:
+    def subscribe(self, start: int, stop: int) -> RangeSubscription:
         """Subscribe a reader to the bytes from `start` to `stop` (exclusive)."""
         self.was_requested = True
-        subscription = Subscription(self, start, stop)
+        subscription = RangeSubscription(self, start, stop)
         self.subscriptions.add(subscription)
         self._wakeup.set()
         return subscription

@@ -35,6 +35,8 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
     old_build = extract_release(OLD_RELEASE, tmp_path / "old")
     with old_cluster(old_build, tmp_path, "eu", "us", "ap") as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
+        eu.configure({"gc.grace_seconds": 604800})
+        us.configure({"gc.grace_seconds": 3600, "cluster.default_copies": 3})
         with RegistryLoad([node.address for node in nodes]) as load:
             install(None, eu, load)
             refused = retry_on_503(lambda: use_new_feature(eu))
@@ -47,6 +49,7 @@ def test_releases_work_together_and_new_features_wait_for_the_last_member(tmp_pa
             load.wait_for_progress()
         assert not load.failures
         assert call(ap, "GET", "/cluster/version")["cluster_version"] == MAX_CLUSTER_VERSION
+        assert call(ap, "GET", "/cluster/settings")["effective"] == {"default_copies": 3, "gc_grace_seconds": 604800}
         retry_on_503(lambda: use_new_feature(ap)).raise_for_status()
         with us.client() as client:
             assert client.get("/v2/imported/manifests/v1").content == b"imported"

@@ -67,7 +67,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/security/advisories/sources.py": (1, "Purpose.OWN_ARTIFACT"),
     "features/operations/backup/restore.py": (2, "Purpose.RESTORE"),
     "features/operations/backup/source.py": (3, "Purpose.BACKUP"),
-    "features/operations/backup/state.py": (1, "verifies the files of a backup"),
+    "features/operations/backup/queries.py": (1, "verifies the files of a backup"),
     "features/operations/backup/verify.py": (1, "verifies the files of a backup"),
     "features/placement/copies/copier.py": (1, "records locations, and adds nothing to a repository"),
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),

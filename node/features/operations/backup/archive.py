@@ -148,9 +148,10 @@ class BackupArchive:
         """
         readable, damaged = await self.manifests()
         ids = [*damaged, *(manifest.id for manifest in readable)]
-        if selected := [candidate for candidate in ids if backup_id in ("", candidate)]:
-            return selected
-        raise BackupError(f"the destination has no finished backup {backup_id}".strip())
+        selected = [candidate for candidate in ids if not backup_id or candidate == backup_id]
+        if not selected:
+            raise BackupError(f"the destination has no finished backup {backup_id}".strip())
+        return selected
 
     async def write_manifest(self, manifest: BackupManifest) -> None:
         """Write a manifest, which finishes its backup."""
@@ -160,10 +161,12 @@ class BackupArchive:
     async def manifest(self, backup_id: str) -> BackupManifest:
         """Read the manifest of one of the `ids`. Raises DamagedContent, with the name of the file."""
         try:
-            content, _, checksum = (await _read_small(self._read(MANIFESTS + backup_id))).partition(b"\n")
+            file_content = await _read_small(self._read(MANIFESTS + backup_id))
+            content, _, checksum = file_content.partition(b"\n")
             manifest = msgspec.json.decode(content, type=BackupManifest)
         except (DamagedContent, *DECODE_ERRORS) as error:
             raise DamagedContent(f"{MANIFESTS}{backup_id}: {error}") from error
+
         if checksum.strip() != _checksum(content) or manifest.id != backup_id:
             raise DamagedContent(f"{MANIFESTS}{backup_id}: the content does not match its checksum or its name")
         return manifest
@@ -191,7 +194,7 @@ class BackupArchive:
                 await asyncio.to_thread(state.validate, path, None)
             except DamagedContent as error:
                 raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
-            return set(await asyncio.to_thread(state.blob_sizes, path, "blob_locations"))
+            return set(await asyncio.to_thread(state.stored_blob_sizes, path))
 
     @asynccontextmanager
     async def lock(self, kind: Literal["create", "prune"]) -> AsyncIterator[str]:
@@ -222,6 +225,7 @@ class BackupArchive:
         locks = await self.destination.files(LOCKS)
         if own not in locks:
             raise BackupError(f"the destination does not list the lock {own}: it expired, or listings are incomplete")
+
         # A lock from the future was left under a wrong clock. If its owner still runs, it writes the lock again.
         now = locks[own].modified
         expired = {name for name, file in locks.items() if abs(now - file.modified) > LOCK_EXPIRY_SECONDS}
@@ -252,9 +256,11 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
             destination = BucketDestination(s3)
         elif "://" in location:
             raise BackupError(f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX")
+
         if create:
             await _initialize(destination, passphrase)
-        yield BackupArchive(destination, await _unlock(destination, location, passphrase))
+        cipher = await _unlock(destination, location, passphrase)
+        yield BackupArchive(destination, cipher)
 
 
 def damage_marker(object_name: str) -> str:
@@ -267,30 +273,40 @@ async def _initialize(destination: Destination, passphrase: str) -> None:
     with suppress(DamagedContent):
         await _read_small(destination.read(HEADER_FILE))
         return
-    if not any([await destination.files(prefix) for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS)]):
-        salt = entropy.token_bytes(SALT_BYTES) if passphrase else b""
-        check = (await asyncio.to_thread(BackupCipher, passphrase, salt)).derive("check") if passphrase else b""
-        await destination.write(
-            HEADER_FILE, stream_of(msgspec.json.encode(_Header(FORMAT, salt, check))), replace=False
-        )
+
+    listings = [await destination.files(prefix) for prefix in (MANIFESTS, STATES, OBJECTS, DAMAGED, LOCKS)]
+    if any(listings):
+        return
+
+    header = _Header(FORMAT)
+    if passphrase:
+        salt = entropy.token_bytes(SALT_BYTES)
+        cipher = await asyncio.to_thread(BackupCipher, passphrase, salt)
+        header = _Header(FORMAT, salt, check=cipher.derive("check"))
+    await destination.write(HEADER_FILE, stream_of(msgspec.json.encode(header)), replace=False)
 
 
 async def _unlock(destination: Destination, location: str, passphrase: str) -> BackupCipher | None:
     try:
-        header = msgspec.json.decode(await _read_small(destination.read(HEADER_FILE)), type=_Header)
+        content = await _read_small(destination.read(HEADER_FILE))
+        header = msgspec.json.decode(content, type=_Header)
     except (DamagedContent, *DECODE_ERRORS) as error:
         raise BackupError(
             f"{location} is not a backup destination ({HEADER_FILE}: {error}): check the path. "
             "For a first backup, the destination must be empty"
         ) from error
+
     if header.format != FORMAT:
         raise BackupError(f"{location} has format {header.format}, which this version cannot read: upgrade Meridian")
     if header.salt and not passphrase:
         raise BackupError(f"{location} is encrypted: give its passphrase")
     if passphrase and not header.salt:
         raise BackupError(f"{location} is not encrypted: omit the passphrase, or use a new destination")
-    cipher = await asyncio.to_thread(BackupCipher, passphrase, header.salt) if passphrase else None
-    if cipher and cipher.derive("check") != header.check:
+
+    if not passphrase:
+        return None
+    cipher = await asyncio.to_thread(BackupCipher, passphrase, header.salt)
+    if cipher.derive("check") != header.check:
         raise BackupError(f"the passphrase of {location} is wrong, or its {HEADER_FILE} is damaged")
     return cipher
 

@@ -29,7 +29,9 @@ def bucket_settings(location: str) -> S3Config:
     """Parse `s3://BUCKET/PREFIX?OPTIONS`, whose options are keys of the [s3] section. Raises BackupError."""
     try:
         url = urlsplit(location)
-        options, prefix = dict(parse_qsl(url.query)), f"{url.path.strip('/')}/".lstrip("/")
+        options = dict(parse_qsl(url.query))
+        directory = url.path.strip("/")
+        prefix = f"{directory}/" if directory else ""
         settings = {"path_style": "endpoint" in options, **options, "bucket": url.netloc, "prefix": prefix}
         return convert_with_units(settings, S3Config, strict=False)
     except (ValueError, msgspec.ValidationError) as error:
@@ -47,9 +49,11 @@ class BucketDestination:
     async def read(self, name: str) -> Chunks:
         """See `Destination.read`."""
         try:
-            size = (await self._call("head_object", name))["ContentLength"]
-            for start in range(0, size, self._part_bytes):
-                yield await self._run(self._s3.read(self._prefix + name, start, min(size, start + self._part_bytes)))
+            head = await self._call("head_object", name)
+            size_bytes = head["ContentLength"]
+            for start in range(0, size_bytes, self._part_bytes):
+                end = min(size_bytes, start + self._part_bytes)
+                yield await self._run(self._s3.read(self._prefix + name, start, end))
         except S3ErrorResponse as error:
             if error.status == 404:
                 raise DamagedContent("missing") from error
@@ -57,35 +61,45 @@ class BucketDestination:
 
     async def write(self, name: str, chunks: Chunks, size_bytes: int = 0, *, replace: bool = True) -> None:
         """See `Destination.write`. `replace` may be false only for a file of one part."""
-        upload: dict[str, Any] = {}
+        part_bytes = max(self._part_bytes, size_bytes // (MAX_OBJECT_PARTS - 1))
+        upload_id: str | None = None
         parts: list[dict[str, Any]] = []
         try:
-            async for part, is_last in regroup(chunks, max(self._part_bytes, size_bytes // (MAX_OBJECT_PARTS - 1))):
+            async for part, is_last in regroup(chunks, part_bytes):
                 md5 = await asyncio.to_thread(hashlib.md5, part, usedforsecurity=False)
                 body = {"Body": part, "ContentMD5": base64.b64encode(md5.digest()).decode()}
                 if is_last and not parts:
-                    await self._call("put_object", name, **body, **({} if replace else {"IfNoneMatch": "*"}))
+                    condition = {} if replace else {"IfNoneMatch": "*"}
+                    await self._call("put_object", name, **body, **condition)
                     return
-                upload = upload or {"UploadId": (await self._call("create_multipart_upload", name))["UploadId"]}
-                response = await self._call("upload_part", name, PartNumber=len(parts) + 1, **upload, **body)
-                parts.append({"PartNumber": len(parts) + 1, "ETag": response["ETag"]})
-            await self._call("complete_multipart_upload", name, MultipartUpload={"Parts": parts}, **upload)
+
+                if upload_id is None:
+                    upload = await self._call("create_multipart_upload", name)
+                    upload_id = upload["UploadId"]
+                part_number = len(parts) + 1
+                response = await self._call("upload_part", name, PartNumber=part_number, UploadId=upload_id, **body)
+                parts.append({"PartNumber": part_number, "ETag": response["ETag"]})
+
+            await self._call("complete_multipart_upload", name, MultipartUpload={"Parts": parts}, UploadId=upload_id)
         except BaseException as error:
-            if upload:
+            if upload_id is not None:
                 with suppress(StoreError):
-                    await self._call("abort_multipart_upload", name, **upload)
-            if replace or not (isinstance(error, S3ErrorResponse) and error.status in CONFLICT_STATUSES):
+                    await self._call("abort_multipart_upload", name, UploadId=upload_id)
+
+            already_exists = isinstance(error, S3ErrorResponse) and error.status in CONFLICT_STATUSES
+            if replace or not already_exists:
                 raise
 
     async def files(self, prefix: str) -> dict[str, ListedFile]:
         """See `Destination.files`."""
 
         async def list_all() -> dict[str, ListedFile]:
-            return {
-                each["Key"].removeprefix(self._prefix): ListedFile(each["Size"], each["LastModified"].timestamp())
-                async for page in list_pages(self._s3, prefix)
-                for each in page.get("Contents", ())
-            }
+            files = {}
+            async for page in list_pages(self._s3, prefix):
+                for s3_object in page.get("Contents", ()):
+                    name = s3_object["Key"].removeprefix(self._prefix)
+                    files[name] = ListedFile(s3_object["Size"], s3_object["LastModified"].timestamp())
+            return files
 
         return await self._run(list_all())
 

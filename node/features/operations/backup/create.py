@@ -55,6 +55,20 @@ class CreatedBackup(NamedTuple):
     denied_images: list[str]
 
 
+class _BlobResults(NamedTuple):
+    """The sizes of the blobs that a backup holds, the blobs that it lacks, and the bytes that had to be copied."""
+
+    stored: dict[Digest, int]
+    unavailable: set[Digest]
+    denied: set[Digest]
+    copied_bytes: int
+
+
+class _StateFile(NamedTuple):
+    sha256: str
+    size_bytes: int
+
+
 async def create_backup(
     source: BackupSource,
     archive: BackupArchive,
@@ -73,28 +87,27 @@ async def create_backup(
     """
     region = region or source.config.node.region
     earlier, _ = await archive.manifests()
+
     with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
         path = Path(directory, "state")
         backup_id = _new_backup_id()
         cluster_id, index = await asyncio.to_thread(state.copy_state, source.config.data / "state", path)
-        linked = await asyncio.to_thread(state.blob_sizes, path, "links")
+
+        linked = await asyncio.to_thread(state.linked_blob_sizes, path)
         repositories = await asyncio.to_thread(state.repositories_by_blob, path)
         denied = await state.denied_blobs(repositories, partial(source.authorize, region))
         grant_for = partial(_grant_for, source, region, repositories)
+
         key_ids = await asyncio.to_thread(state.secret_key_ids, path, kinds)
-        keys = {each: key for each in {*key_ids.values()} if archive.cipher and (key := await source.key(each))}
+        keys = await _fetch_keys(source, set(key_ids.values())) if archive.cipher else {}
+
         async with archive.lock("create") as lock:
             await _wait_for_pruning(archive, lock)
-            wanted = {digest: size for digest, size in linked.items() if digest not in denied}
-            new = await _absent(archive, wanted)
-            failed = await _copy_blobs(source, archive, new, grant_for, show)
-            denied |= {digest for digest in failed if not await grant_for(digest)}
-            stored = {digest: size for digest, size in wanted.items() if digest not in failed}
-            unavailable = await asyncio.to_thread(state.images_of, path, failed.keys() - denied)
-            excluded = await asyncio.to_thread(state.images_of, path, denied)
-            await asyncio.to_thread(state.detach, path, kinds, stored)
-            state_digest, state_bytes = await asyncio.to_thread(_describe, path)
-            await _write_state(archive, backup_id, path, state_bytes, stored)
+            blobs = await _store_blobs(source, archive, linked, grant_for, show, denied=denied)
+            unavailable = await asyncio.to_thread(state.images_of, path, blobs.unavailable)
+            excluded = await asyncio.to_thread(state.images_of, path, blobs.denied)
+            state_file = await _store_state(archive, backup_id, path, kinds, blobs.stored)
+
             manifest = BackupManifest(
                 id=backup_id,
                 cluster_id=cluster_id,
@@ -103,18 +116,23 @@ async def create_backup(
                 region=region,
                 generation=_generation(earlier, cluster_id, index),
                 index=index,
-                state_digest=state_digest,
-                state_bytes=state_bytes,
-                blobs=len(stored),
-                size_bytes=sum(stored.values()),
+                state_digest=state_file.sha256,
+                state_bytes=state_file.size_bytes,
+                blobs=len(blobs.stored),
+                size_bytes=sum(blobs.stored.values()),
                 unavailable_blobs=len(unavailable),
                 denied_blobs=len(excluded),
                 lost_secrets=tuple(sorted(name for name, key_id in key_ids.items() if key_id not in keys)),
                 keys=tuple(keys.values()),
             )
             await archive.write_manifest(manifest)
-    copied_bytes = sum(size for digest, size in new.items() if digest not in failed)
-    return CreatedBackup(manifest, copied_bytes, all_images(unavailable), all_images(excluded))
+
+    return CreatedBackup(manifest, blobs.copied_bytes, all_images(unavailable), all_images(excluded))
+
+
+def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:
+    """Return the distinct images in a result of `state.images_of`."""
+    return sorted({*chain.from_iterable(images_by_blob.values())})
 
 
 def _new_backup_id() -> str:
@@ -122,24 +140,55 @@ def _new_backup_id() -> str:
     return f"{time:%Y%m%dT%H%M%S}.{time.microsecond // 1000:03}Z-{entropy.token_bytes(4).hex()}"
 
 
-async def _wait_for_pruning(archive: BackupArchive, lock: str) -> None:
-    while await archive.other_locks(lock, "prune"):  # noqa: ASYNC110
+async def _fetch_keys(source: BackupSource, key_ids: set[str]) -> dict[str, bytes]:
+    """Return the secret keys by id, without those that no reachable member has."""
+    keys = {}
+    for key_id in key_ids:
+        if key := await source.key(key_id):
+            keys[key_id] = key
+    return keys
+
+
+async def _wait_for_pruning(archive: BackupArchive, own_lock: str) -> None:
+    while await archive.other_locks(own_lock, "prune"):  # noqa: ASYNC110
         await asyncio.sleep(LOCK_POLL_SECONDS)
 
 
-async def _write_state(
-    archive: BackupArchive, backup_id: str, path: Path, state_bytes: int, blobs: dict[Digest, int]
-) -> None:
-    """Write the state file. Delete it again and raise BackupError if the destination has lost any of its blobs."""
-    await archive.write(STATES + backup_id, read_file(path), state_bytes)
+async def _store_blobs(
+    source: BackupSource,
+    archive: BackupArchive,
+    sizes: Mapping[Digest, int],
+    grant_for: Callable[[Digest], Awaitable[ReadGrant | None]],
+    show: ShowProgress,
+    *,
+    denied: set[Digest],
+) -> _BlobResults:
+    """Copy the blobs that are neither `denied` nor in the destination already."""
+    wanted = {digest: size for digest, size in sizes.items() if digest not in denied}
+    new = await _absent(archive, wanted)
+    failed = await _copy_blobs(source, archive, new, grant_for, show)
+    newly_denied = {digest for digest in failed if not await grant_for(digest)}
+
+    return _BlobResults(
+        stored={digest: size for digest, size in wanted.items() if digest not in failed},
+        unavailable=failed.keys() - newly_denied,
+        denied=denied | newly_denied,
+        copied_bytes=sum(size for digest, size in new.items() if digest not in failed),
+    )
+
+
+async def _store_state(
+    archive: BackupArchive, backup_id: str, path: Path, kinds: KindCatalog, blobs: Mapping[Digest, int]
+) -> _StateFile:
+    """Write a state that lists `blobs`. Raises BackupError if the destination no longer has all of them."""
+    await asyncio.to_thread(state.detach, path, kinds, blobs)
+    state_file = await asyncio.to_thread(_describe, path)
+    await archive.write(STATES + backup_id, read_file(path), state_file.size_bytes)
+
     if await _absent(archive, blobs):  # For example, this process was suspended until its lock expired.
         await archive.destination.delete([STATES + backup_id])
         raise BackupError("files in the destination were deleted or found damaged meanwhile: back up again")
-
-
-def all_images(images_by_blob: Mapping[Digest, list[str]]) -> list[str]:
-    """Return the distinct images in a result of `state.images_of`."""
-    return sorted({*chain.from_iterable(images_by_blob.values())})
+    return state_file
 
 
 def _generation(earlier: list[BackupManifest], cluster_id: str, index: int) -> int:
@@ -189,7 +238,8 @@ async def _copy_blobs(
         name = archive.object_name(digest)
         size_bytes = sizes[digest]
         grant = await grant_for(digest)
-        for chunks in source.copies(grant, size_bytes) if grant else ():
+        copies = source.copies(grant, size_bytes) if grant else ()
+        for chunks in copies:
             with suppress(DamagedContent):
                 await archive.write(name, counted(verified(chunks, digest, size_bytes)), size_bytes)
                 if damage_marker(name) in markers:
@@ -197,13 +247,16 @@ async def _copy_blobs(
                 return
         raise DamagedContent("no reachable member has the blob")
 
+    remaining = sizes
     for _ in range(PASSES):
-        if sizes:
-            await source.find_stores()
-            sizes = {digest: sizes[digest] for digest in await for_each_blob(sizes, copy, show)}
-    return sizes
+        if not remaining:
+            break
+        await source.find_stores()
+        failures = await for_each_blob(remaining, copy, show)
+        remaining = {digest: sizes[digest] for digest in failures}
+    return remaining
 
 
-def _describe(path: Path) -> tuple[str, int]:
+def _describe(path: Path) -> _StateFile:
     with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size
+        return _StateFile(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size)

@@ -58,6 +58,7 @@ class DirectoryDestination:
             if directory not in self._durable or not directory.is_dir():
                 await asyncio.to_thread(make_directory, directory)
                 self._durable.add(directory)
+
         try:
             await write_file(partial, chunks)
             await asyncio.to_thread(_publish, partial, path, replace=replace)
@@ -74,13 +75,15 @@ class DirectoryDestination:
 
     def _list(self, prefix: str) -> dict[str, ListedFile]:
         """List a directory without following links. An unreadable directory is an error, and is not taken as empty."""
-        found: dict[str, ListedFile] = {}
         directory = self._root / prefix
-        if directory.exists() and not directory.is_symlink():
-            for entry in list(os.scandir(directory)):
-                if entry.is_dir(follow_symlinks=False):
-                    found |= self._list(f"{prefix}{entry.name}/")
-                    continue
+        if not directory.exists() or directory.is_symlink():
+            return {}
+
+        found: dict[str, ListedFile] = {}
+        for entry in list(os.scandir(directory)):
+            if entry.is_dir(follow_symlinks=False):
+                found |= self._list(f"{prefix}{entry.name}/")
+            else:
                 with suppress(FileNotFoundError):
                     found[prefix + entry.name] = ListedFile(entry.stat().st_size, entry.stat().st_mtime)
         return found
@@ -88,7 +91,10 @@ class DirectoryDestination:
 
 def _publish(partial: Path, path: Path, *, replace: bool) -> None:
     with suppress(FileExistsError):
-        (os.replace if replace else os.link)(partial, path)
+        if replace:
+            partial.replace(path)
+        else:
+            os.link(partial, path)
     disk.sync_directory(path.parent)
 
 

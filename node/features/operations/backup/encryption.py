@@ -35,9 +35,10 @@ class BackupCipher:
     async def encrypt(self, name: str, chunks: Chunks) -> Chunks:
         """Yield the encrypted content of the file `name`."""
         salt = entropy.token_bytes(SALT_BYTES)
-        number = 0
-        cipher = AESGCM(self.derive("file", salt + name.encode()))
+        cipher = self._file_cipher(name, salt)
         yield salt
+
+        number = 0
         async for block, is_last in regroup(chunks, BLOCK_BYTES):
             yield cipher.encrypt(_nonce(number, is_last), block, None)
             number += 1
@@ -45,7 +46,6 @@ class BackupCipher:
     async def decrypt(self, name: str, chunks: Chunks) -> Chunks:
         """Yield the decrypted content of the file `name`. Raises DamagedContent if it is not authentic."""
         salt = b""
-        number = 0
 
         async def after_salt() -> Chunks:
             nonlocal salt
@@ -54,17 +54,23 @@ class BackupCipher:
                 salt += chunk[:needed]
                 yield chunk[needed:]
 
+        number = 0
         async for block, is_last in regroup(after_salt(), BLOCK_BYTES + TAG_BYTES):
+            cipher = self._file_cipher(name, salt)
             try:
-                yield AESGCM(self.derive("file", salt + name.encode())).decrypt(_nonce(number, is_last), block, None)
+                yield cipher.decrypt(_nonce(number, is_last), block, None)
             except InvalidTag:
                 raise DamagedContent("the content fails authentication") from None
             number += 1
 
+    def _file_cipher(self, name: str, salt: bytes) -> AESGCM:
+        return AESGCM(self.derive("file", salt + name.encode()))
+
 
 def encrypted_size(size_bytes: int) -> int:
     """Return the size of a file after encryption."""
-    return SALT_BYTES + size_bytes + TAG_BYTES * max(1, -(-size_bytes // BLOCK_BYTES))
+    blocks = max(1, (size_bytes + BLOCK_BYTES - 1) // BLOCK_BYTES)
+    return SALT_BYTES + size_bytes + TAG_BYTES * blocks
 
 
 def _nonce(number: int, is_last: bool) -> bytes:

@@ -65,9 +65,11 @@ async def prune_backups(archive: BackupArchive, cluster_id: str, schedule: str, 
         has_changed = await archive.ids() != listed_ids or await archive.ids(STATES) != state_ids
         if has_changed or await archive.other_locks(lock):
             return []
+
         for prefix in (MANIFESTS, STATES):
             await destination.delete(prefix + manifest.id for manifest in removed)
-        await destination.delete([*released, *markers.intersection(map(damage_marker, released)), *partial_files])
+        released_markers = markers.intersection(map(damage_marker, released))
+        await destination.delete([*released, *released_markers, *partial_files])
 
     unknown = [*(STATES + backup_id for backup_id in unlisted_ids), *sorted(unneeded - released)]
     if unknown:
@@ -83,10 +85,13 @@ async def clean_destination(archive: BackupArchive, *, delete: bool) -> list[str
         OSError, StoreError: the destination failed.
     """
     async with archive.lock("prune") as lock:
-        prefixes = (STATES, OBJECTS, DAMAGED, PARTIAL_PREFIX)
-        files = {name for prefix in prefixes for name in await archive.destination.files(prefix)}
+        files = set[str]()
+        for prefix in (STATES, OBJECTS, DAMAGED, PARTIAL_PREFIX):
+            files.update(await archive.destination.files(prefix))
+
         ids = await archive.ids()
-        objects = await _needed_objects(archive, [await archive.manifest(backup_id) for backup_id in ids], [])
+        manifests = [await archive.manifest(backup_id) for backup_id in ids]
+        objects = await _needed_objects(archive, manifests, unlisted_ids=[])
         needed = {*objects, *map(damage_marker, objects), *(STATES + backup_id for backup_id in ids)}
         if await archive.other_locks(lock) or await archive.ids() != ids:
             raise BackupError("a backup is being written to the destination: try again when it has finished")
@@ -122,5 +127,5 @@ async def _needed_objects(archive: BackupArchive, kept: list[BackupManifest], un
 
 async def _objects_of(archive: BackupArchive, manifest: BackupManifest) -> set[str]:
     async with archive.fetch_state(manifest) as path:
-        blobs = await asyncio.to_thread(state.blob_sizes, path, "blob_locations")
+        blobs = await asyncio.to_thread(state.stored_blob_sizes, path)
     return {archive.object_name(digest) for digest in blobs}

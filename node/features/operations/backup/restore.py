@@ -69,14 +69,18 @@ def begin_restore(config: Config) -> NodeIdentity:
             "a restore makes a standalone node: remove the [cluster] section from the configuration, restore, and "
             "then run `meridian cluster create`"
         )
+
     marker = config.data / RESTORE_DIRECTORY
     names = ["identity", "wal", "state", "tls"]
-    for name in names if marker.exists() else [*names, "blobs/STORE", BUCKET_RECORD_FILE]:
-        if (config.data / name).exists():
-            raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
+    if not marker.exists():  # Otherwise, an earlier attempt may have created the store.
+        names += ["blobs/STORE", BUCKET_RECORD_FILE]
+    if any((config.data / name).exists() for name in names):
+        raise BackupError(f"{config.data} already holds a node's data: restore into an empty data directory")
+
     make_directory(marker)
     for leftover in marker.glob("meridian-backup-*"):
         shutil.rmtree(leftover)
+
     identity = NodeIdentity.load_or_create(marker)
     return replace(identity, cluster_id=config.cluster.id) if config.cluster.members else identity
 
@@ -84,10 +88,10 @@ def begin_restore(config: Config) -> NodeIdentity:
 async def choose_backup(archive: BackupArchive, backup_id: str = "") -> BackupManifest:
     """Return the backup with an id, or else the last in the log. Raises BackupError if the choice is not clear."""
     try:
-        manifests = [await archive.manifest(each) for each in await archive.select(backup_id)]
+        manifests = [await archive.manifest(selected_id) for selected_id in await archive.select(backup_id)]
     except DamagedContent as error:
         raise BackupError(f"{error}. Choose another backup with --id") from error
-    if len({each.cluster_id for each in manifests}) > 1:
+    if len({manifest.cluster_id for manifest in manifests}) > 1:
         raise BackupError("the destination has backups of several clusters: list them, and choose one with --id")
     return manifests[-1]
 
@@ -111,32 +115,41 @@ async def restore_backup(
     marker = config.data / RESTORE_DIRECTORY
     if identity.cluster_id in (manifest.cluster_id, manifest.configured_id):  # A new id protects the old buckets.
         raise BackupError(f"a restore makes a new cluster, but cluster.id is that of backup {manifest.id}: change it")
+
     async with AsyncExitStack() as stack:
         path = await stack.enter_async_context(archive.fetch_state(manifest, marker))
-        linked = state.blob_sizes(path, "links")
-        sizes = state.blob_sizes(path, "blob_locations")
+        linked = state.linked_blob_sizes(path)
+        sizes = state.stored_blob_sizes(path)
 
-        def missing_images(reason: str) -> list[str]:
+        def check_missing_images(reason: str) -> list[str]:
             images = all_images(state.images_of(path, linked.keys() - sizes.keys()))
             if images and not allow_missing:
-                names = ", ".join(images[:MAX_NAMED_IMAGES]) + (", ..." if images[MAX_NAMED_IMAGES:] else "")
+                names = ", ".join(images[:MAX_NAMED_IMAGES])
+                if len(images) > MAX_NAMED_IMAGES:
+                    names += ", ..."
                 raise BackupError(
                     f"cannot restore {len(images)} images ({names}): {reason}. Choose another backup with --id, or "
                     "restore everything else with --allow-missing"
                 )
             return images
 
-        missing_images(f"backup {manifest.id} is incomplete")
-        for digest in sizes.keys() & await _denied_blobs(path, config.node.region):
+        check_missing_images(f"backup {manifest.id} is incomplete")
+
+        denied = await _denied_blobs(path, config.node.region)
+        for digest in sizes.keys() & denied:
             del sizes[digest]
-        missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
+        check_missing_images(f"a residency rule denies them in this node's region, {config.node.region}")
+
         store = await open_store(config, identity, stack)
         await _claim_store(config, store)
-        for digest in await _restore_blobs(archive, store, sizes, show):
+        damaged = await _restore_blobs(archive, store, sizes, show)
+        for digest in damaged:
             del sizes[digest]
-        images = missing_images("their files are damaged or missing, as `meridian backup verify` shows")
+        images = check_missing_images("their files are damaged or missing, as `meridian backup verify` shows")
+
         state.detach(path, kinds, sizes, store.store_id, identity.cluster_id)
         _install(config.data, identity, manifest, path)
+
     if config.cluster.members:
         with offline.new_cluster(config, identity):
             pass
@@ -170,12 +183,16 @@ async def _restore_blobs(
     staging = store.directory / "restored-blobs"  # A rename into the store must stay within one file system.
 
     async def restore(digest: Digest, counted: Callable[[Chunks], Chunks]) -> None:
-        if not await asyncio.to_thread(store.confirm, digest, sizes[digest]):
-            file = staging / entropy.new_uuid() / "data"  # The S3 store expects this name.
-            file.parent.mkdir(parents=True)
-            await write_file(file, counted(archive.read_blob(digest, sizes[digest])))
-            await asyncio.to_thread(store.adopt, file, digest, sizes[digest])
-            shutil.rmtree(file.parent)
+        size_bytes = sizes[digest]
+        is_restored = await asyncio.to_thread(store.confirm, digest, size_bytes)
+        if is_restored:
+            return
+
+        file = staging / entropy.new_uuid() / "data"  # The S3 store expects this name.
+        file.parent.mkdir(parents=True)
+        await write_file(file, counted(archive.read_blob(digest, size_bytes)))
+        await asyncio.to_thread(store.adopt, file, digest, size_bytes)
+        shutil.rmtree(file.parent)
 
     shutil.rmtree(staging, ignore_errors=True)
     try:

@@ -7,7 +7,7 @@ import math
 import sqlite3
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -95,10 +95,16 @@ class ScheduleStatuses(Schema, frozen=True):
     schedules: tuple[ScheduleStatus, ...]
 
 
+class _Schedule(NamedTuple):
+    resource: StoredResource
+    status: ScheduleStatus
+
+
 @operation("GET", "/backup-schedules", Action.INSPECT)
 async def list_backup_schedules(services: Services, _: ApiRequest) -> ScheduleStatuses:
     """Show the result of each backup schedule's last run."""
-    return ScheduleStatuses(schedules=tuple(status for _, status in await services.read(_schedules)))
+    schedules = await services.read(_schedules)
+    return ScheduleStatuses(schedules=tuple(schedule.status for schedule in schedules))
 
 
 async def run_schedules(context: ControllerContext) -> None:
@@ -116,37 +122,41 @@ async def _run_when_due(context: ControllerContext) -> None:
         _report(schedules)
 
         for stored, previous in schedules:
-            if stored.version != previous.version or clock.cluster_ms() >= previous.next_run_ms:
-                status = msgspec.json.encode(await _run(context, stored, previous))
-                await context.propose(WriteResources((ResourceWrite(STATUS_KIND, stored.name, status),)))
+            is_due = stored.version != previous.version or clock.cluster_ms() >= previous.next_run_ms
+            if is_due:
+                status = await _run(context, stored, previous)
+                write = ResourceWrite(STATUS_KIND, stored.name, msgspec.json.encode(status))
+                await context.propose(WriteResources((write,)))
                 break  # The other schedules may have changed in the meantime.
+
         for name in await context.read(_obsolete_statuses):
             await context.propose(WriteResources((ResourceWrite(STATUS_KIND, name, None),)))
 
-        next_run_ms = min((last_run.next_run_ms for _, last_run in schedules), default=math.inf)
+        next_run_ms = min((schedule.status.next_run_ms for schedule in schedules), default=math.inf)
         await changes.wait((next_run_ms - clock.cluster_ms()) / 1000)
 
 
-def _report(schedules: Sequence[tuple[StoredResource, ScheduleStatus]]) -> None:
-    statuses = [status for _, status in schedules]
+def _report(schedules: Sequence[_Schedule]) -> None:
+    statuses = [schedule.status for schedule in schedules]
     specs = {stored.name: msgspec.json.decode(stored.spec, type=BackupSchedule) for stored, _ in schedules}
     BACKUP_INTERVAL.replace_series({name: spec.interval_seconds for name, spec in specs.items()})
-    BACKUP_LAST_SUCCESS.replace_series({each.name: each.last_success_ms / 1000 for each in statuses})
-    BACKUP_FAILED.replace_series({each.name: bool(each.error) for each in statuses})
+    BACKUP_LAST_SUCCESS.replace_series({status.name: status.last_success_ms / 1000 for status in statuses})
+    BACKUP_FAILED.replace_series({status.name: bool(status.error) for status in statuses})
     for name in specs:
         BACKUP_FAILURES.labels(name)  # The series starts at 0.
 
 
 async def _run(context: ControllerContext, stored: StoredResource, previous: ScheduleStatus) -> ScheduleStatus:
-    config = context.config
     name = stored.name
     started_ms = clock.cluster_ms()
     spec = msgspec.json.decode(stored.spec, type=BackupSchedule)
     status = ScheduleStatus(
-        name=name, version=stored.version, member=config.node.name, last_success_ms=previous.last_success_ms
+        name=name, version=stored.version, member=context.config.node.name, last_success_ms=previous.last_success_ms
     )
+
     try:
-        async with await _open_destination(context, name, spec) as archive, open_source(config) as source:
+        destination = await _open_destination(context, name, spec)
+        async with destination as archive, open_source(context.config) as source:
             created = await create_backup(
                 source, archive, lambda *_: None, region=spec.region or "", kinds=context.kinds, schedule=name
             )
@@ -157,12 +167,14 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
             await prune_backups(archive, created.manifest.cluster_id, name, spec.keep)
     except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite3.Error, OSError) as error:
         status = replace(status, error=f"cannot remove old backups: {error}" if status.backup else str(error))
+
     if status.error:
         log.warning("backup_failed", extra={"schedule": name, "reason": status.error})
         BACKUP_FAILURES.labels(name).inc()
     else:
         log.info("backup_completed", extra={"schedule": name, "backup": status.backup, "denied": status.denied_images})
         status = replace(status, last_success_ms=started_ms)
+
     if status.backup:  # Early retries of a finished backup would soon displace the older backups.
         return replace(status, next_run_ms=started_ms + 1000 * spec.interval_seconds)
     return replace(status, next_run_ms=clock.cluster_ms() + 1000 * min(spec.interval_seconds, RETRY_SECONDS))
@@ -176,15 +188,16 @@ async def _open_destination(
         raise BackupError(
             f"{context.config.node.name} may not write to {spec.destination}: add it to storage.backup_destinations"
         )
+
     purpose = BACKUP_SCHEDULE.secret_purpose(name, "passphrase")
-    passphrase = spec.passphrase and await context.keyring.decrypt(spec.passphrase, purpose)
+    passphrase = await context.keyring.decrypt(spec.passphrase, purpose) if spec.passphrase else ""
     return open_archive(spec.destination, passphrase, create=True)
 
 
-def _schedules(txn: ReadTxn) -> list[tuple[StoredResource, ScheduleStatus]]:
+def _schedules(txn: ReadTxn) -> list[_Schedule]:
     """Return each schedule with its status, the most overdue first."""
-    schedules = [(schedule, _status_of(txn, schedule)) for schedule in list_resources(txn, BACKUP_SCHEDULE.name)]
-    return sorted(schedules, key=lambda pair: pair[1].next_run_ms)
+    schedules = [_Schedule(stored, _status_of(txn, stored)) for stored in list_resources(txn, BACKUP_SCHEDULE.name)]
+    return sorted(schedules, key=lambda schedule: schedule.status.next_run_ms)
 
 
 def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
@@ -205,7 +218,7 @@ def _status_of(txn: ReadTxn, schedule: StoredResource) -> ScheduleStatus:
 
 
 def _obsolete_statuses(txn: ReadTxn) -> list[str]:
-    names = (each.name for each in list_resources(txn, STATUS_KIND))
+    names = (status.name for status in list_resources(txn, STATUS_KIND))
     return [name for name in names if get_resource(txn, BACKUP_SCHEDULE.name, name) is None]
 
 

@@ -49,10 +49,12 @@ class BackupSource:
 
     async def find_stores(self) -> None:
         """Find the stores of the members that are reachable now."""
-        if peers := self.peers:
-            found = await asyncio.gather(*map(peers.store_of, self.cluster.others), return_exceptions=True)
-            stores = {StoreId(each) for each in found if isinstance(each, str)} - {self.store.store_id}
-            self._remote = sorted(stores, key=peers.rtt_seconds)
+        if not self.peers:
+            return
+
+        replies = await asyncio.gather(*map(self.peers.store_of, self.cluster.others), return_exceptions=True)
+        stores = {StoreId(reply) for reply in replies if isinstance(reply, str)}
+        self._remote = sorted(stores - {self.store.store_id}, key=self.peers.rtt_seconds)
 
     def copies(self, grant: ReadGrant, size_bytes: int) -> Iterator[Chunks]:
         """Yield an unverified stream from each store, which raises DamagedContent if the store cannot supply the blob.
@@ -60,7 +62,8 @@ class BackupSource:
         Stores that are not recorded as having the blob come last, because they can only have a cached copy.
         """
         recorded = self.state.read(lambda txn: txn.blob_locations(grant.digest))
-        for store in (self.store.store_id, *sorted(self._remote, key=lambda store: store not in recorded)):
+        remote_stores = sorted(self._remote, key=lambda store: store not in recorded)
+        for store in (self.store.store_id, *remote_stores):
             yield self._read(store, grant.digest, size_bytes)
 
     async def authorize(self, region: str, repository: RepositoryName, blob: Digest | None = None) -> ReadGrant:
@@ -79,8 +82,11 @@ class BackupSource:
         """Return a secret key from this node or another member, or None if no reachable member has it."""
         if key := KeyFiles(self.config).load(key_id):
             return key
-        replies = await self.cluster.call_others(fetch_key, KeyRequest(key_id=key_id))
-        return next((each.key for each in replies if isinstance(each, KeyReply) and id_of(each.key) == key_id), None)
+
+        for reply in await self.cluster.call_others(fetch_key, KeyRequest(key_id=key_id)):
+            if isinstance(reply, KeyReply) and id_of(reply.key) == key_id:
+                return reply.key
+        return None
 
     async def _read(self, store: StoreId, digest: Digest, size_bytes: int) -> Chunks:
         try:
@@ -109,16 +115,19 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
     refusal = config.data / STORE_REFUSAL_FILE
     if refusal.exists():  # The node's log may be that of an empty cluster which was created by mistake.
         raise BackupError(refusal.read_text("utf-8"))
+
     identity = NodeIdentity.load(config.data)
     socket = runtime_directory(config) / METADATA_SOCKET
     if identity is None or not socket.exists():
         raise BackupError(f"no node is running in {config.data}: start it, or give its file with --config")
     if alarm := read_alarm(config.data):
         raise BackupError(alarm.message)
+
     async with AsyncExitStack() as stack:
         metadata = MetadataClient(socket)
         stack.push_async_callback(metadata.close)
         await metadata.sync()
+
         store = await open_store(config, identity, stack)
         others = open_member_view(config, stack)
         peers = None
@@ -127,9 +136,11 @@ async def open_source(config: Config) -> AsyncIterator[BackupSource]:
 
             peers = create_peer_client(config, others)
             stack.push_async_callback(peers.close)
+
         directory = config.data / "state"
         this_member = ThisMember(config.node.name, config.node.region, state=directory, blobs=store, replicator=None)
         state = stack.enter_context(closing(StateReader(directory)))
+
         # Audit files that another user, such as root, creates would not be writable for the node.
         is_node_user = config.data.stat().st_uid == os.geteuid()
         audit = stack.enter_context(open_auditor(config, "backup")) if is_node_user else no_audit

@@ -31,27 +31,10 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.errors import RegionDenied
+from node.features.operations.backup import queries
 from node.features.operations.backup.streams import DamagedContent
 from node.registry.checks import ContentChecks
 from node.resources.kinds import KindCatalog
-
-_SCHEMA = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
-_IMAGES = """
-WITH RECURSIVE affected(repository, content) AS (
-  SELECT m.repository, m.content FROM blobs b CROSS JOIN links l ON l.blob = b.id
-  CROSS JOIN manifest_blobs m ON m.repository = l.repository AND m.blob = b.id WHERE b.digest = ?
-  UNION
-  SELECT p.repository, p.content FROM affected a CROSS JOIN contents c ON c.id = a.content
-  CROSS JOIN manifest_children p ON p.repository = a.repository AND p.child = c.digest
-)
-SELECT r.name, t.name, c.digest FROM affected a CROSS JOIN repositories r ON r.id = a.repository
-CROSS JOIN contents c ON c.id = a.content LEFT JOIN tags t ON t.repository = a.repository AND t.content = a.content
-"""
-# Without this, a client would skip the upload of a blob that the backup lacks.
-_UNLINK = """
-DELETE FROM {0} WHERE blob NOT IN (SELECT blob FROM blob_locations)
-AND NOT EXISTS (SELECT 1 FROM manifest_blobs m WHERE m.repository = {0}.repository AND m.blob = {0}.blob)
-"""
 
 T = TypeVar("T")
 
@@ -60,10 +43,12 @@ def copy_state(directory: Path, path: Path) -> tuple[str, int]:
     """Copy a node's state in one read transaction, and return its cluster id and log index."""
     with closing(open_reader(directory)) as source, closing(sqlite3.connect(path)) as copy:
         source.backup(copy)
-        copy.execute("PRAGMA journal_mode = DELETE")
+        queries.disable_write_ahead_log(copy)
+
         meta = files.read_meta(copy)
         membership = stored_membership(copy)
-        return membership.cluster_id if membership else meta.cluster_id, meta.applied
+        cluster_id = membership.cluster_id if membership else meta.cluster_id
+        return cluster_id, meta.applied
 
 
 def validate(path: Path, index: int | None) -> None:
@@ -80,10 +65,10 @@ def validate(path: Path, index: int | None) -> None:
             upgrade_schema(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
             if _schema(connection) != _schema(empty) or index not in (None, meta.applied):
                 raise DamagedContent("the database has an unexpected schema or log index")
-            if connection.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
+            if not queries.is_intact(connection):
                 raise DamagedContent("the database is corrupt")
-            for packed, content in connection.execute("SELECT digest, bytes FROM contents"):
-                digest = Digest.from_bytes(packed)
+
+            for digest, content in queries.manifest_contents(connection):
                 if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
                     raise DamagedContent(f"the manifest {digest} does not match its digest")
     except VersionUnsupported:
@@ -94,25 +79,28 @@ def validate(path: Path, index: int | None) -> None:
 
 def _schema(connection: sqlite3.Connection) -> set[str]:
     """Describe each table, index and trigger. Release 0.10 created the same triggers with other line breaks."""
-    return {re.sub(r"\n *", " ", " ".join(row)) for row in connection.execute(_SCHEMA)}
+    return {re.sub(r"\n *", " ", " ".join(row)) for row in queries.schema_objects(connection)}
 
 
-def blob_sizes(path: Path, table: str) -> dict[Digest, int]:
-    """Return the blobs that are in a repository (`table` is "links") or in a store ("blob_locations")."""
+def linked_blob_sizes(path: Path) -> dict[Digest, int]:
+    """Return the size in bytes of each blob that is in a repository."""
     with _open(path) as connection:
-        rows = connection.execute(f"SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM {table})")  # noqa: S608
-        return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+        return queries.linked_blob_sizes(connection)
+
+
+def stored_blob_sizes(path: Path) -> dict[Digest, int]:
+    """Return the size in bytes of each blob that the backup holds."""
+    with _open(path) as connection:
+        return queries.stored_blob_sizes(connection)
 
 
 def repositories_by_blob(path: Path) -> dict[Digest, list[RepositoryName]]:
     """Return the repositories that have each blob."""
     found = defaultdict[Digest, list[RepositoryName]](list)
-    query = "SELECT b.digest FROM links l CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?"
     with _open(path) as connection:
-        for repository_id, name in connection.execute("SELECT id, name FROM repositories").fetchall():
-            repository = RepositoryName(name)
-            for (packed,) in connection.execute(query, (repository_id,)):
-                found[Digest.from_bytes(packed)].append(repository)
+        for repository_id, repository in queries.repository_names(connection).items():
+            for digest in queries.repository_blobs(connection, repository_id):
+                found[digest].append(repository)
     return dict(found)
 
 
@@ -143,48 +131,41 @@ def open_checks(path: Path, region: str) -> Iterator[ContentChecks]:
 def images_of(path: Path, digests: Iterable[Digest]) -> dict[Digest, list[str]]:
     """Return the images that need each blob, by tag or else by digest. A blob that no image needs is left out."""
     with _open(path) as connection:
-        return {
-            digest: sorted(f"{name}:{tag}" if tag else f"{name}@{Digest.from_bytes(key)}" for name, tag, key in rows)
-            for digest in digests
-            if (rows := connection.execute(_IMAGES, (digest.packed,)).fetchall())
-        }
+        images_by_blob = {digest: queries.images_with_blob(connection, digest) for digest in digests}
+    return {digest: images for digest, images in images_by_blob.items() if images}
 
 
 def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
+    kinds_with_secrets = [kind for kind in kinds.public if kind.secret_fields]
+    key_ids = {}
     with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
-        return {
-            kind.secret_purpose(stored.name, field): value.partition(":")[0]
-            for kind in kinds.public
-            for stored in (list_resources(txn, kind.name) if kind.secret_fields else ())
-            for field, value in msgspec.json.decode(stored.spec).items()
-            if field in kind.secret_fields
-        }
+        for kind in kinds_with_secrets:
+            for stored in list_resources(txn, kind.name):
+                for field, value in msgspec.json.decode(stored.spec).items():
+                    if field in kind.secret_fields:
+                        key_id, _, _ = value.partition(":")
+                        key_ids[kind.secret_purpose(stored.name, field)] = key_id
+    return key_ids
 
 
 def detach(path: Path, kinds: KindCatalog, blobs: Iterable[Digest], store_id: str = "", cluster_id: str = "") -> None:
     """Remove everything that describes the old cluster, and record one store that has exactly `blobs`."""
-    kept = msgspec.json.encode(kinds.restored_names).decode()
     with _open(path) as connection:
-        connection.execute("PRAGMA secure_delete = ON")
-        connection.execute("BEGIN")
-        for table in ("resources", "resource_kinds"):
-            connection.execute(f"DELETE FROM {table} WHERE kind NOT IN (SELECT value FROM json_each(?))", (kept,))  # noqa: S608
-        for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
-            connection.execute(f"DELETE FROM {table}")  # noqa: S608
-        connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
+        queries.begin_secure_deletion(connection)
+        queries.delete_resources_except(connection, kinds.restored_names)
+        queries.replace_cluster(connection, cluster_id)
         if cluster_id:  # The pulls between the backup and this restore are unknown.
-            connection.execute("UPDATE meta SET tracked_since_ms = ?", (clock.cluster_ms(),))
-        connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
-        insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
-        connection.executemany(insert, ((digest.packed,) for digest in blobs))
-        for table in ("gc_marks", "links"):
-            connection.execute(_UNLINK.format(table))
-        connection.execute("COMMIT")
+            queries.restart_pull_tracking(connection, clock.cluster_ms())
+
+        queries.add_first_store(connection, store_id, blobs)
+        # Without this, a client would skip the upload of a blob that the backup lacks.
+        queries.unlink_absent_blobs(connection)
+        connection.commit()
 
 
 @contextmanager
 def _open(path: Path) -> Iterator[sqlite3.Connection]:
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute("PRAGMA trusted_schema = OFF")
+        queries.distrust_schema(connection)
         yield connection

@@ -37,16 +37,20 @@ async def read_file(path: Path) -> Chunks:
     """Yield the content of a file. Raises DamagedContent if it cannot be read."""
     try:
         # Without O_NONBLOCK, a named pipe in place of the file would block forever.
-        with open(await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # noqa: ASYNC230
+        descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_NONBLOCK)
+        with open(descriptor, "rb") as file:  # noqa: ASYNC230
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 yield chunk
+    except FileNotFoundError as error:
+        raise DamagedContent("missing") from error
     except OSError as error:
-        raise DamagedContent("missing" if isinstance(error, FileNotFoundError) else str(error.strerror)) from error
+        raise DamagedContent(str(error.strerror)) from error
 
 
 async def write_file(path: Path, chunks: Chunks) -> None:
     """Write and sync a new file that only its owner can read. Raises OSError on failure."""
-    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:  # noqa: ASYNC230
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with open(descriptor, "wb") as file:  # noqa: ASYNC230
         async for chunk in chunks:
             await asyncio.to_thread(file.write, chunk)
         await asyncio.to_thread(_flush, file)
@@ -73,7 +77,8 @@ async def verified(chunks: Chunks, digest: Digest, size_bytes: int) -> Chunks:
     hasher = hashlib.new(digest.algorithm)
     received = 0
     async for chunk in chunks:
-        if (received := received + len(chunk)) > size_bytes:
+        received += len(chunk)
+        if received > size_bytes:
             break
         await asyncio.to_thread(hasher.update, chunk)
         yield chunk

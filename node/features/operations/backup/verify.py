@@ -40,16 +40,20 @@ async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowP
 
     for backup_id in reversed(ids):
         try:
-            async with archive.fetch_state(await archive.manifest(backup_id)) as path:
-                sizes = await asyncio.to_thread(state.blob_sizes, path, "blob_locations")
+            manifest = await archive.manifest(backup_id)
+            async with archive.fetch_state(manifest) as path:
+                sizes = await asyncio.to_thread(state.stored_blob_sizes, path)
                 unread = {digest: size for digest, size in sizes.items() if digest not in results}
-                results |= dict.fromkeys(unread, "") | await for_each_blob(unread, read, show)
+                failures = await for_each_blob(unread, read, show)
+                results |= {digest: failures.get(digest, "") for digest in unread}
+
                 failed = [digest for digest in sizes if results[digest]]
                 images = await asyncio.to_thread(state.images_of, path, failed)
         except DamagedContent as error:
             name, _, reason = str(error).partition(": ")
             damaged[name] = DamagedFile(name, reason, [backup_id])
             continue
+
         for digest in failed:
             name = archive.object_name(digest)
             file = damaged.setdefault(name, DamagedFile(name, results[digest]))

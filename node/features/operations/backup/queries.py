@@ -1,0 +1,139 @@
+"""The statements on a backup's copy of the state. They take a connection, because the copy is also modified."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.model.names import Digest, RepositoryName
+
+_IMAGES = """
+WITH RECURSIVE affected(repository, content) AS (
+  SELECT m.repository, m.content FROM blobs b CROSS JOIN links l ON l.blob = b.id
+  CROSS JOIN manifest_blobs m ON m.repository = l.repository AND m.blob = b.id WHERE b.digest = ?
+  UNION
+  SELECT p.repository, p.content FROM affected a CROSS JOIN contents c ON c.id = a.content
+  CROSS JOIN manifest_children p ON p.repository = a.repository AND p.child = c.digest
+)
+SELECT r.name, t.name, c.digest FROM affected a CROSS JOIN repositories r ON r.id = a.repository
+CROSS JOIN contents c ON c.id = a.content LEFT JOIN tags t ON t.repository = a.repository AND t.content = a.content
+"""
+_UNLINK = """
+DELETE FROM {0} WHERE blob NOT IN (SELECT blob FROM blob_locations)
+AND NOT EXISTS (SELECT 1 FROM manifest_blobs m WHERE m.repository = {0}.repository AND m.blob = {0}.blob)
+"""
+
+
+class SchemaObject(NamedTuple):
+    """A table, index or trigger. `trigger_sql` is "" for tables and indexes."""
+
+    type: str
+    name: str
+    trigger_sql: str
+
+
+class ManifestContent(NamedTuple):
+    """The bytes of a manifest, and the digest under which they are stored."""
+
+    digest: Digest
+    body: bytes
+
+
+def distrust_schema(connection: sqlite3.Connection) -> None:
+    """Prevent the file's triggers and views from calling functions that have side effects."""
+    connection.execute("PRAGMA trusted_schema = OFF")
+
+
+def disable_write_ahead_log(connection: sqlite3.Connection) -> None:
+    """Keep the whole database in one file."""
+    connection.execute("PRAGMA journal_mode = DELETE")
+
+
+def is_intact(connection: sqlite3.Connection) -> bool:
+    """Return whether the database passes SQLite's quick integrity check."""
+    return bool(connection.execute("PRAGMA quick_check(1)").fetchone() == ("ok",))
+
+
+def schema_objects(connection: sqlite3.Connection) -> list[SchemaObject]:
+    """Return the objects of the schema, except SQLite's own."""
+    query = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
+    return [SchemaObject(*row) for row in connection.execute(query)]
+
+
+def manifest_contents(connection: sqlite3.Connection) -> Iterator[ManifestContent]:
+    """Yield every manifest. Raises InvalidName if a digest is malformed."""
+    for packed, body in connection.execute("SELECT digest, bytes FROM contents"):
+        yield ManifestContent(Digest.from_bytes(packed), body)
+
+
+def linked_blob_sizes(connection: sqlite3.Connection) -> dict[Digest, int]:
+    """Return the size in bytes of each blob that is in a repository."""
+    rows = connection.execute("SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM links)")
+    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+
+
+def stored_blob_sizes(connection: sqlite3.Connection) -> dict[Digest, int]:
+    """Return the size in bytes of each blob that is in a store."""
+    rows = connection.execute("SELECT digest, size_bytes FROM blobs WHERE id IN (SELECT blob FROM blob_locations)")
+    return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
+
+
+def repository_names(connection: sqlite3.Connection) -> dict[int, RepositoryName]:
+    """Return the name of each repository by its id."""
+    rows = connection.execute("SELECT id, name FROM repositories")
+    return {repository_id: RepositoryName(name) for repository_id, name in rows}
+
+
+def repository_blobs(connection: sqlite3.Connection, repository_id: int) -> list[Digest]:
+    """Return the blobs that are linked to a repository."""
+    query = "SELECT b.digest FROM links l CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?"
+    return [Digest.from_bytes(packed) for (packed,) in connection.execute(query, (repository_id,))]
+
+
+def images_with_blob(connection: sqlite3.Connection, blob: Digest) -> list[str]:
+    """Return the sorted images and indexes that need a blob, as `repository:tag` or else `repository@digest`."""
+    return sorted(
+        f"{repository}:{tag}" if tag else f"{repository}@{Digest.from_bytes(packed)}"
+        for repository, tag, packed in connection.execute(_IMAGES, (blob.packed,))
+    )
+
+
+def begin_secure_deletion(connection: sqlite3.Connection) -> None:
+    """Begin a transaction whose deleted rows are overwritten in the file."""
+    connection.execute("PRAGMA secure_delete = ON")
+    connection.execute("BEGIN")
+
+
+def delete_resources_except(connection: sqlite3.Connection, kinds: Collection[str]) -> None:
+    """Delete the resources of all other kinds."""
+    kept = msgspec.json.encode(kinds).decode()
+    for table in ("resources", "resource_kinds"):
+        connection.execute(f"DELETE FROM {table} WHERE kind NOT IN (SELECT value FROM json_each(?))", (kept,))  # noqa: S608
+
+
+def replace_cluster(connection: sqlite3.Connection, cluster_id: str) -> None:
+    """Delete the leases, proposals and stores of the old cluster, and set the cluster id."""
+    for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
+        connection.execute(f"DELETE FROM {table}")  # noqa: S608
+    connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
+
+
+def restart_pull_tracking(connection: sqlite3.Connection, now_ms: int) -> None:
+    """Record that pulls are known only from `now_ms` on."""
+    connection.execute("UPDATE meta SET tracked_since_ms = ?", (now_ms,))
+
+
+def add_first_store(connection: sqlite3.Connection, store_id: str, blobs: Iterable[Digest]) -> None:
+    """Record a store and its blobs in a state that has no stores."""
+    connection.execute("INSERT INTO stores SELECT 1, ?, applied FROM meta", (store_id,))
+    insert = "INSERT INTO blob_locations SELECT id, 1 FROM blobs WHERE digest = ?"
+    connection.executemany(insert, ((digest.packed,) for digest in blobs))
+
+
+def unlink_absent_blobs(connection: sqlite3.Connection) -> None:
+    """Remove each blob that no store has from the repositories in which no manifest refers to it."""
+    for table in ("gc_marks", "links"):
+        connection.execute(_UNLINK.format(table))

@@ -85,34 +85,42 @@ async def get_check(services: Services, request: CheckIndex) -> CheckReport:
     """Query every member for its hash in the check at a log index."""
     replies = await services.cluster.call_all(hashes, HashesRequest())
     membership = services.members.membership
-    return summarize(request.index, replies, [voter.name for voter in membership.voters] if membership else [])
+    voters = [voter.name for voter in membership.voters] if membership else []
+    return summarize(request.index, replies, voters)
 
 
 def summarize(index: int, replies: Sequence[MemberHashes | UnreachableMember], voters: Collection[str]) -> CheckReport:
     """Compare the members' hashes at `index`, or at the index of a later check."""
-    running = [each for each in replies if isinstance(each, MemberHashes) and not each.alarm]
-    index = max([index, *(each.state.index for each in running)])
-    by_member = {each.member: each.state.hash for each in running if each.state.index == index and each.state.hash}
+    running = [reply for reply in replies if isinstance(reply, MemberHashes) and not reply.alarm]
+    index = max([index, *(reply.state.index for reply in running)])
+    hashed = [reply for reply in running if reply.state.index == index and reply.state.hash]
+    by_member = {reply.member: reply.state.hash for reply in hashed}
     majority = majority_hash(by_member, voters)
-    members = tuple(_member_check(each, index, majority) for each in replies)
-    if len({*by_member.values()}) > 1 or any(each.status == "halted" for each in members):
+    members = tuple(_member_check(reply, index, majority) for reply in replies)
+
+    hashes_differ = len(set(by_member.values())) > 1
+    if hashes_differ or any(member.status == "halted" for member in members):
         return CheckReport(index=index, result="mismatch", members=members)
-    is_complete = all(each.status == "ok" for each in members)
+    is_complete = all(member.status == "ok" for member in members)
     return CheckReport(index=index, result="consistent" if is_complete else "incomplete", members=members)
 
 
 def _member_check(reply: MemberHashes | UnreachableMember, index: int, majority: str | None) -> MemberCheck:
     if isinstance(reply, UnreachableMember):
         return MemberCheck(member=reply.member, region=reply.region, status="unreachable", reason=reply.reason)
-    value = reply.state.hash if reply.state.index == index else ""
+
+    state_hash = reply.state.hash if reply.state.index == index else ""
     status: CheckStatus
     if reply.alarm:
         status = "halted"
-    elif value:
-        status = "ok" if value == majority else "differs" if majority else "undecided"
+    elif not state_hash:
+        is_pending = reply.state.index == index or reply.applied < index
+        status = "pending" if is_pending else "skipped"
+    elif not majority:
+        status = "undecided"
     else:
-        status = "pending" if reply.state.index == index or reply.applied < index else "skipped"
-    return MemberCheck(member=reply.member, region=reply.region, status=status, hash=value, reason=reply.alarm)
+        status = "ok" if state_hash == majority else "differs"
+    return MemberCheck(member=reply.member, region=reply.region, status=status, hash=state_hash, reason=reply.alarm)
 
 
 async def check_periodically(context: ControllerContext) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Annotated, NamedTuple
 
@@ -60,6 +60,14 @@ class Mismatch(NamedTuple):
     is_decided: bool
 
 
+class _Comparison(NamedTuple):
+    """The members' hashes of one subject. The hash of a member that is still computing it is empty."""
+
+    kind: HaltKind
+    subject: str
+    by_member: dict[str, str]
+
+
 @peer_call("hashes")
 async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes:
     """Return the member's hashes."""
@@ -96,29 +104,33 @@ def majority_hash(by_member: Mapping[str, str], voters: Collection[str]) -> str 
 
 def find_mismatch(own: MemberHashes, others: Sequence[MemberHashes], voters: Collection[str]) -> Mismatch | None:
     """Compare this member with the other voters. Return None if none differs, or if the majority agrees with it."""
-    members = [own, *(each for each in others if each.cluster_id == own.cluster_id and not each.alarm)]
-    comparisons: list[tuple[HaltKind, str, dict[str, str]]] = [
-        (
-            "diverged",
-            f"log up to entry {index}",
-            {each.member: each.log[index] for each in members if index in each.log},
-        )
-        for index in own.log
-    ]
-    if own.state.hash:
-        states = {each.member: each.state.hash for each in members if each.state.index == own.state.index}
-        comparisons.append(("state_mismatch", f"state at entry {own.state.index}", states))
+    comparable = [other for other in others if other.cluster_id == own.cluster_id and not other.alarm]
     undecided = None
-    for kind, subject, by_member in comparisons:
+    for kind, subject, by_member in _comparisons(own, comparable):
+        own_hash = by_member[own.member]
         majority = majority_hash(by_member, voters)
-        differing = sorted(name for name, value in by_member.items() if value not in ("", by_member[own.member]))
-        if differing and majority != by_member[own.member]:
-            reason = f"this member's {subject} differs from that of {', '.join(differing)}"
-            if majority:
-                return Mismatch(kind, f"{reason}, and a majority of the voters agree with each other", is_decided=True)
-            if all(by_member.values()):  # Otherwise a voter that is still hashing may decide.
-                undecided = Mismatch(kind, f"{reason}, and no majority of the voters agrees", is_decided=False)
+        differing = sorted(name for name, value in by_member.items() if value and value != own_hash)
+        if not differing or majority == own_hash:
+            continue
+
+        reason = f"this member's {subject} differs from that of {', '.join(differing)}"
+        if majority:
+            return Mismatch(kind, f"{reason}, and a majority of the voters agree with each other", is_decided=True)
+        if all(by_member.values()):  # Otherwise a voter that is still hashing may decide.
+            undecided = Mismatch(kind, f"{reason}, and no majority of the voters agrees", is_decided=False)
     return undecided
+
+
+def _comparisons(own: MemberHashes, others: Sequence[MemberHashes]) -> Iterator[_Comparison]:
+    """Yield a comparison for each hash that this member has."""
+    replies = [own, *others]
+    for index in own.log:
+        log_hashes = {reply.member: reply.log[index] for reply in replies if index in reply.log}
+        yield _Comparison("diverged", f"log up to entry {index}", log_hashes)
+
+    if own.state.hash:
+        state_hashes = {reply.member: reply.state.hash for reply in replies if reply.state.index == own.state.index}
+        yield _Comparison("state_mismatch", f"state at entry {own.state.index}", state_hashes)
 
 
 async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Mismatch | None:
@@ -131,12 +143,13 @@ async def compare_once(this_member: ThisMember, cluster: ClusterClient) -> Misma
     own = await hashes.handler(cluster, HashesRequest(indexes=indexes_to_compare(applied)))
     if membership is None or own.alarm or not (own.log or own.state.hash):
         return None
+
     voters = [voter.name for voter in membership.voters]
     request = HashesRequest(indexes=tuple(own.log))
     replies = await asyncio.gather(
         *(cluster.call(name, hashes, request) for name in voters if name != this_member.member)
     )
-    return find_mismatch(own, [each for each in replies if isinstance(each, MemberHashes)], voters)
+    return find_mismatch(own, [reply for reply in replies if isinstance(reply, MemberHashes)], voters)
 
 
 async def compare_periodically(context: ControllerContext) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
-from functools import partial
 from typing import Literal
 
 import httpx
@@ -23,7 +22,9 @@ from consensus.state.events import Event, EventType
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.features.content.history.events import EventPage, EventRecord
+from node.features.operations.divergence import queries
 from node.management.operation import PREFIX
+from node.registry.images import queries as image_queries
 from node.resources.kinds import KindCatalog
 from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
 from node.schemas.base import Schema
@@ -35,10 +36,7 @@ CHUNK_BYTES = 1024 * 1024
 Status = Literal["missing", "replayed", "present", "conflict", "failed", "skipped"]
 
 # Residency rules must be in effect before blobs move, and nothing can be deleted while it is referenced.
-_ORDER = ("resource", "manifest.pushed", "manifest.restored", "tag", "manifest.deleted", "blob", "")
-_MANIFEST = "FROM manifests m JOIN contents c ON c.id = m.content JOIN {} WHERE m.repository = ? AND c.digest = ?"
-_BLOBS = "SELECT b.digest " + _MANIFEST.format("manifest_blobs USING (repository, content) JOIN blobs b ON b.id = blob")
-_CHILDREN = "SELECT child " + _MANIFEST.format("manifest_children USING (repository, content)")
+_REPLAY_ORDER = ("resource", "manifest.pushed", "manifest.restored", "tag", "manifest.deleted", "blob")
 
 
 class SalvageError(Exception):
@@ -85,29 +83,47 @@ class Salvage:
         latest: dict[str, Event] = {}
         original: dict[str, str] = {}  # The targets that the tags had when the histories parted.
         for event in _events_after(self._txn, self._cursor):
-            latest.pop(_name(event), None)
-            latest[_name(event)] = event
-            original.setdefault(_name(event), event.previous)
+            name = _name(event)
+            latest.pop(name, None)  # This keeps the objects in the order of their last changes.
+            latest[name] = event
+            original.setdefault(name, event.previous)
+
         writes = []
-        for event in sorted(latest.values(), key=lambda each: [*map(each.type.startswith, _ORDER)].index(True)):
+        for event in sorted(latest.values(), key=_replay_position):
             try:
                 status, reason = await self._salvage(event)
             except (SalvageError, StoreError, httpx.HTTPError) as error:
-                status, reason = "failed", str(error) or repr(error)
+                status = "failed"
+                reason = str(error) or repr(error)
                 self._tagged.add(f"{event.repository}@{original[_name(event)]}")
-            write = partial(Write, type=event.type, name=_name(event), digest=event.digest, actor=event.actor)
-            writes.append(write(time=timestamp(event.time_ms), status=status, reason=reason))
+
+            write = Write(
+                type=event.type,
+                name=_name(event),
+                digest=event.digest,
+                time=timestamp(event.time_ms),
+                actor=event.actor,
+                status=status,
+                reason=reason,
+            )
+            writes.append(write)
         return writes
 
     async def _last_common_cursor(self) -> int:
         """Find by bisection the last event that both histories have."""
-        newest = msgspec.json.decode(_checked(await self._get_events("latest", 1)).content, type=EventPage).cursor
+        newest = _event_page(await self._get_events("latest", 1)).cursor
         low = events.anchor(self._txn).cursor
         high = min(events.latest_cursor(self._txn), int(newest))
         while low < high:
             middle = (low + high + 1) // 2
-            low, high = (low, middle - 1) if await self._is_common(middle) is False else (middle, high)
-        if low and not (low == high and await self._is_common(low)):
+            if await self._is_common(middle) is False:
+                high = middle - 1
+            else:  # The event is common, or the cluster has trimmed it.
+                low = middle
+
+        if low == 0:
+            return 0
+        if low != high or not await self._is_common(low):
             raise SalvageError("cannot tell where the histories parted, because the events of that time are trimmed")
         return low
 
@@ -116,8 +132,8 @@ class Salvage:
         response = await self._get_events(cursor - 1, 1)
         if response.status_code == 410:
             return None
-        (event,) = msgspec.json.decode(_checked(response).content, type=EventPage).items
-        return self._txn.query("SELECT hash FROM events WHERE cursor = ?", cursor) == [(bytes.fromhex(event.hash),)]
+        (event,) = _event_page(response).items
+        return queries.event_hash(self._txn, cursor) == bytes.fromhex(event.hash)
 
     async def _get_events(self, after: int | str, limit: int) -> httpx.Response:
         return await self._http.get(f"{PREFIX}/events", params={"after": after, "limit": limit})
@@ -125,10 +141,13 @@ class Salvage:
     async def _read_changes(self) -> None:
         """Read the cluster's new events. Call this after reading the value on which a conditional write relies."""
         while True:
-            response = _checked(await self._get_events(self._cursor, MAX_PAGE_SIZE))
-            page = msgspec.json.decode(response.content, type=EventPage)
-            self._changed |= {_name(each): each.type for each in page.items if each.type != EventType.IMAGE_REPLICATED}
-            self._tagged |= {f"{each.repository}@{each.digest}" for each in page.items if each.type == "tag.set"}
+            page = _event_page(await self._get_events(self._cursor, MAX_PAGE_SIZE))
+            for event in page.items:
+                if event.type != EventType.IMAGE_REPLICATED:
+                    self._changed[_name(event)] = event.type
+                if event.type == "tag.set":
+                    self._tagged.add(f"{event.repository}@{event.digest}")
+
             self._cursor = int(page.cursor)
             if page.next is None:
                 return
@@ -140,16 +159,20 @@ class Salvage:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
         if event.type.endswith(".purged"):
             return "failed", "purges are not replayed, so purge the image again on the cluster"
+
         repository = RepositoryName(event.repository)
         digest = Digest.parse(event.digest)
         is_blob = event.type == EventType.BLOB_DELETED
         is_deletion = event.type.endswith(".deleted")
         if is_blob and self._txn.blob(repository, digest):
             return "skipped", "the blob was pushed again afterwards"
+
         url = f"/v2/{repository}/{'blobs' if is_blob else 'manifests'}/{event.tag or digest}"
         current = await self._digest_at(url)
-        if current == (None if is_deletion else event.digest):
+        wanted = None if is_deletion else event.digest
+        if current == wanted:
             return "present", ""
+
         await self._read_changes()
         if _name(event) in self._changed:
             return "conflict", f"the cluster has changed it since, and now has {current or 'nothing'} there"
@@ -157,13 +180,15 @@ class Salvage:
             return "conflict", "the deletion would remove a tag that the cluster has set or still needs"
         if not is_deletion and self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_DELETED:
             return "conflict", "the cluster has deleted the manifest since"
+
         if not self._replay:
             return "missing", ""
         condition = {"if-match": f'"{current}"'} if current else {"if-none-match": "*"}
         if is_deletion:
             response = await self._http.delete(url, headers=condition)
         else:
-            response = await self._push(repository, digest, Tag(event.tag) if event.tag else None, condition)
+            tag = Tag(event.tag) if event.tag else None
+            response = await self._push(repository, digest, tag, condition)
         return _outcome(response, conflict_status=412)
 
     async def _salvage_resource(self, event: Event) -> tuple[Status, str]:
@@ -171,14 +196,17 @@ class Salvage:
         kind = self._kinds.get(kind_name)
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
+
         stored = get_resource(self._txn, kind_name, name)
         url = f"{PREFIX}/resources/{event.resource}"
         wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
         response = await self._http.get(url)
         current = {} if response.status_code == 404 else _checked(response).json()
         has_secrets = stored is not None and wanted["spec"] != msgspec.json.decode(stored.spec)
-        if not has_secrets and wanted == (current and {"spec": current["spec"], "owner": current.get("owner", "")}):
+        actual = {"spec": current["spec"], "owner": current.get("owner", "")} if current else {}
+        if not has_secrets and wanted == actual:
             return "present", ""
+
         await self._read_changes()
         if event.resource in self._changed:
             return "conflict", "the cluster has changed it since"
@@ -186,9 +214,13 @@ class Salvage:
             return "failed", "it has secret fields, so apply it again from its source"
         if not self._replay:
             return "missing", ""
+
         version = {"version": current.get("version", 0)}
-        request = self._http.put(url, json=wanted | version) if stored else self._http.delete(url, params=version)
-        return _outcome(await request, conflict_status=409)
+        if stored:
+            response = await self._http.put(url, json=wanted | version)
+        else:
+            response = await self._http.delete(url, params=version)
+        return _outcome(response, conflict_status=409)
 
     async def _digest_at(self, url: str) -> str | None:
         response = await self._http.head(url)
@@ -203,27 +235,31 @@ class Salvage:
         found = self._txn.manifest(repository, digest)
         if found is None:
             raise SalvageError(f"this member does not have the manifest {digest}")
-        key = self._txn.repository_id(repository), digest.packed
-        for (packed,) in self._txn.query(_BLOBS, *key):
-            await self._push_blob(repository, Digest.from_bytes(packed))
-        for child in (Digest.from_bytes(packed) for (packed,) in self._txn.query(_CHILDREN, *key)):
-            if self._txn.resolve(repository, child) and not await self._digest_at(
-                f"/v2/{repository}/manifests/{child}"
-            ):
-                _checked(await self._push(repository, child, None, {}))
+        manifest, content = found
+
+        repository_id = self._txn.repository_id(repository)
+        for blob in queries.manifest_blobs(self._txn, repository_id, digest):
+            await self._push_blob(repository, blob)
+        for child in image_queries.children(self._txn, repository_id, digest):
+            child_url = f"/v2/{repository}/manifests/{child}"
+            if self._txn.resolve(repository, child) and not await self._digest_at(child_url):
+                _checked(await self._push(repository, child, tag=None, condition={}))
+
         return await self._http.put(
             f"/v2/{repository}/manifests/{digest}",
             params={"tag": tag.value} if tag else {},
-            headers={"content-type": found[0].media_type} | (condition if tag else {}),
-            content=found[1],
+            headers={"content-type": manifest.media_type} | (condition if tag else {}),
+            content=content,
         )
 
     async def _push_blob(self, repository: RepositoryName, digest: Digest) -> None:
         started = _checked(await self._http.post(f"/v2/{repository}/blobs/uploads/", params={"mount": str(digest)}))
         if started.status_code == 201:
             return
+
         # The location may name the cluster's public address, which need not be reachable from here.
-        url = f"/v2/{repository}/blobs/uploads/{started.headers['location'].rpartition('/')[2]}"
+        _, _, upload_id = started.headers["location"].rpartition("/")
+        url = f"/v2/{repository}/blobs/uploads/{upload_id}"
         try:
             reader = await self._blobs.open(digest)
         except BlobNotFound as error:
@@ -240,9 +276,20 @@ def _name(event: Event | EventRecord) -> str:
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 
+def _replay_position(event: Event) -> int:
+    for position, prefix in enumerate(_REPLAY_ORDER):
+        if event.type.startswith(prefix):
+            return position
+    return len(_REPLAY_ORDER)
+
+
+def _event_page(response: httpx.Response) -> EventPage:
+    return msgspec.json.decode(_checked(response).content, type=EventPage)
+
+
 def _events_after(txn: ReadTxn, cursor: int) -> Iterator[Event]:
     while (batch := events.read_events(txn, cursor, MAX_PAGE_SIZE)).events:
-        yield from (each for each in batch.events if each.type != EventType.IMAGE_REPLICATED)  # It changes nothing.
+        yield from (event for event in batch.events if event.type != EventType.IMAGE_REPLICATED)  # It changes nothing.
         cursor = batch.cursor
 
 

@@ -42,11 +42,12 @@ class Checker:
     def check(self, subnet: Network | None = None, home: str = "") -> list[Answer]:
         """Resolve the name for the clients in `subnet`, who belong to the region `home`, and probe each address."""
         label = str(subnet or "")
-        answers = []
         try:
             records = list(self._resolve(subnet))
         except dns.exception.DNSException as error:
             return [Answer(label, problem=f"the name does not resolve: {error}")]
+
+        answers = []
         for address, ttl_seconds in records:
             region, problem = self._probe(address)
             answers.append(Answer(label, address, ttl_seconds, region, problem or self._routing_problem(region, home)))
@@ -82,7 +83,9 @@ class Checker:
             return region, f"the response ({response.status_code}) does not come from a region of this cluster"
         if self.regions[region].drained:
             return region, f"region {region} is drained"
-        return region, "" if response.status_code == 200 else f"/healthz returned {response.status_code}"
+        if response.status_code != 200:
+            return region, f"/healthz returned {response.status_code}"
+        return region, ""
 
     def _routing_problem(self, region: str, home: str) -> str:
         if home in {"", region} or self.regions[home].drained:

@@ -91,6 +91,7 @@ def generate(
     """
     _validate(zone, listen)
     _require(r"[\w./-]+", "directory", [directory])
+
     settings = {
         "launch": "bind",
         "bind-config": directory / "named.conf",
@@ -152,9 +153,10 @@ def _zone_file(zone: Zone) -> str:
 def _script(zone: Zone, *, ipv6: bool) -> list[str]:
     """Return the lines of a Lua record. Each list item has its own line, because a line holds at most 255 bytes."""
     subnets = sorted(zone.subnets, key=lambda subnet: -subnet.prefixlen)
+    default_home = next(iter(zone.addresses))
     lines = [
         f"local url = '{zone.scheme}://{zone.name}:{zone.port}/healthz'",
-        f"local ipv6, home = {str(ipv6).lower()}, '{next(iter(zone.addresses))}'",
+        f"local ipv6, home = {str(ipv6).lower()}, '{default_home}'",
         *_lua_table("regions", zone.addresses),
         *_lua_table("orders", {region: zone.order(region) for region in zone.addresses}),
         "local subnets = {",
@@ -169,6 +171,8 @@ def _script(zone: Zone, *, ipv6: bool) -> list[str]:
 
 def _lua_table(name: str, lists: Mapping[str, Sequence[object]]) -> list[str]:
     lines = [f"local {name} = {{"]
-    for key, items in lists.items():
-        lines += [f"  ['{key}'] = {{", *(f"    '{item}'," for item in items), "  },"]
+    for key, values in lists.items():
+        lines.append(f"  ['{key}'] = {{")
+        lines += [f"    '{value}'," for value in values]
+        lines.append("  },")
     return [*lines, "}"]

@@ -104,12 +104,15 @@ async def record_drill(services: Services, request: RecordDrillRequest) -> Drill
     A summary that is already stored is returned unchanged, so the request can be retried.
     """
     record = DrillRecord(_id_of(request.report), services.caller.name, request.report)
-    stored = {each.name: each.spec for each in await services.read(lambda txn: list_resources(txn, KIND))}
+    resources = await services.read(lambda txn: list_resources(txn, KIND))
+    stored = {resource.name: resource.spec for resource in resources}
     if record.id in stored:
         return msgspec.json.decode(stored[record.id], type=DrillRecord)
+
     # Concurrent requests can leave a few records too many, which the next request deletes.
     obsolete = sorted([*stored, record.id])[:-MAX_RECORDS]
-    specs = {record.id: msgspec.json.encode(record)} | dict.fromkeys(obsolete)
+    deletions = dict.fromkeys(obsolete, None)
+    specs = {record.id: msgspec.json.encode(record)} | deletions
     writes = tuple(ResourceWrite(KIND, name, spec) for name, spec in specs.items())
     await services.proposer.propose(WriteResources(writes))
     return record
@@ -119,7 +122,7 @@ async def record_drill(services: Services, request: RecordDrillRequest) -> Drill
 async def list_drill_reports(services: Services, _: ApiRequest) -> Page[DrillRecord]:
     """List the summaries of the last 100 drills in one page, newest first."""
     stored = await services.read(lambda txn: list_resources(txn, KIND))
-    records = (msgspec.json.decode(each.spec, type=DrillRecord) for each in reversed(stored[-MAX_RECORDS:]))
+    records = (msgspec.json.decode(resource.spec, type=DrillRecord) for resource in reversed(stored[-MAX_RECORDS:]))
     return Page(items=tuple(records), next=None)
 
 

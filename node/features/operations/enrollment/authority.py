@@ -43,7 +43,8 @@ from node.resources.keys import KeyFiles, Keyring
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
-KIND, NAME = "ClusterAuthority", "default"  # An internal kind, which the API does not expose.
+KIND = "ClusterAuthority"  # An internal kind, which the API does not expose.
+NAME = "default"
 STEP_SECONDS = 0.5  # The pause in each step of a rotation. Longer than the metadata server needs to load new files.
 NEW_CA_SECONDS = 20.0  # How long a request waits for a new cluster to store its CA.
 REPLACEMENT_SECONDS = 60.0  # How long a rotation waits for the successor of a replaced member.
@@ -63,11 +64,13 @@ class StoredCa(msgspec.Struct, frozen=True):
     async def encrypt(cls, authority: CertificateAuthority, keyring: Keyring) -> Self:
         """Encrypt a CA. Raises SecretUnavailable as `Keyring.encrypt` does."""
         files = authority.files
-        return cls(files[CA_CERTIFICATE].decode(), await keyring.encrypt(files[CA_KEY].decode(), _PURPOSE))
+        encrypted_key = await keyring.encrypt(files[CA_KEY].decode(), _PURPOSE)
+        return cls(files[CA_CERTIFICATE].decode(), encrypted_key)
 
     async def decrypt(self, keyring: Keyring) -> CertificateAuthority:
         """Decrypt the CA. Raises SecretUnavailable as `Keyring.decrypt` does."""
-        return CertificateAuthority.parse(self.pem.encode(), (await keyring.decrypt(self.key, _PURPOSE)).encode())
+        key = await keyring.decrypt(self.key, _PURPOSE)
+        return CertificateAuthority.parse(self.pem.encode(), key.encode())
 
     def decrypt_locally(self, files: KeyFiles) -> CertificateAuthority:
         """Decrypt the CA without a running node. Raises SecretUnavailable as `KeyFiles.decrypt` does."""
@@ -90,22 +93,36 @@ class Authority(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def trusted(self) -> list[StoredCa]:
         """The CAs that the members must trust, oldest first."""
-        return [each for each in (self.previous, self.signer, self.next) if each]
+        return [ca for ca in (self.previous, self.signer, self.next) if ca]
 
     @property
     def trusted_pem(self) -> bytes:
         """The contents of the members' CA file."""
-        return "".join(each.pem for each in self.trusted).encode()
+        return "".join(ca.pem for ca in self.trusted).encode()
 
     @property
     def is_rotating(self) -> bool:
         """Whether a rotation is in progress."""
         return bool(self.next or self.previous)
 
+    @property
+    def rotation_step(self) -> Literal["trust", "reissue", "done"]:
+        """The step of the rotation that the members are taking."""
+        if self.next:
+            return "trust"
+        return "reissue" if self.previous else "done"
+
+    def advanced(self) -> Authority:
+        """Return the CAs for the next step of the rotation."""
+        if self.next:
+            return Authority(self.next, previous=self.signer, version=self.version)
+        return Authority(self.signer, version=self.version)
+
 
 def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
     """Return the CA, or None if the cluster keeps none. A restored state may have that of another cluster."""
-    if (stored := get_resource(txn, KIND, NAME)) is None:
+    stored = get_resource(txn, KIND, NAME)
+    if stored is None:
         return None
     authority = replace(msgspec.json.decode(stored.spec, type=Authority), version=stored.version)
     return authority if cluster_id_of(authority.signer.certificate) == cluster_id else None
@@ -113,8 +130,10 @@ def get_authority(txn: ReadTxn, cluster_id: str) -> Authority | None:
 
 async def store_authority(proposer: Proposer, authority: Authority) -> None:
     """Store the CA. If it has a `version`, raise Conflict unless the stored one still has that version."""
-    write = ResourceWrite(KIND, NAME, msgspec.json.encode(replace(authority, version=0)), authority.version or None)
-    if (await proposer.propose(WriteResources((write,)))).status is not ResultStatus.DONE:
+    spec = msgspec.json.encode(replace(authority, version=0))
+    write = ResourceWrite(KIND, NAME, spec, authority.version or None)
+    result = await proposer.propose(WriteResources((write,)))
+    if result.status is not ResultStatus.DONE:
         raise Conflict("the cluster's CA was changed by another request; try again")
 
 
@@ -125,7 +144,8 @@ def new_ca_file(config: Config) -> Path:
 
 async def require_authority(services: Services) -> Authority:
     """Return the CA, or raise Conflict if the cluster keeps none."""
-    if (authority := await _find_authority(services)) is None:
+    authority = await _find_authority(services)
+    if authority is None:
         raise Conflict(
             "this cluster uses pre-issued certificates and does not keep its CA: "
             "import the CA with `meridian cluster rotate-ca --import DIR`"
@@ -142,6 +162,7 @@ async def _find_authority(services: Services) -> Authority | None:
             "this cluster uses cluster.ca_key, so it has no join tokens and keeps no CA: to add or replace a member, "
             "start a node with the same key and an empty data directory. See docs/how-to/manage-certificates.md"
         )
+
     try:
         async with asyncio.timeout(NEW_CA_SECONDS):
             if new_ca_file(config).exists():
@@ -178,12 +199,12 @@ def _own_trust(config: Config) -> MemberTrust:
 
 async def waiting_for(authority: Authority, config: Config, cluster: ClusterClient) -> dict[str, str]:
     """Return the members whose files do not reflect `authority`, each with the reason."""
-    trusted = tuple(fingerprint(each.certificate) for each in authority.trusted)
+    trusted = tuple(fingerprint(ca.certificate) for ca in authority.trusted)
     waiting = {}
     for reply in await _ask_members(config, cluster):
         if isinstance(reply, UnreachableMember):
             waiting[reply.member] = "it is not responding; start it, or remove it from the cluster"
-        elif (reply.trusted, reply.issuer) != (trusted, fingerprint(authority.signer.certificate)):
+        elif reply.trusted != trusted or reply.issuer != fingerprint(authority.signer.certificate):
             waiting[reply.member] = "it has not updated its certificates yet"
     return waiting
 
@@ -237,16 +258,19 @@ async def import_ca(services: Services, request: CaImport) -> CaStatus:
         imported = CertificateAuthority.parse(request.certificate.encode(), request.key.encode())
     except CertificateAuthorityError as error:
         raise InvalidRequest(str(error)) from error
+
     authority = await _find_authority(services)
     if authority and (authority.is_rotating or authority.signer.certificate != imported.certificate):
         raise Conflict("the cluster already keeps another CA")
     if imported.cluster_id != services.config.cluster.id:
         raise InvalidRequest(f"this is the CA of another cluster, {imported.cluster_id}")
+
     for reply in await _ask_members(services.config, services.cluster):
         if isinstance(reply, UnreachableMember):
             raise Conflict(f"every member must be running, but {reply.member} is not responding")
         if reply.issuer != fingerprint(imported.certificate):
             raise InvalidRequest(f"this CA did not sign the certificate of {reply.member}")
+
     authority = Authority(await StoredCa.encrypt(imported, services.keyring))
     await store_authority(services.proposer, authority)
     return await _status(services, authority)
@@ -255,7 +279,7 @@ async def import_ca(services: Services, request: CaImport) -> CaStatus:
 async def _status(services: Services, authority: Authority) -> CaStatus:
     return CaStatus(
         fingerprint=fingerprint(authority.signer.certificate),
-        step="trust" if authority.next else "reissue" if authority.previous else "done",
+        step=authority.rotation_step,
         waiting=await waiting_for(authority, services.config, services.cluster),
     )
 
@@ -274,19 +298,21 @@ async def advance_rotation(context: ControllerContext) -> None:
         await asyncio.sleep(STEP_SECONDS)
 
         if is_due and not is_replacing_a_member(await context.read(get_membership), clock.cluster_ms()):
-            signer, previous = (authority.next, authority.signer) if authority.next else (authority.signer, None)
-            await store_authority(context.proposer, Authority(signer, previous=previous, version=authority.version))
-            log.info("ca_rotation_advanced", extra={"finished": previous is None})
+            advanced = authority.advanced()
+            await store_authority(context.proposer, advanced)
+            log.info("ca_rotation_advanced", extra={"finished": not advanced.is_rotating})
 
 
 def is_replacing_a_member(membership: Membership | None, now_ms: int) -> bool:
     """Return whether a member has just been removed for a node that is about to join with the same certificate."""
     if membership is None or abs(now_ms - membership.time_ms) > REPLACEMENT_SECONDS * 1000:
         return False
-    return any(
-        each.replaced and each == membership.last_removed(each.member.name) and not membership.get(each.member.name)
-        for each in membership.removed
-    )
+
+    for removal in membership.removed:
+        name = removal.member.name
+        if removal.replaced and removal == membership.last_removed(name) and not membership.get(name):
+            return True
+    return False
 
 
 CONTROLLER = Controller("ca-rotation", advance_rotation)

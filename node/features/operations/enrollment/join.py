@@ -63,18 +63,21 @@ async def _respond(services: Services, request: Request) -> Response:
     if (request.method, request.path) == ("GET", CA_PATH.encode()):
         # Parse the file, because a pre-issued one may contain a key too.
         trusted = x509.load_pem_x509_certificates(credential_paths(services.config).ca.read_bytes())
-        return Response(200, body=b"".join(each.public_bytes(Encoding.PEM) for each in trusted))
+        return Response(200, body=b"".join(ca.public_bytes(Encoding.PEM) for ca in trusted))
     if (request.method, request.path) != ("POST", JOIN_PATH.encode()):
         raise NotFound("the peer API requires a member's certificate")
+
     body = b""
     async for chunk in request.chunks():
         body += chunk
         if len(body) > MAX_REQUEST_BYTES:
             raise TooLarge(f"a join request may have at most {MAX_REQUEST_BYTES} bytes")
+
     try:
         join = msgspec.json.decode(body, type=JoinRequest)
     except DECODE_ERRORS as error:
         raise InvalidRequest(f"invalid join request: {error}") from error
+
     current_actor.set(request.actor)
     reply = await redeem(services, join)
     log.info("join_token_used", extra={"member": join.name, "client": request.client})
@@ -84,14 +87,16 @@ async def _respond(services: Services, request: Request) -> Response:
 def fetch_ca(token: Token) -> x509.Certificate:
     """Return the CA that a token pins, or raise JoinFailed."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    reasons = list[str]()
     tls.check_hostname = False
     tls.verify_mode = ssl.CERT_NONE
+
+    reasons = list[str]()
     for name, address in token.contacts.items():
         with _collect_failure(reasons, name, address):
-            for each in x509.load_pem_x509_certificates(_send(tls, "GET", f"https://{address}{CA_PATH}")[1]):
-                if fingerprint(each) == token.pin.hex():
-                    return each
+            _, pem = _send(tls, "GET", f"https://{address}{CA_PATH}")
+            for ca in x509.load_pem_x509_certificates(pem):
+                if fingerprint(ca) == token.pin.hex():
+                    return ca
             raise ValueError("its CA is not the one in the token, which is outdated or belongs to another cluster")
     raise JoinFailed(f"cannot join: {'; '.join(reasons)}")
 
@@ -107,7 +112,11 @@ def request_certificate(token: Token, ca: x509.Certificate, request: JoinRequest
             status, body = _send(tls, "POST", url, msgspec.json.encode(request), host)
             if status == 200:
                 return msgspec.json.decode(body, type=JoinReply)
-            raise (JoinFailed if status < 500 else ValueError)(body.decode(errors="replace"))
+
+            reason = body.decode(errors="replace")
+            if status < 500:
+                raise JoinFailed(reason)
+            raise ValueError(reason)  # The next member is tried.
     raise JoinFailed(f"cannot join: {'; '.join(reasons)}. Run the same command again to retry")
 
 

@@ -71,10 +71,10 @@ class Renewal:
         try:
             if self.config.cluster.ca_key:
                 await asyncio.to_thread(shared_key.update_certificate, self.config)
-            elif not new_ca_file(self.config).exists():
-                await self._follow_authority()
-            else:
+            elif new_ca_file(self.config).exists():
                 await self._store_new_ca()
+            else:
+                await self._follow_authority()
         finally:
             CERTIFICATE_EXPIRY.set(credentials.certificate_expiry(self.config).timestamp())
         credentials.require_valid(self.config)
@@ -88,13 +88,14 @@ class Renewal:
         remove_file(path)
 
     async def _follow_authority(self) -> None:
-        config = self.config
         own = credentials.read_certificate(self.config)
         authority = await self._authority()
         if authority is None:
             return
+
         membership = await self.read(get_membership)
-        start = renewed_from(own.chain[0], membership.revoked.get(config.node.name, 0) if membership else 0)
+        revoked_before = membership.revoked.get(self.config.node.name, 0) if membership else 0
+        start = renewed_from(own.chain[0], revoked_before)
         starts_too_late = start <= utc_now() < own.chain[0].not_valid_before_utc  # A fast clock has issued it.
         if not (starts_too_late or _trust_differs(own, authority) or needs_renewal(own, authority.signer.certificate)):
             return
@@ -104,25 +105,25 @@ class Renewal:
             await self.metadata.sync()
             authority = await self._authority() or authority
             if _trust_differs(own, authority):
-                await asyncio.to_thread(
-                    credentials.store_file, config.data, credentials.TRUSTED_FILE, authority.trusted_pem
-                )
+                await self._store_file(credentials.TRUSTED_FILE, authority.trusted_pem)
         elif authority.signer.certificate not in own.trusted:
             return
+
         if starts_too_late or needs_renewal(own, authority.signer.certificate):
             signer = await authority.signer.decrypt(self.keyring)
-            new = signer.issue(config.node.name, RENEWED_VALIDITY_DAYS, start)
-            await asyncio.to_thread(
-                credentials.store_file, config.data, credentials.MEMBER_FILE, new.certificate + new.key
-            )
+            new = signer.issue(self.config.node.name, RENEWED_VALIDITY_DAYS, start)
+            await self._store_file(credentials.MEMBER_FILE, new.certificate + new.key)
             log.info("certificate_renewed", extra={"expires": new.expires.isoformat()})
+
+    async def _store_file(self, name: str, content: bytes) -> None:
+        await asyncio.to_thread(credentials.store_file, self.config.data, name, content)
 
     async def _authority(self) -> Authority | None:
         return await self.read(lambda txn: get_authority(txn, self.config.cluster.id))
 
 
 def _trust_differs(own: MemberCertificate, authority: Authority) -> bool:
-    return own.trusted != [each.certificate for each in authority.trusted]
+    return own.trusted != [ca.certificate for ca in authority.trusted]
 
 
 async def renew_certificate(context: ControllerContext) -> None:

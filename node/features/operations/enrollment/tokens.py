@@ -1,7 +1,7 @@
 """Join tokens, and their exchange for a certificate.
 
 A token contains a secret, the fingerprint of the CA and the addresses of some members. The log stores only a hash of
-the secret. Redeeming a token does not change the membership: the leader admits the node once it runs.
+the secret. Redeeming a token does not change the membership: the leader adds the node once it runs.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import base64
 import hashlib
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
 import msgspec
 from cryptography import x509
@@ -75,8 +75,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     @classmethod
     def decode(cls, text: str) -> Self:
         """Decode the result of `encode`, or raise ValueError."""
+        encoded = text.strip().removeprefix(_PREFIX)
         try:
-            return msgspec.msgpack.decode(base64.urlsafe_b64decode(text.strip().removeprefix(_PREFIX) + "=="), type=cls)
+            return msgspec.msgpack.decode(base64.urlsafe_b64decode(encoded + "=="), type=cls)
         except (*DECODE_ERRORS, ValueError) as error:
             raise ValueError("this is not a complete join token: create one with `meridian cluster token`") from error
 
@@ -102,17 +103,26 @@ def token_id(secret: bytes) -> str:
     return hashlib.sha256(secret).hexdigest()
 
 
-def _read_tokens(txn: ReadTxn) -> tuple[dict[str, StoredToken], int, Membership]:
-    """Return the tokens by id, the mod index of their kind, and the membership."""
-    if (membership := get_membership(txn)) is None:
+class _JoinState(NamedTuple):
+    """The tokens by id, the mod index of their kind, and the membership."""
+
+    tokens: dict[str, StoredToken]
+    mod_index: int
+    membership: Membership
+
+
+def _read_join_state(txn: ReadTxn) -> _JoinState:
+    membership = get_membership(txn)
+    if membership is None:
         raise Conflict("the cluster has not recorded its members yet; try again")
+
     tokens = {}
     for stored in list_resources(txn, KIND):
         token = msgspec.json.decode(stored.spec, type=StoredToken)
         if clock.is_future(stored.time_ms, clock.cluster_ms()):  # A fast clock must not extend a token's life.
             token = replace(token, expires_ms=0, reserved_until_ms=0)
         tokens[stored.name] = token
-    return tokens, txn.kind_mod_index(KIND), membership
+    return _JoinState(tokens, txn.kind_mod_index(KIND), membership)
 
 
 class TokenRequest(ApiRequest, frozen=True):
@@ -141,7 +151,8 @@ class NewTokens(Schema, frozen=True):
 async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
     """Create single-use tokens with which new nodes join the cluster."""
     stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, request.role)
-    return await _create(services, await _settled_authority(services), stored, request.count)
+    authority = await _settled_authority(services)
+    return await _create(services, authority, stored, request.count)
 
 
 @operation("POST", "/cluster/replacements", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
@@ -149,20 +160,26 @@ async def replace_member(services: Services, request: ReplaceRequest) -> NewToke
     """Remove a member that is not responding, and create a token with which a node takes over its name and role."""
     name = request.member
     authority = await _settled_authority(services)
-    _, _, membership = await services.read(_read_tokens)
-    if member := membership.get(name):
-        is_local = name == services.config.node.name
-        if is_local or not isinstance(
-            await services.cluster.call(name, member_trust, NoArguments()), UnreachableMember
-        ):
+    state = await services.read(_read_join_state)
+
+    if member := state.membership.get(name):
+        if await _is_responding(services, name):
             raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
         await remove_by_force(services, name, replaced=True)
-    elif removed := membership.last_removed(name):
+    elif removed := state.membership.last_removed(name):
         member = removed.member
     else:
         raise MemberUnknown([name])
+
     stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, member.role, name, member.region)
-    return await _create(services, authority, stored, 1)
+    return await _create(services, authority, stored, count=1)
+
+
+async def _is_responding(services: Services, member: str) -> bool:
+    if member == services.config.node.name:
+        return True
+    reply = await services.cluster.call(member, member_trust, NoArguments())
+    return not isinstance(reply, UnreachableMember)
 
 
 async def _settled_authority(services: Services) -> Authority:
@@ -176,20 +193,28 @@ async def _settled_authority(services: Services) -> Authority:
 
 
 async def _create(services: Services, authority: Authority, stored: StoredToken, count: int) -> NewTokens:
-    tokens, _, membership = await services.read(_read_tokens)
-    expired = [name for name, each in tokens.items() if each.expires_ms < clock.cluster_ms()]
-    if len(tokens) - len(expired) + count > MAX_TOKENS:
+    state = await services.read(_read_join_state)
+    expired = [name for name, token in state.tokens.items() if token.expires_ms < clock.cluster_ms()]
+    if len(state.tokens) - len(expired) + count > MAX_TOKENS:
         raise Conflict(f"a cluster can have at most {MAX_TOKENS} join tokens: wait until some have expired")
-    members = sorted(membership.members, key=lambda each: (each.name != services.config.node.name, not each.voter))
-    contacts = {each.name: each.peer_address for each in members[:MAX_CONTACTS]}
+
+    contacts = _contacts(state.membership, services.config.node.name)
     stored = replace(stored, ca=fingerprint(authority.signer.certificate))
     pin = bytes.fromhex(stored.ca)
     new = [Token(entropy.token_bytes(16), pin, contacts, stored.name, stored.region) for _ in range(count)]
-    writes = [ResourceWrite(KIND, token_id(each.secret), msgspec.json.encode(stored)) for each in new]
-    command = WriteResources((*writes, *(ResourceWrite(KIND, name, None) for name in expired)))
-    if (await services.proposer.propose(command)).status is not ResultStatus.DONE:
+
+    writes = [ResourceWrite(KIND, token_id(token.secret), msgspec.json.encode(stored)) for token in new]
+    deletions = [ResourceWrite(KIND, name, None) for name in expired]
+    result = await services.proposer.propose(WriteResources((*writes, *deletions)))
+    if result.status is not ResultStatus.DONE:
         raise Conflict("the tokens were not stored; try again")
-    return NewTokens(tokens=tuple(each.encode() for each in new), expires=timestamp(stored.expires_ms))
+    return NewTokens(tokens=tuple(token.encode() for token in new), expires=timestamp(stored.expires_ms))
+
+
+def _contacts(membership: Membership, own_name: str) -> dict[MemberName, str]:
+    """Return the peer addresses for a token. This member comes first, and then the voters."""
+    members = sorted(membership.members, key=lambda member: (member.name != own_name, not member.voter))
+    return {member.name: member.peer_address for member in members[:MAX_CONTACTS]}
 
 
 class JoinRequest(Schema, frozen=True):
@@ -223,25 +248,33 @@ async def redeem(services: Services, request: JoinRequest) -> JoinReply:
         ConsensusError, RegistryError: the cluster is unavailable.
     """
     public_key = _public_key(request.csr)
-    key = hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
+    key_hash = hashlib.sha256(public_key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)).hexdigest()
     for _ in range(_ATTEMPTS):
-        tokens, mod_index, membership = await services.read(_read_tokens)
-        used = use_token(request, key, tokens, membership, clock.cluster_ms())
+        tokens, mod_index, membership = await services.read(_read_join_state)
+        used = use_token(request, key_hash, tokens, membership, clock.cluster_ms())
+
         authority = await _settled_authority(services)
         if used.ca != fingerprint(authority.signer.certificate):
             raise InvalidRequest("the token is for an earlier CA: create another with `meridian cluster token`")
+
         signer = await authority.signer.decrypt(services.keyring)
         not_before = datetime.fromtimestamp(used.not_before, UTC)
         try:
             certificate = signer.sign(request.name, public_key, RENEWED_VALIDITY_DAYS, not_before)
         except CertificateAuthorityError as error:
             raise InvalidRequest(str(error)) from error
+
         write = ResourceWrite(KIND, token_id(request.secret), msgspec.json.encode(used))
-        if (await services.proposer.propose(WriteResources((write,), {KIND: mod_index}))).status is ResultStatus.DONE:
-            voters = tuple(member_entry(each.name, each.raft_address, each.peer_address) for each in membership.voters)
-            trusted = authority.trusted_pem
-            mode = services.config.auth.mode
-            return JoinReply(certificate=certificate, trusted=trusted, voters=voters, role=used.role, auth_mode=mode)
+        result = await services.proposer.propose(WriteResources((write,), {KIND: mod_index}))
+        if result.status is ResultStatus.DONE:
+            voters = [member_entry(voter.name, voter.raft_address, voter.peer_address) for voter in membership.voters]
+            return JoinReply(
+                certificate=certificate,
+                trusted=authority.trusted_pem,
+                voters=tuple(voters),
+                role=used.role,
+                auth_mode=services.config.auth.mode,
+            )
     raise Conflict("too many nodes are joining at once; try again")
 
 
@@ -257,23 +290,34 @@ def use_token(
         raise Conflict(f"the token has been used by {token.name}: create another with `meridian cluster token`")
     if token.name and (token.name, token.region) != (name, request.region):
         raise InvalidRequest(f"the token is for the member {token.name} in region {token.region}")
+
     if membership.get(name):
         raise Conflict(
             f"{name} is already a member: choose another --name, or see `meridian cluster replace` if it is lost"
         )
-    reservations = [each for each in tokens.values() if each.name == name and each.reserved_until_ms > now_ms]
-    if any(each.key != key and not membership.is_revoked(name, each.not_before) for each in reservations):
+    reservations = [other for other in tokens.values() if other.name == name and other.reserved_until_ms > now_ms]
+    if any(other.key != key and not membership.is_revoked(name, other.not_before) for other in reservations):
         raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another --name")
+
     try:
         member = Member(name, "", request.region, *member_addresses(request.address), promote=token.role == "voter")
     except ValueError as error:
         raise InvalidRequest(str(error)) from error
     if reason := change_refusal(membership.members, membership.with_member(member)):
         raise Conflict(f"{name} cannot join: {reason}")
+
     reserved_until_ms = now_ms + RESERVATION_MS
     expires_ms = token.expires_ms if token.key else max(token.expires_ms, reserved_until_ms)
     not_before = token.not_before or int(valid_from(membership.revoked.get(name, 0)).timestamp())
-    return StoredToken(expires_ms, token.role, name, request.region, key, not_before, reserved_until_ms, token.ca)
+    return replace(
+        token,
+        expires_ms=expires_ms,
+        name=name,
+        region=request.region,
+        key=key,
+        not_before=not_before,
+        reserved_until_ms=reserved_until_ms,
+    )
 
 
 def _public_key(csr: bytes) -> ec.EllipticCurvePublicKey:

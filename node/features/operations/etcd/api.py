@@ -81,6 +81,7 @@ async def readiness(context: MemberContext, request: NoArguments) -> MemberReadi
     membership = await context.this_member.read(get_membership)
     if membership is None or membership.etcd is None:
         return MemberReadiness(context.this_member.member, context.this_member.region)
+
     reply = await context.this_member.leases()
     problem = reply.leases.log_problem if reply.leases else reply.reason
     return MemberReadiness(
@@ -91,16 +92,20 @@ async def readiness(context: MemberContext, request: NoArguments) -> MemberReadi
 @operation("GET", _PATH, Action.INSPECT)
 async def get_migration(services: Services, _: ApiRequest) -> MigrationStatus:
     """Get the progress of the migration to etcd, and query every member. This works without a quorum."""
-    return await _status(services, await services.this_member.read(get_membership))
+    membership = await services.this_member.read(get_membership)
+    return await _status(services, membership)
 
 
 @operation("PUT", _PATH, Action.MANAGE, InvalidRequest, Conflict)
 async def start_migration(services: Services, request: MigrationRequest) -> MigrationStatus:
     """Start or continue a migration to etcd. The cut-over follows by itself once every member has reached etcd."""
+    for endpoint in request.endpoints:
+        _, _, port = endpoint.rpartition(":")
+        if not 0 < int(port) < 2**16:
+            raise InvalidRequest("endpoints: expected ports from 1 to 65535")
+
     configured = services.config.etcd
     log_id = entropy.token_bytes(8).hex()
-    if not all(0 < int(each.rpartition(":")[2]) < 2**16 for each in request.endpoints):
-        raise InvalidRequest("endpoints: expected ports from 1 to 65535")
 
     def change(membership: Membership) -> Membership:
         old = membership.etcd
@@ -112,9 +117,13 @@ async def start_migration(services: Services, request: MigrationRequest) -> Migr
             state = "already runs on" if membership.uses_etcd else "is being migrated to"
             advice = "set etcd.endpoints on the members" if membership.uses_etcd else "abort that migration first"
             raise Conflict(f"the cluster {state} {','.join(old.endpoints)} with the prefix {old.prefix}: {advice}")
-        return _with_target(membership, new if membership.uses_etcd else replace(new, hold=request.hold))
 
-    return await _status(services, await change_membership(services.read, services.metadata, change))
+        if not membership.uses_etcd:
+            new = replace(new, hold=request.hold)
+        return _with_target(membership, new)
+
+    changed = await change_membership(services.read, services.metadata, change)
+    return await _status(services, changed)
 
 
 @operation("DELETE", _PATH, Action.MANAGE, Conflict)
@@ -126,24 +135,35 @@ async def abort_migration(services: Services, _: ApiRequest) -> MigrationStatus:
             raise Conflict("the cut-over has been made, so the migration can no longer be abandoned")
         return _with_target(membership, None)
 
-    return await _status(services, await change_membership(services.read, services.metadata, change))
+    changed = await change_membership(services.read, services.metadata, change)
+    return await _status(services, changed)
 
 
 def _with_target(membership: Membership, target: EtcdTarget | None) -> Membership:
-    return membership if membership.etcd == target else replace(membership, version=membership.version + 1, etcd=target)
+    if membership.etcd == target:
+        return membership
+    return replace(membership, version=membership.version + 1, etcd=target)
 
 
 async def _status(services: Services, membership: Membership | None) -> MigrationStatus:
-    if membership is None or (target := membership.etcd) is None:
+    if membership is None or membership.etcd is None:
         return MigrationStatus("none")
+    target = membership.etcd
+
     members = []
     for reply in await services.cluster.call_all(readiness, NoArguments()):
         if isinstance(reply, UnreachableMember):
             members.append(MemberReadiness(reply.member, reply.region, problem=reply.reason))
-        elif reply.log_id != target.id or reply.uses_etcd < membership.uses_etcd:
+        elif reply.log_id != target.id or (membership.uses_etcd and not reply.uses_etcd):
             members.append(replace(reply, problem=reply.problem or "it is catching up with the log"))
         else:
             members.append(reply)
-    is_held = target.hold and not any(each.problem for each in members)
-    phase: MigrationPhase = "done" if membership.uses_etcd else "held" if is_held else "preparing"
+
+    phase: MigrationPhase
+    if membership.uses_etcd:
+        phase = "done"
+    elif target.hold and not any(member.problem for member in members):
+        phase = "held"
+    else:
+        phase = "preparing"
     return MigrationStatus(phase, target.endpoints, target.root, target.index or None, tuple(members), target.hold)

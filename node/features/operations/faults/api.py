@@ -69,7 +69,8 @@ class FaultList(Schema, frozen=True):
 @operation("GET", "/faults", Action.INSPECT)
 async def list_faults(services: Services, _: ApiRequest) -> FaultList:
     """List the faults that drills have injected, including those of isolated members."""
-    return _fault_list(services, await _call(services, _regions(services), fault_state, NoArguments()))
+    states = await _call(services, _regions(services), fault_state, NoArguments())
+    return _fault_list(services, states)
 
 
 @operation("POST", _PATH, Action.DRILL, NotFound, Conflict, MemberUnreachable)
@@ -85,9 +86,11 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
         raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
     if not services.config.cluster.members:
         raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
+
     before = await _call(services, regions, fault_state, NoArguments())
     if reason := _refusal(services, request, members, before):
         raise Conflict(f"cannot inject a fault into region {region}: {reason}")
+
     actor = services.caller.name
     delay_ms = request.delay_ms if "delay" in request.faults else 0
     fault = Fault(faults=request.faults, seconds=request.seconds, delay_ms=delay_ms, actor=actor, members=members)
@@ -99,6 +102,7 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
             f"{', '.join(missing)} did not confirm the fault, so it was cleared again in region {region}. A member "
             f"that has it but cannot be reached ends it after {request.seconds:g} s."
         )
+
     # Of two concurrent faults or drains in different regions, at least one sees the other when it checks again.
     after = await _call(services, before, fault_state, NoArguments())
     if reason := _other_fault(region, after) or _no_other_region(region, after):
@@ -111,15 +115,17 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
 async def clear_fault(services: Services, request: FaultRegion) -> FaultList:
     """End the faults of a region, if it has any, and list those that remain in the cluster."""
     regions = _regions(services)
-    _members_of(request.region, regions)
-    return _fault_list(services, await _clear(services, request.region, regions))
+    _members_of(request.region, regions)  # Raises NotFound for an unknown region.
+    states = await _clear(services, request.region, regions)
+    return _fault_list(services, states)
 
 
 async def _clear(services: Services, region: str, members: Iterable[str]) -> dict[str, MemberFault]:
     actor = services.caller.name
     replies = await _call(services, members, change_fault, FaultChange(region=region, fault=None, actor=actor))
-    for fault in {describe(region, each.previous) for each in replies.values() if each.previous}:
-        services.audit(AuditType.FAULT_CLEARED, actor, services.address, detail=fault)
+    cleared = {describe(region, reply.previous) for reply in replies.values() if reply.previous}
+    for description in cleared:
+        services.audit(AuditType.FAULT_CLEARED, actor, services.address, detail=description)
     return replies
 
 
@@ -129,11 +135,15 @@ def _refusal(services: Services, request: FaultRequest, members: Sequence[str], 
         return f"its member {missing[0]} is unreachable"
     if reason := _other_fault(request.region, states):
         return reason
-    voters = [each.name for each in membership.voters] if (membership := services.members.membership) else []
+
+    membership = services.members.membership
+    voters = [voter.name for voter in membership.voters] if membership else []
     drains = services.state.read(active_drains)  # A drained member may be stopped at any time.
-    staying = {name for name, each in states.items() if each.up and each.region not in (request.region, *drains)}
+    staying = {name for name, state in states.items() if state.up and state.region not in (request.region, *drains)}
     needed = membership.needed_voters(len(voters)) if membership else 1
-    if {"isolate", "delay"} & {*request.faults} and (remaining := len(staying & {*voters})) < needed:
+    remaining = len(staying.intersection(voters))
+    affects_quorum = "isolate" in request.faults or "delay" in request.faults
+    if affects_quorum and remaining < needed:
         return (
             f"the cluster would lose its quorum, because only {remaining} of {len(voters)} voters are up in other "
             "regions that are not drained"
@@ -142,12 +152,12 @@ def _refusal(services: Services, request: FaultRequest, members: Sequence[str], 
 
 
 def _no_other_region(region: str, states: dict[str, MemberFault]) -> str:
-    has_other = any(each.healthy and each.region != region for each in states.values())
+    has_other = any(state.healthy and state.region != region for state in states.values())
     return "" if has_other else "no other region is healthy and undrained"
 
 
 def _other_fault(region: str, states: dict[str, MemberFault]) -> str:
-    others = [each.region for each in states.values() if each.fault and each.region != region]
+    others = [state.region for state in states.values() if state.fault and state.region != region]
     return f"region {others[0]} has a fault. Clear it, or wait until it expires." if others else ""
 
 
@@ -155,7 +165,7 @@ def _regions(services: Services) -> dict[str, str]:
     """Return the region of each member, or "" if it is not recorded."""
     membership = services.members.membership
     node = services.config.node
-    recorded = {each.name: each.region for each in membership.members} if membership else {}
+    recorded = {member.name: member.region for member in membership.members} if membership else {}
     return dict.fromkeys(services.cluster.others, "") | recorded | {node.name: node.region}
 
 
@@ -169,14 +179,14 @@ async def _call(
     services: Services, members: Iterable[str], call: PeerCall[Services, Q, MemberFault], request: Q
 ) -> dict[str, MemberFault]:
     """Call members concurrently, and return the replies of those that responded."""
-    own = services.config.node.name
-    replies = await asyncio.gather(
-        *(
-            call.handler(services, request) if name == own else services.cluster.call(name, call, request)
-            for name in members
-        )
-    )
-    return {each.member: each for each in replies if not isinstance(each, UnreachableMember)}
+
+    async def call_member(name: str) -> MemberFault | UnreachableMember:
+        if name == services.config.node.name:
+            return await call.handler(services, request)
+        return await services.cluster.call(name, call, request)
+
+    replies = await asyncio.gather(*map(call_member, members))
+    return {reply.member: reply for reply in replies if not isinstance(reply, UnreachableMember)}
 
 
 def _fault_list(services: Services, states: dict[str, MemberFault]) -> FaultList:
@@ -184,12 +194,13 @@ def _fault_list(services: Services, states: dict[str, MemberFault]) -> FaultList
         ActiveFault(
             member=name,
             region=state.region,
-            faults=fault.faults,
-            delay_ms=fault.delay_ms,
+            faults=state.fault.faults,
+            delay_ms=state.fault.delay_ms,
             remaining_seconds=state.remaining_seconds,
-            actor=fault.actor,
+            actor=state.fault.actor,
         )
         for name, state in sorted(states.items())
-        if (fault := state.fault)
+        if state.fault
     )
-    return FaultList(faults=faults, unreachable=tuple(sorted(_regions(services).keys() - states.keys())))
+    unreachable = _regions(services).keys() - states.keys()
+    return FaultList(faults=faults, unreachable=tuple(sorted(unreachable)))

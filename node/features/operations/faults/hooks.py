@@ -29,18 +29,20 @@ def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         if scope["path"].startswith(FAULTS_PATH):
             return await app(scope, receive, send)
+
         connection = scope[PEER_CONNECTION]
-        loop = asyncio.get_running_loop()
         member = member_name(connection.certificate)
         while (delay := link_delay(member)) == CUT:
             if _PROBE_HEADER in scope["headers"]:
-                return await PlainTextResponse("", 503, {"meridian-fault": ISOLATED})(scope, receive, send)
+                response = PlainTextResponse("", 503, {"meridian-fault": ISOLATED})
+                return await response(scope, receive, send)
             await asyncio.sleep(POLL_SECONDS)
             if connection.transport.is_closing():
                 return None
         if delay:
             await asyncio.sleep(delay)
 
+        loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
         def abort_if_cut() -> None:

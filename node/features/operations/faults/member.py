@@ -67,7 +67,11 @@ async def change_fault(services: Services, change: FaultChange) -> MemberFault:
     if change.region == config.node.region and (change.fault or file.read()):
         _record_expiry(config)
         with file.locked() as previous:
-            file.write(change.fault and replace(change.fault, deadline=clock.boottime() + change.fault.seconds))
+            if change.fault:
+                file.write(replace(change.fault, deadline=clock.boottime() + change.fault.seconds))
+            else:
+                file.write(None)
+
         if change.fault:
             log.warning("fault_injected", extra={"actor": change.actor, "fault": describe(change.region, change.fault)})
         elif previous:
@@ -78,7 +82,7 @@ async def change_fault(services: Services, change: FaultChange) -> MemberFault:
 
 def describe(region: str, fault: Fault) -> str:
     """Describe a fault for the audit log and the node's log."""
-    names = [f"delay of {fault.delay_ms} ms" if each == "delay" else each for each in fault.faults]
+    names = [f"delay of {fault.delay_ms} ms" if name == "delay" else name for name in fault.faults]
     return f"region {region}: {', '.join(names)} for {fault.seconds:g} s"
 
 
@@ -95,6 +99,7 @@ def _record_expiry(config: Config) -> None:
         if fault is None or clock.boottime() < fault.deadline:
             return
         file.write(None)
+
     description = describe(config.node.region, fault)
     log.info("fault_expired", extra={"actor": fault.actor, "fault": description})
     if config.audit.enabled:

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -105,16 +105,19 @@ async def list_regions(services: Services, _: ApiRequest) -> RegionList:
     """List the regions, with the address and the health of each member. This works without a quorum."""
     reports = await _query_members(services)
     drains = services.state.read(active_drains)
-    members = [
-        (each.region, RegionMember(each.member, _url(services, each, reports[0]), not each.reason, each.reason))
-        for each in sorted(reports, key=lambda each: each.member)
+    own_report = reports[0]
+
+    members_by_region: dict[str, list[RegionMember]] = {region: [] for region in drains}
+    for report in sorted(reports, key=lambda report: report.member):
+        url = _url(services, report, own_report)
+        member = RegionMember(report.member, url, healthy=not report.reason, reason=report.reason)
+        members_by_region.setdefault(report.region, []).append(member)
+
+    regions = [
+        RegionStatus(region, drained=region in drains, members=tuple(members_by_region[region]))
+        for region in sorted(members_by_region)
     ]
-    return RegionList(
-        tuple(
-            RegionStatus(name, name in drains, tuple(member for region, member in members if region == name))
-            for name in sorted({*drains, *(each.region for each in reports)})
-        )
-    )
+    return RegionList(tuple(regions))
 
 
 @operation("POST", _PATH, Action.MANAGE, NotFound, Conflict)
@@ -125,16 +128,20 @@ async def drain_region(services: Services, request: DrainRequest) -> DrainStatus
     """
     if not services.config.cluster.members:
         raise Conflict(f"cannot drain {request.region}: this node is standalone, so there is no other region")
+
     is_new = request.region not in await services.read(active_drains)
     for _ in range(MAX_ATTEMPTS):
         reports = await _query_members(services)
         command = await services.read(partial(_drain_command, request, reports))
-        if (await services.proposer.propose(command)).status is ResultStatus.DONE:
-            # A drill's fault is not in the log, so one may have begun since the members were queried.
-            if is_new and all(each.reason or each.region == request.region for each in await _query_members(services)):
-                await undrain_region.handler(services, request)
-                raise Conflict(f"the drain of {request.region} was ended again, because no other region is healthy")
-            return await get_drain.handler(services, request)
+        result = await services.proposer.propose(command)
+        if result.status is not ResultStatus.DONE:
+            continue
+
+        # A drill's fault is not in the log, so one may have begun since the members were queried.
+        if is_new and not await _is_another_region_healthy(services, request.region):
+            await undrain_region.handler(services, request)
+            raise Conflict(f"the drain of {request.region} was ended again, because no other region is healthy")
+        return await get_drain.handler(services, request)
     raise Conflict("other clients keep draining regions; nothing was changed, so retry later")
 
 
@@ -142,33 +149,43 @@ async def drain_region(services: Services, request: DrainRequest) -> DrainStatus
 async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     """Get the progress of a region's drain, and whether it is safe to stop the region. This works without a quorum."""
     region = request.region
-    leader = None
     # The members are queried before the state is read, so that it includes the blobs of every finished upload.
     reports, stores = await asyncio.gather(_query_members(services, region), survey(services.cluster))
+    leader = None
     with suppress(LogUnavailable):
         await services.metadata.sync()
         leader = (await services.metadata.status()).leader
+
     drains = services.state.read(active_drains)
     membership = services.members.membership
     if region not in drains or membership is None:
-        return _not_drained(region, {each.region for each in reports})
+        return _not_drained(region, {report.region for report in reports})
+
     layout = await services.this_member.read(partial(read_layout, services.config, stores))
-    blobs, size_bytes, stuck_blob = await _dependent_blobs(services.this_member.read, layout, region)
+    dependent = await _dependent_blobs(services.this_member.read, layout, region)
     progress = DrainProgress(
         region=region,
         drained=drains,
         drained_seconds=clock.age_ms(drains[region].since_ms) / 1000,
         members=reports,
-        voters=[each.name for each in membership.voters],
+        voters=[voter.name for voter in membership.voters],
         needed_voters=membership.needed_voters(len(membership.voters)),
         leader=leader,
-        blobs=blobs,
-        stuck_blob=stuck_blob,
+        blobs=dependent.blobs,
+        stuck_blob=dependent.stuck_blob,
     )
+
     waiting_for = tuple(progress.waiting_for())
-    uploads = sum(each.uploads for each in reports)
-    ends_by_itself = drains[region].until_ms is not None
-    return DrainStatus(region, True, not waiting_for, waiting_for, blobs, size_bytes, uploads, ends_by_itself)
+    return DrainStatus(
+        region,
+        drained=True,
+        safe_to_stop=not waiting_for,
+        waiting_for=waiting_for,
+        remaining_blobs=dependent.blobs,
+        remaining_bytes=dependent.size_bytes,
+        active_uploads=sum(report.uploads for report in reports),
+        ends_by_itself=drains[region].until_ms is not None,
+    )
 
 
 @operation("DELETE", _PATH, Action.MANAGE, NotFound)
@@ -180,7 +197,12 @@ async def undrain_region(services: Services, request: RegionRequest) -> DrainSta
         await services.proposer.propose(WriteResources((ResourceWrite(DRAIN_KIND, region, None),), {}))
         return _not_drained(region, [region])
     members = membership.members if membership else ()
-    return _not_drained(region, {*services.cluster.regions, *(each.region for each in members)})
+    return _not_drained(region, {*services.cluster.regions, *(member.region for member in members)})
+
+
+async def _is_another_region_healthy(services: Services, region: str) -> bool:
+    reports = await _query_members(services)
+    return any(report.region != region and not report.reason for report in reports)
 
 
 def _not_drained(region: str, known: Collection[str]) -> DrainStatus:
@@ -196,13 +218,15 @@ def _require_region(region: str, known: Collection[str]) -> None:
 def _drain_command(request: DrainRequest, reports: list[MemberHealth], txn: ReadTxn) -> WriteResources:
     """Return the command that drains the region, unless another drain begins or ends first."""
     membership = get_membership(txn)
-    now_ms = clock.cluster_ms()
     if membership is None:
         raise Conflict("cannot drain a region: this node is standalone, or has not joined its cluster yet")
-    _require_region(request.region, {each.region for each in reports})
-    wanted = Drain(membership.cluster_id, now_ms, now_ms + int(request.seconds * 1000) if request.seconds else None)
-    spec = msgspec.json.encode(next_drain(request.region, wanted, active_drains(txn), reports))
-    write = ResourceWrite(DRAIN_KIND, request.region, spec)
+    _require_region(request.region, {report.region for report in reports})
+
+    now_ms = clock.cluster_ms()
+    until_ms = now_ms + int(request.seconds * 1000) if request.seconds else None
+    wanted = Drain(membership.cluster_id, now_ms, until_ms)
+    drain = next_drain(request.region, wanted, active_drains(txn), reports)
+    write = ResourceWrite(DRAIN_KIND, request.region, msgspec.json.encode(drain))
     return WriteResources((write,), {DRAIN_KIND: txn.kind_mod_index(DRAIN_KIND)})
 
 
@@ -210,39 +234,63 @@ async def _query_members(services: Services, drained_region: str = "") -> list[M
     """Return a report for every member, starting with this one."""
     request = HealthRequest(drained_region)
     membership = services.members.membership
-    regions = {each.name: each.region for each in membership.members} if membership else {}
+    regions = {member.name: member.region for member in membership.members} if membership else {}
     own, others = await asyncio.gather(
         member_health.handler(services, request), services.cluster.call_others(member_health, request)
     )
-    return [
-        MemberHealth(each.member, regions.get(each.member, each.region), reason=f"unreachable: {each.reason}")
-        if isinstance(each, UnreachableMember)
-        else each
-        for each in (own, *others)
-    ]
+
+    reports = [own]
+    for reply in others:
+        if isinstance(reply, UnreachableMember):
+            region = regions.get(reply.member, reply.region)
+            reports.append(MemberHealth(reply.member, region, reason=f"unreachable: {reply.reason}"))
+        else:
+            reports.append(reply)
+    return reports
 
 
 def _url(services: Services, report: MemberHealth, own: MemberHealth) -> str:
     host, port = split_address(report.address or own.address)
-    if not report.address or ((ip := parse_ip(host)) and ip.is_unspecified):
-        recorded = membership.get(report.member) if (membership := services.members.membership) else None
-        address = services.members.get(report.member) or (recorded and recorded.peer_address)
-        host = split_address(address)[0] if address else socket.gethostname()
-    return f"{report.scheme or own.scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+    ip = parse_ip(host)
+    if not report.address or (ip and ip.is_unspecified):
+        host = _peer_host(services, report.member)
+    if ":" in host:
+        host = f"[{host}]"
+    return f"{report.scheme or own.scheme}://{host}:{port}"
 
 
-async def _dependent_blobs(read: BackgroundReader, layout: Layout, region: str) -> tuple[int, int, str]:
-    """Return the number and the size of the blobs that depend on a region, and one that cannot be copied out."""
+def _peer_host(services: Services, member: str) -> str:
+    """Return the host of a member's peer address, or this machine's name if it has none."""
+    membership = services.members.membership
+    recorded = membership.get(member) if membership else None
+    address = services.members.get(member) or (recorded and recorded.peer_address)
+    if not address:
+        return socket.gethostname()
+    host, _ = split_address(address)
+    return host
+
+
+class _DependentBlobs(NamedTuple):
+    """The number and the size of the blobs that depend on a region, and one that cannot be copied out, if any."""
+
+    blobs: int
+    size_bytes: int
+    stuck_blob: str = ""
+
+
+async def _dependent_blobs(read: BackgroundReader, layout: Layout, region: str) -> _DependentBlobs:
     blobs = 0
     size_bytes = 0
     sample = list[int]()
     async for group in scan(read):
         if region in layout.drained_sources(group.stores):
-            blobs = blobs + group.blobs
-            size_bytes = size_bytes + group.size_bytes
-            sample += group.ids[: MAX_DIGESTS - len(sample)] if len(sample) < MAX_DIGESTS else []
+            blobs += group.blobs
+            size_bytes += group.size_bytes
+            if len(sample) < MAX_DIGESTS:
+                sample += group.ids[: MAX_DIGESTS - len(sample)]
+
     for blob in await read(partial(load_blobs, ids=sample)):
         targets = (holder for holder, _ in layout.targets(blob) if holder.region not in layout.drained)
         if layout.drained_sources(blob.stores) and not any(targets):
-            return blobs, size_bytes, f"{blob.repositories[0]}@{blob.digest}"
-    return blobs, size_bytes, ""
+            return _DependentBlobs(blobs, size_bytes, stuck_blob=f"{blob.repositories[0]}@{blob.digest}")
+    return _DependentBlobs(blobs, size_bytes)

@@ -76,7 +76,8 @@ async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Seq
     tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
     try:
         for response in asyncio.as_completed(tasks):
-            if isinstance(reply := await response, MemberHealth) and reply.caught_up:
+            reply = await response
+            if isinstance(reply, MemberHealth) and reply.caught_up:
                 with suppress(LogUnavailable):
                     return await metadata.move_leader(reply.member)
     finally:
@@ -89,7 +90,7 @@ def _successors(txn: ReadTxn) -> list[str]:
     membership = get_membership(txn)
     drains = active_drains(txn)
     voters = membership.voters if membership and drains else ()
-    return [each.name for each in voters if each.region not in drains and not each.leaving]
+    return [voter.name for voter in voters if voter.region not in drains and not voter.leaving]
 
 
 def _delete_ended(txn: ReadTxn) -> WriteResources | None:

@@ -23,14 +23,18 @@ def next_drain(region: str, wanted: Drain, drains: Mapping[str, Drain], members:
         if wanted.until_ms is not None:
             raise Conflict(f"region {region} is already drained without a time limit: undrain it first")
         return current
-    if all(each.reason or each.region in (region, *drains) for each in members):
+
+    remaining = [report for report in members if report.region != region and report.region not in drains]
+    if all(report.reason for report in remaining):
         raise Conflict(
             f"cannot drain {region}: no other region is healthy, so clients would have nowhere to go. "
             "See `meridian region list`"
         )
+
     if current is None:
         return wanted
-    return Drain(current.cluster_id, current.since_ms, wanted.until_ms and max(wanted.until_ms, current.until_ms or 0))
+    until_ms = None if wanted.until_ms is None else max(wanted.until_ms, current.until_ms or 0)
+    return Drain(current.cluster_id, current.since_ms, until_ms)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,18 +60,21 @@ class DrainProgress:
 
     def waiting_for(self) -> Iterator[str]:
         """Yield a phrase for each condition that must still be met before the region can be stopped."""
-        own = [each for each in self.members if each.region == self.region]
+        own = [report for report in self.members if report.region == self.region]
         if self.leader is None:
             yield "a leader: the cluster has no quorum, or is holding an election"
-        elif any(each.member == self.leader for each in own):
+        elif any(report.member == self.leader for report in own):
             yield f"the leadership to move away from {self.leader}"
-        others = (each for each in self.members if each.region not in self.drained)
-        up = sum(each.caught_up and each.member in self.voters for each in others)
-        if up < (needed := self.needed_voters):
+
+        others = (report for report in self.members if report.region not in self.drained)
+        up = sum(report.caught_up and report.member in self.voters for report in others)
+        needed = self.needed_voters
+        if up < needed:
             yield (
                 f"a quorum without {self.region}: it takes {needed} running voters in regions that are not drained, "
                 f"and the cluster has {up}. Start or promote a member, or undrain another region"
             )
+
         if self.stuck_blob:
             yield (
                 f"a member that may store {self.stuck_blob}: the other members are unreachable or drained, or "
@@ -75,11 +82,18 @@ class DrainProgress:
             )
         if self.blobs:
             yield f"{_count(self.blobs, 'blob')} to be copied to another region"
-        if uploads := sum(each.uploads for each in own):
+
+        if uploads := sum(report.uploads for report in own):
             yield f"{_count(uploads, 'upload')} to finish"
-        yield from (f"a response from {each.member}, which may still have clients" for each in own if not each.address)
-        yield from (f"{each.member} to fail /healthz" for each in own if not each.reason)
-        if min([self.drained_seconds, *(each.idle_seconds for each in own if each.address)]) < QUIET_SECONDS:
+        for report in own:
+            if not report.address:
+                yield f"a response from {report.member}, which may still have clients"
+        for report in own:
+            if not report.reason:
+                yield f"{report.member} to fail /healthz"
+
+        idle_seconds = [report.idle_seconds for report in own if report.address]
+        if min([self.drained_seconds, *idle_seconds]) < QUIET_SECONDS:
             yield f"{QUIET_SECONDS:g} s without a client request"
 
 

@@ -50,12 +50,14 @@ async def member_health(services: Services, request: HealthRequest) -> MemberHea
     """Return the member's report."""
     config = services.config
     caught_up = False
-    uploads = 0
-    idle_seconds = 0.0
     with suppress(LogUnavailable):
         caught_up = (await services.metadata.status()).caught_up
+
+    uploads = 0
+    idle_seconds = 0.0
     if request.drained_region == config.node.region:
         uploads, idle_seconds = await asyncio.to_thread(read_activity, config.data / "uploads", services.activity_file)
+
     return MemberHealth(
         member=config.node.name,
         region=config.node.region,
@@ -79,6 +81,7 @@ def read_activity(uploads: Path, activity_file: Path | None) -> tuple[int, float
     if activity_file:
         with suppress(FileNotFoundError):
             served_seconds = idle_seconds(activity_file.stat().st_mtime)
+
     idle = {upload: idle_seconds(last_modified(upload)) for upload in uploads.glob("*")}
     # A finished upload keeps its directory for a while, but has no data file.
     active = sum(seconds < ABANDONED_SECONDS and (upload / "data").exists() for upload, seconds in idle.items())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -22,7 +22,19 @@ from node.features.registries.distribution.session import RemoteError
 MAX_CONSECUTIVE_OUTAGES = 32  # After this many transient failures without a success, the run stops.
 
 Phase = Literal["listing", "copying", "verifying"]
-_Item = tuple[RepositoryName, Reference | None]
+
+
+class _Name(NamedTuple):
+    """The name of an image, or without a reference that of a repository."""
+
+    repository: RepositoryName
+    reference: Reference | None = None
+
+    def __str__(self) -> str:
+        if self.reference is None:
+            return str(self.repository)
+        separator = "@" if isinstance(self.reference, Digest) else ":"
+        return f"{self.repository}{separator}{self.reference}"
 
 
 class CopyFailure(msgspec.Struct, frozen=True, order=True):
@@ -86,10 +98,10 @@ class BulkCopy:
         self._prefix = prefix
         self._tag_globs = tags
         self._workers = workers
-        self._images: list[_Item] = []
-        self._tags: dict[_Item, TagCopy] = {}  # These and the following items have the names of the target.
+        self._images: list[_Name] = []
+        self._tags: dict[_Name, TagCopy] = {}  # This attribute and the next two have the names of the target.
         self._manifests: set[tuple[RepositoryName, Digest]] = set()
-        self._verified: dict[_Item, Digest] = {}
+        self._verified: dict[_Name, Digest] = {}
         self._failures: list[CopyFailure] = []
         self._outages = 0
         self._empty: list[str] = []
@@ -97,52 +109,64 @@ class BulkCopy:
 
     async def run(self, repositories: Collection[RepositoryName], required: Collection[RepositoryName]) -> CopyReport:
         """Copy and verify the repositories. Those in `required` must have tags. A failure does not stop the others."""
-        await self._run_phase("listing", [(each, None) for each in repositories], partial(self._list, required))
-        # Most cosign tags arrive with their images, so they come last.
-        self._images.sort(key=lambda item: (str(item[1]).startswith("sha256-"), str(item[1]), item[0]))
+        names = [_Name(repository) for repository in repositories]
+        await self._run_phase("listing", names, partial(self._list, required))
+
+        self._images.sort(key=_copy_order)
         await self._run_phase("copying", self._images, self._copy)
+
         if not self.copier.dry_run:
-            tags = {item: each.digest for item, each in self._tags.items() if each.action != "kept"}
-            untagged = self._manifests - {(item[0], digest) for item, digest in tags.items()}
-            expected = tags | {item: item[1] for item in untagged}
-            targets = {(repository, None) for repository, _ in tags}
-            await self._run_phase("verifying", [*expected, *targets], partial(self._verify, expected))
-        return self._report(len({repository for repository, _ in self._images}))
+            await self._verify_all()
+        return self._report()
+
+    async def _verify_all(self) -> None:
+        """Verify each tag and each manifest without a tag, and then read the times that the target has recorded."""
+        tags = {name: result.digest for name, result in self._tags.items() if result.action != "kept"}
+        tagged = {(name.repository, digest) for name, digest in tags.items()}
+        untagged = {_Name(repository, digest): digest for repository, digest in self._manifests - tagged}
+        expected = tags | untagged
+        repositories = {_Name(name.repository) for name in tags}
+        await self._run_phase("verifying", [*expected, *repositories], partial(self._verify, expected))
 
     async def _run_phase(
-        self, phase: Phase, items: Collection[_Item], handle: Callable[[_Item], Awaitable[None]]
+        self, phase: Phase, names: Collection[_Name], handle: Callable[[_Name], Awaitable[None]]
     ) -> None:
-        pending = iter(items)
-        self.progress[phase] = (0, len(items))
+        pending = iter(names)
+        self.progress[phase] = (0, len(names))
 
         async def work() -> None:
-            while self._outages < MAX_CONSECUTIVE_OUTAGES and (item := next(pending, None)):
+            while self._outages < MAX_CONSECUTIVE_OUTAGES and (name := next(pending, None)):
                 try:
-                    await handle(item)
+                    await handle(name)
                     self._outages = 0
                 except CopyError as error:
-                    self._outages += error.is_transient
-                    self._failures.append(CopyFailure(_format(item), phase, str(error), error.status))
-                self.progress[phase] = self.progress[phase][0] + 1, len(items)
+                    if error.is_transient:
+                        self._outages += 1
+                    self._failures.append(CopyFailure(str(name), phase, str(error), error.status))
+
+                done, total = self.progress[phase]
+                self.progress[phase] = (done + 1, total)
 
         await run_all(work() for _ in range(self._workers))
 
-    async def _list(self, required: Collection[RepositoryName], item: _Item) -> None:
-        source = self.copier.source
-        repository = item[0]
-        references: list[Reference] = [*await self.copier.source_tags(repository)]
-        references += source.untagged(repository) if isinstance(source, LayoutReader) else []
+    async def _list(self, required: Collection[RepositoryName], name: _Name) -> None:
+        repository = name.repository
+        references: list[Reference] = list(await self.copier.source_tags(repository))
+        if isinstance(self.copier.source, LayoutReader):
+            references += self.copier.source.untagged(repository)
+
         if not references and repository in required:
             raise CopyError("source", RemoteError("has no such repository, or no tags in it", 404))
         if not references:
             self._empty.append(repository.value)
+
         if self._tag_globs:
             references = [
                 tag for tag in references if isinstance(tag, Tag) and globs.matches(self._tag_globs, tag.value)
             ]
         if references:
             await self._dating.load(repository, self._target_of(repository))
-        self._images += [(repository, reference) for reference in references]
+        self._images += [_Name(repository, reference) for reference in references]
 
     def _target_of(self, repository: RepositoryName) -> RepositoryName:
         try:
@@ -150,16 +174,20 @@ class BulkCopy:
         except InvalidName as error:
             raise CopyError("target", RemoteError(f"would get an {error}")) from None
 
-    async def _copy(self, item: _Item) -> None:
-        repository, reference = item
+    async def _copy(self, name: _Name) -> None:
+        repository, reference = name
         assert reference
         target = self._target_of(repository)
-        if (target, reference) not in self._tags:
-            image = await self._copy_image(repository, reference, target)
-            self._manifests.update((target, digest) for digest in image.manifests)
-            for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
-                if result.action != "unchanged" or (target, tag) not in self._tags:
-                    self._tags[target, tag] = result
+
+        if _Name(target, reference) in self._tags:
+            return
+
+        image = await self._copy_image(repository, reference, target)
+        self._manifests.update((target, digest) for digest in image.manifests)
+        for tag, result in image.tags.items():  # Images that share a digest also share their cosign tags.
+            tag_name = _Name(target, tag)
+            if result.action != "unchanged" or tag_name not in self._tags:
+                self._tags[tag_name] = result
 
     async def _copy_image(self, source: RepositoryName, reference: Reference, target: RepositoryName) -> ImageCopy:
         if isinstance(reference, Digest):
@@ -174,41 +202,44 @@ class BulkCopy:
         await self._dating.finish(image, reference)
         return image
 
-    async def _verify(self, expected: dict[_Item, Digest], item: _Item) -> None:
-        repository, reference = item
+    async def _verify(self, expected: dict[_Name, Digest], name: _Name) -> None:
+        repository, reference = name
         if reference is None:
             await self._dating.read_target(repository)
             return
-        found = await self.copier.call("target", partial(self.copier.target.resolve, repository, reference))
-        if found != expected[item]:
-            raise CopyError("target", RemoteError(f"has {found or 'nothing'} instead of {expected[item]}"))
-        self._verified[item] = found
 
-    def _report(self, repositories: int) -> CopyReport:
-        actions = Counter(str(each.action) for each in self._tags.values())
+        found = await self.copier.call("target", partial(self.copier.target.resolve, repository, reference))
+        if found != expected[name]:
+            raise CopyError("target", RemoteError(f"has {found or 'nothing'} instead of {expected[name]}"))
+        self._verified[name] = found
+
+    def _report(self) -> CopyReport:
+        undated = [_Name(repository, tag) for repository, tag in self._dating.undated_tags()]
+        actions = Counter(str(result.action) for result in self._tags.values())
         totals = self.copier.totals
         return CopyReport(
             dry_run=self.copier.dry_run,
-            repositories=repositories,
+            repositories=len({image.repository for image in self._images}),
             tags={action: actions[action] for action in ("created", "moved", "unchanged", "kept")},
             manifests=len(self._manifests),
             copied_blobs=totals.blobs,
             mounted_blobs=totals.mounted_blobs,
             copied_bytes=totals.bytes,
             verified_tags=sum(isinstance(reference, Tag) for _, reference in self._verified),
-            verified_manifests=len({(item[0], digest) for item, digest in self._verified.items()}),
+            verified_manifests=len({(name.repository, digest) for name, digest in self._verified.items()}),
             not_attempted=sum(total - done for done, total in self.progress.values()),
             differences=sorted(
-                TagDifference(_format(item), each.action, str(each.previous), str(each.digest))
-                for item, each in self._tags.items()
-                if each.action in ("moved", "kept")
+                TagDifference(str(name), result.action, str(result.previous), str(result.digest))
+                for name, result in self._tags.items()
+                if result.action in ("moved", "kept")
             ),
             failures=sorted(self._failures),
-            undated_tags=sorted(_format(item) for item in self._dating.undated_tags() if item in self._tags),
+            undated_tags=sorted(str(name) for name in undated if name in self._tags),
             empty_repositories=sorted(self._empty),
         )
 
 
-def _format(item: _Item) -> str:
-    repository, reference = item
-    return f"{repository}{'@' if isinstance(reference, Digest) else ':'}{reference}" if reference else str(repository)
+def _copy_order(image: _Name) -> tuple[bool, str, RepositoryName]:
+    """Sort cosign tags last, because most of them arrive with their images."""
+    reference = str(image.reference)
+    return reference.startswith("sha256-"), reference, image.repository

@@ -72,11 +72,12 @@ class RegistryClient:
 
     async def ping(self) -> None:
         """Check that the registry responds, and that it accepts the credentials."""
+        spec = self.session.spec
+        has_login = spec.username or spec.token or spec.ecr_region
+        # Many registries serve public images, but refuse this request without a login.
+        accepted = (200,) if has_login else (200, 401)
         async with self.session.request("GET", "/v2/") as response:
-            spec = self.session.spec  # Many registries serve public images, but refuse this request without a login.
-            await self.session.require(
-                response, 200, *([] if spec.username or spec.token or spec.ecr_region else [401])
-            )
+            await self.session.require(response, *accepted)
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
         """Return the digest of a manifest, or None if it does not exist. Rate limits rarely count this HEAD request."""
@@ -98,13 +99,17 @@ class RegistryClient:
             if response.status == 404:
                 return None
             content = await self.session.read(response, MAX_MANIFEST_BYTES)
+
         declared = response.headers.get("Docker-Content-Digest")
         content_type = response.headers.get("Content-Type")
+        expected = reference if isinstance(reference, Digest) else None
         try:
             parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
-            expected = reference if isinstance(reference, Digest) else Digest.parse(declared) if declared else None
+            if expected is None and declared:
+                expected = Digest.parse(declared)
         except (InvalidManifest, InvalidName) as error:
             raise RemoteError(f"sent an invalid manifest: {error}"[:400]) from None
+
         algorithm = expected.algorithm if expected else "sha256"
         digest = Digest(algorithm, hashlib.new(algorithm, content).hexdigest())
         if expected not in (None, digest):
@@ -182,15 +187,18 @@ class RegistryClient:
         offset = 0
         for remaining in reversed(range(MAX_RESUMPTIONS + 1)):
             start = offset
-            headers = {"Range": f"bytes={offset}-"} if sizes else {}
+            is_resuming = bool(sizes)
+            headers = {"Range": f"bytes={offset}-"} if is_resuming else {}
+            accepted = (200, 206) if is_resuming else (200,)
             response = None
             try:
                 async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
-                    await self.session.require(response, 200, *([206] if sizes else []))
+                    await self.session.require(response, *accepted)
                     if not response.headers.get("Content-Range", "bytes 0-").startswith(f"bytes {offset}-"):
                         reason = f"broke off the download of {digest}, and did not resume it"
                         raise RemoteError(reason, is_transient=True)  # noqa: TRY301
-                    if not sizes:
+
+                    if not is_resuming:
                         sizes.append(response.content_length)
                         yield b""
                     async for chunk in response.content.iter_any():

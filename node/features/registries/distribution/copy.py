@@ -25,7 +25,8 @@ from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.distribution.session import RemoteError
 
 MAX_DEPTH = 16  # Of indexes within indexes, and of referrers of referrers.
-MAX_MANIFESTS, MAX_MANIFESTS_BYTES = 10_000, 64 * 1024 * 1024  # Of one image with its descendants and referrers.
+MAX_MANIFESTS = 10_000  # Of one image with its descendants and referrers.
+MAX_MANIFESTS_BYTES = 64 * 1024 * 1024  # The total size of those manifests.
 BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 120.0
 
@@ -111,6 +112,13 @@ class TagCopy(NamedTuple):
     action: Literal["created", "moved", "unchanged", "kept"]
 
 
+class _Attachment(NamedTuple):
+    """A referrer, or the manifest of a cosign tag."""
+
+    digest: Digest
+    tag: Tag | None = None
+
+
 @dataclass
 class ImageCopy:
     """The result of one copy. `manifests` and `tags` include the image's descendants, referrers and cosign tags."""
@@ -185,7 +193,7 @@ class ImageCopier:
         digest = reference if isinstance(reference, Digest) else await self._resolve(image, reference)
         if digest is None:
             raise CopyError("source", RemoteError(f"has no tag {reference}", 404))
-        await self._copy_image(image, digest, tags, 0, choose_time)
+        await self._copy_image(image, digest, tags, depth=0, choose_time=choose_time)
         return image
 
     async def source_tags(self, repository: RepositoryName) -> frozenset[Tag]:
@@ -221,16 +229,23 @@ class ImageCopier:
     ) -> None:
         planned = await run_all(self._plan_tag(image, tag, digest) for tag in tags)
         image.tags.update(zip(tags, planned, strict=True))
-        if tags and all(each.action == "kept" for each in planned):
+        if tags and all(plan.action == "kept" for plan in planned):
             return
+
         changed = [tag for tag in tags if image.tags[tag].action in ("created", "moved")]
         attachments = await self._attachments(image, digest)
         # Setting a tag stores the manifest too. A manifest with referrers is stored earlier, because they may need it.
-        subjects = await self._copy_tree(image, digest, depth, store=bool(attachments or not changed))
-        for found in await run_all(self._attachments(image, each) for each in subjects if each != digest):
+        visited = await self._copy_tree(image, digest, depth, store=bool(attachments or not changed))
+
+        descendants = [subject for subject in visited if subject != digest]
+        for found in await run_all(self._attachments(image, subject) for subject in descendants):
             attachments += found
-        await run_all(self._copy_attachment(image, *each, depth + 1) for each in attachments if subjects)
-        for tag in () if self.dry_run else changed:
+        if visited:  # Otherwise, the first visit of this manifest copies its attachments.
+            await run_all(self._copy_attachment(image, attachment, depth + 1) for attachment in attachments)
+
+        if self.dry_run:
+            return
+        for tag in changed:
             time_ms = await choose_time(image, tag) if choose_time else None
             put = partial(self.target.put_manifest, image.target, image.manifests[digest], tag)
             await self.call("target", partial(put, replace=not self.keep_tags, time_ms=time_ms))
@@ -238,23 +253,30 @@ class ImageCopier:
     async def _plan_tag(self, image: ImageCopy, tag: Tag, digest: Digest) -> TagCopy:
         # An admission policy refuses reads of a manifest with 403. If access is denied, the push fails as well.
         previous = await self.call("target", partial(self.target.resolve, image.target, tag), ignore=403)
-        if previous in (None, digest):
-            return TagCopy(digest, previous, "unchanged" if previous else "created")
+        if previous is None:
+            return TagCopy(digest, previous, "created")
+        if previous == digest:
+            return TagCopy(digest, previous, "unchanged")
         return TagCopy(digest, previous, "kept" if self.keep_tags else "moved")
 
-    async def _attachments(self, image: ImageCopy, subject: Digest) -> list[tuple[Digest, Tag | None]]:
+    async def _attachments(self, image: ImageCopy, subject: Digest) -> list[_Attachment]:
         """Return the referrers of a manifest, and the manifests and names of its cosign tags."""
         tags = await self.source_tags(image.source)
         fallback = referrers_tag(subject)
         # A 404 for one subject says nothing about the others, so the source is asked about each of them.
-        referrers = await self.call("source", partial(self.source.referrers, image.source, subject))
+        referrers = await self.call("source", partial(self.source.referrers, image.source, subject)) or []
         if fallback in tags and (index := await self._read(image, fallback)):
-            referrers = [*(referrers or ()), *index.parsed.facts.manifests]
-        cosign_tags = [tag for suffix in COSIGN_SUFFIXES if (tag := Tag(f"{fallback}{suffix}")) in tags]
-        tagged = [(digest, tag) for tag in cosign_tags if (digest := await self._resolve(image, tag))]
-        return [*((each, None) for each in dict.fromkeys(referrers or ())), *tagged]
+            referrers = [*referrers, *index.parsed.facts.manifests]
+        attachments = [_Attachment(referrer) for referrer in dict.fromkeys(referrers)]
 
-    async def _copy_attachment(self, image: ImageCopy, digest: Digest, tag: Tag | None, depth: int) -> None:
+        for suffix in COSIGN_SUFFIXES:
+            tag = Tag(f"{fallback}{suffix}")
+            if tag in tags and (digest := await self._resolve(image, tag)):
+                attachments.append(_Attachment(digest, tag))
+        return attachments
+
+    async def _copy_attachment(self, image: ImageCopy, attachment: _Attachment, depth: int) -> None:
+        digest, tag = attachment
         if tag or await self._resolve(image, digest):  # A fallback tag can list referrers that have been deleted.
             await self._copy_image(image, digest, [tag] if tag else [], depth)
 
@@ -262,27 +284,48 @@ class ImageCopier:
         """Copy a manifest and its descendants, and return those that this copy has not visited before."""
         if depth > MAX_DEPTH:
             raise CopyError("source", RemoteError(f"has indexes or referrers that are nested over {MAX_DEPTH} deep"))
+
         visited = []
         async with self._lock((image.target, digest)):  # Digests cannot form a cycle, so this cannot deadlock.
             if digest not in image.manifests:
-                parsed = (await self._load(image, digest)).parsed
-                opaque = parsed.optional if is_opaque(parsed.facts.media_type) else ()
-                blobs = [self._copy_blob(image, each, parsed.sizes[each]) for each in parsed.facts.blobs]
-                children = [self._copy_child(image, digest, each, depth) for each in (*parsed.facts.manifests, *opaque)]
-                visited = [digest, *(each for found in await run_all([*blobs, *children]) for each in found or ())]
+                descendants = await self._copy_references(image, digest, depth)
+                visited = [digest, *descendants]
+            if self.dry_run:
+                return visited
+
             manifest = image.manifests[digest]
-            if digest not in image._stored and store and not self.dry_run:
+            if digest not in image._stored and store:
                 await self.call("target", partial(self.target.put_manifest, image.target, manifest))
                 image._stored.add(digest)
-            elif digest in image._stored and manifest.parsed.facts.subject and not self.dry_run:
+            elif digest in image._stored and manifest.parsed.facts.subject:
                 await self.call("target", partial(self.target.link_referrer, image.target, manifest))
         return visited
 
+    async def _copy_references(self, image: ImageCopy, digest: Digest, depth: int) -> list[Digest]:
+        """Load a manifest, copy its blobs and descendants, and return the newly visited descendants."""
+        manifest = await self._load(image, digest)
+        parsed = manifest.parsed
+        children = list(parsed.facts.manifests)
+        if is_opaque(parsed.facts.media_type):
+            children += parsed.optional
+
+        blob_copies = [self._copy_blob(image, blob, parsed.sizes[blob]) for blob in parsed.facts.blobs]
+        child_copies = [self._copy_child(image, digest, child, depth) for child in children]
+        descendants = list[Digest]()
+        for visited in await run_all([*blob_copies, *child_copies]):
+            if visited:
+                descendants += visited
+        return descendants
+
     async def _load(self, image: ImageCopy, digest: Digest) -> RemoteManifest:
-        if manifest := await self.call("target", partial(self.target.manifest, image.target, digest), ignore=403):
+        manifest = await self.call("target", partial(self.target.manifest, image.target, digest), ignore=403)
+        if manifest:
             image._stored.add(digest)
-        elif not (manifest := await self._read(image, digest)):
+        else:
+            manifest = await self._read(image, digest)
+        if manifest is None:
             raise CopyError("source", RemoteError(f"has no manifest {digest}", 404))
+
         image.manifests[digest] = manifest
         image._manifest_bytes += len(manifest.content)
         if len(image.manifests) > MAX_MANIFESTS or image._manifest_bytes > MAX_MANIFESTS_BYTES:
@@ -294,8 +337,10 @@ class ImageCopier:
         """Copy an entry of an index, or a digest in an opaque manifest. `ParsedManifest` explains when it is a blob."""
         parsed = image.manifests[parent].parsed
         size_bytes = parsed.sizes.get(digest)
-        if (size_bytes is not None and digest not in parsed.ambiguous) or await self._resolve(image, digest):
+        is_declared_manifest = size_bytes is not None and digest not in parsed.ambiguous
+        if is_declared_manifest or await self._resolve(image, digest):
             return await self._copy_tree(image, digest, depth + 1)
+
         if size_bytes is None:
             size_bytes = await self.call("source", partial(self._blob_size, image, digest), ignore=404)
         if size_bytes is not None:
@@ -329,10 +374,15 @@ class ImageCopier:
                 async with aclosing(download.chunks(image.source, digest, size_bytes)) as chunks:
                     await self.target.put_blob(image.target, digest, size_bytes, chunks, mount_from)
             except RemoteError as error:  # The HTTP client reports a failed download as a failed upload.
-                raise CopyError("source" if download.error else "target", download.error or error) from None
+                if download.error:
+                    raise CopyError("source", download.error) from None
+                raise CopyError("target", error) from None
+
         is_mounted = mount_from is not None and not download.received_bytes
-        self.totals.blobs += not is_mounted
-        self.totals.mounted_blobs += is_mounted
+        if is_mounted:
+            self.totals.mounted_blobs += 1
+        else:
+            self.totals.blobs += 1
 
     async def _resolve(self, image: ImageCopy, reference: Reference) -> Digest | None:
         return await self.call("source", partial(self.source.resolve, image.source, reference))
@@ -367,7 +417,7 @@ class _Download:
                     if held and chunk:
                         yield held
                     held = chunk or held
-            if (self.received_bytes, hasher.hexdigest()) != (size_bytes, digest.hex):
+            if self.received_bytes != size_bytes or hasher.hexdigest() != digest.hex:
                 raise RemoteError(f"has wrong content for the blob {digest}")  # noqa: TRY301
         except RemoteError as error:
             self.error = RemoteError(f"has no blob {digest}", 404) if error.status == 404 else error

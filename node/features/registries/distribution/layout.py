@@ -62,7 +62,8 @@ class LayoutReader:
         self._dependents: set[Digest] = set()  # The children and referrers of other entries.
         self._entries: dict[object, dict[str, Any]] = {}
         try:
-            for entry in msgspec.json.decode(self._read_index(), type=_Index).manifests or ():
+            index = msgspec.json.decode(self._read_index(), type=_Index)
+            for entry in index.manifests or ():
                 self._add(entry, replace=False)
         except (InvalidName, *DECODE_ERRORS) as error:
             raise RemoteError(f"has an invalid index.json: {error}"[:400]) from None
@@ -73,7 +74,7 @@ class LayoutReader:
 
     async def tags(self, repository: RepositoryName) -> list[Tag]:
         """See `ImageSource.tags`."""
-        return [each for each in self._references[repository] if isinstance(each, Tag)]
+        return [reference for reference in self._references[repository] if isinstance(reference, Tag)]
 
     async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
         """Return the tags that were exported with their times."""
@@ -87,9 +88,8 @@ class LayoutReader:
 
     def untagged(self, repository: RepositoryName) -> list[Digest]:
         """Return the entries without a tag that are not part of another image."""
-        return [
-            each for each in self._references[repository] if isinstance(each, Digest) and each not in self._dependents
-        ]
+        digests = [reference for reference in self._references[repository] if isinstance(reference, Digest)]
+        return [digest for digest in digests if digest not in self._dependents]
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
         """See `ImageSource.resolve`."""
@@ -127,16 +127,20 @@ class LayoutReader:
     def _add(self, fields: dict[str, Any], *, replace: bool = True) -> None:
         entry = msgspec.convert(fields, _Entry)
         digest = Digest.parse(entry.digest)
-        (repository, tag) = _parse_name(entry.annotations or {})
-        if not replace and self._references[repository].get(tag or digest, digest) != digest:
+        repository, tag = _parse_name(entry.annotations or {})
+        reference = tag or digest
+        if not replace and self._references[repository].get(reference, digest) != digest:
             raise RemoteError(f"has two different images with the name {repository}:{tag} in index.json")
-        self._entries[repository, tag or digest] = fields
-        self._references[repository][tag or digest] = digest
+
+        self._entries[repository, reference] = fields
+        self._references[repository][reference] = digest
         self._media_types[digest] = parse_media_type(entry.media_type)
+
         with suppress(RemoteError):  # The error is reported when the entry is copied.
             facts = self._read_manifest(digest).parsed.facts
-            self._dependents.update(facts.manifests, [digest] if facts.subject else [])
+            self._dependents.update(facts.manifests)
             if facts.subject:
+                self._dependents.add(digest)
                 self._referrers[facts.subject].append((repository, digest))
 
     def _read_manifest(self, digest: Digest) -> RemoteManifest:
@@ -152,13 +156,15 @@ class LayoutReader:
     @contextmanager
     def _open(self, name: str) -> Iterator[BinaryIO]:
         with _translated_errors(f"read {name}"):
-            if (path := self._path(name)).exists() and not path.is_file():  # Opening a pipe would block.
+            path = self._path(name)
+            if path.exists() and not path.is_file():  # Opening a pipe would block.
                 raise RemoteError(f"has a special file at {name}")
             with path.open("rb") as file:
                 yield file
 
     def _path(self, name: str) -> Path:
-        if os.path.realpath(path := self._directory / name) != str(path):
+        path = self._directory / name
+        if os.path.realpath(path) != str(path):
             raise RemoteError(f"has a symbolic link in the path {name}")
         return path
 
@@ -172,7 +178,8 @@ class LayoutWriter(LayoutReader):
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
         """See `ImageTarget.resolve`."""
-        return found.digest if (found := await self.manifest(repository, reference)) else None
+        manifest = await self.manifest(repository, reference)
+        return manifest.digest if manifest else None
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """See `ImageTarget.manifest`."""
@@ -185,7 +192,8 @@ class LayoutWriter(LayoutReader):
         with suppress(RemoteError), self._open(_blob_name(digest)) as file:
             if digest not in self._intact:
                 hasher = await asyncio.to_thread(hashlib.file_digest, file, digest.algorithm)  # type: ignore[arg-type]
-                self._intact |= {digest} if hasher.hexdigest() == digest.hex else set()
+                if hasher.hexdigest() == digest.hex:
+                    self._intact.add(digest)
         return digest in self._intact
 
     async def put_blob(
@@ -231,12 +239,12 @@ class LayoutWriter(LayoutReader):
             annotations = {_NAME: f"{repository}:{tag}"}
             if time_ms is not None:
                 annotations[_TAG_TIME] = format_time(time_ms)
-            self._list(repository, manifest, annotations)
+            self._add_to_index(repository, manifest, annotations)
 
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`."""
         if manifest.parsed.facts.subject:
-            self._list(repository, manifest, {})
+            self._add_to_index(repository, manifest, {})
 
     def save(self) -> None:
         """Write index.json, after the files that it references are durable."""
@@ -248,7 +256,7 @@ class LayoutWriter(LayoutReader):
     def _read_index(self) -> bytes:
         return super()._read_index() if (self._directory / "index.json").exists() else b'{"manifests":[]}'
 
-    def _list(self, repository: RepositoryName, manifest: RemoteManifest, annotations: dict[str, str]) -> None:
+    def _add_to_index(self, repository: RepositoryName, manifest: RemoteManifest, annotations: dict[str, str]) -> None:
         entry = {"mediaType": manifest.media_type, "digest": str(manifest.digest), "size": len(manifest.content)}
         self._add(entry | {"annotations": {_REPOSITORY: str(repository), **annotations}})
 
@@ -256,7 +264,7 @@ class LayoutWriter(LayoutReader):
 def check_export_directory(directory: Path) -> None:
     """Raise RemoteError unless a directory is absent, empty or an OCI layout."""
     with _translated_errors("be read"), suppress(FileNotFoundError):
-        names = {each.name for each in directory.iterdir()} - {"oci-layout.new"}
+        names = {path.name for path in directory.iterdir()} - {"oci-layout.new"}
         if names and "oci-layout" not in names:
             raise RemoteError("is neither empty nor an OCI layout")
 
@@ -270,6 +278,7 @@ def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
     try:
         with _translated_errors("be locked, because another export may be running"):
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
         for leftover in directory.glob("*.new"):
             leftover.unlink()
         atomic_file.put(directory / "oci-layout", b'{"imageLayoutVersion":"1.0.0"}', mode=0o666)
@@ -284,11 +293,21 @@ def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
 
 def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None]:
     """Parse the name of an entry. Other tools write TAG, or [HOST/]REPOSITORY[:TAG][@DIGEST]."""
-    name = (annotations.get(_FULL_NAME) or annotations.get(_NAME, "")).partition("@")[0]
-    repository, _, tag = _HOST.sub("", name).partition(":") if re.search("[/:]", name) else ("", "", name)
-    if (exported := annotations.get(_REPOSITORY)) and name in ("", f"{exported}:{tag}"):
+    full_name = annotations.get(_FULL_NAME) or annotations.get(_NAME, "")
+    name, _, _ = full_name.partition("@")
+    if "/" in name or ":" in name:
+        repository, _, tag = _HOST.sub("", name).partition(":")
+    else:
+        repository = ""
+        tag = name
+
+    exported = annotations.get(_REPOSITORY)
+    if exported and name in ("", f"{exported}:{tag}"):
         repository = exported  # Its first segment may look like a host. Tools that rename an image keep the annotation.
-    return RepositoryName.parse(repository) if repository else UNNAMED, Tag.parse(tag) if tag else None
+
+    parsed_repository = RepositoryName.parse(repository) if repository else UNNAMED
+    parsed_tag = Tag.parse(tag) if tag else None
+    return parsed_repository, parsed_tag
 
 
 def _flush_and_sync(file: BinaryIO) -> None:

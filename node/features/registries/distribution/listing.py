@@ -127,7 +127,8 @@ class ListReader:
         if can_use_last:
             # The request overlaps the known names by one, so that the response shows whether `last` is understood.
             names = reversed(self._names)
-            overlap = [next(names)] if self._longest_page > 1 and len(self._names) > 1 else []
+            can_overlap = self._longest_page > 1 and len(self._names) > 1
+            overlap = [next(names)] if can_overlap else []
             rest = await self._query(n=min(self._longest_page, PAGE_SIZE), last=next(names))
             if rest and self._has_new_names(rest):
                 return rest
@@ -206,18 +207,17 @@ class ListReader:
         self._received_bytes += len(body)
 
         try:
-            items = getattr(msgspec.json.decode(body, type=_Body), self._field)
+            entries = getattr(msgspec.json.decode(body, type=_Body), self._field)
         except DECODE_ERRORS:
             raise RemoteError("sent a list that is not valid JSON") from None
-        if items is UNSET:
+        if entries is UNSET:
             raise RemoteError(f"sent a list without the field {self._field}")
-        names = [item.digest if isinstance(item, _Referrer) else item for item in items or ()]
+        names = [entry.digest if isinstance(entry, _Referrer) else entry for entry in entries or ()]
 
         links = ",".join(response.headers.getall("Link", ()))
         has_more = re.search(r"rel\s*=[^;,]*\bnext\b", links, re.IGNORECASE) is not None
-        return _Page(
-            names, has_more, self._next_target(response), "Docker-Distribution-Api-Version" in response.headers
-        )
+        is_docker_api = "Docker-Distribution-Api-Version" in response.headers
+        return _Page(names, has_more, self._next_target(response), is_docker_api)
 
     def _next_target(self, response: aiohttp.ClientResponse) -> str | None:
         """Return the target of the link to the next page (RFC 8288), unless it leads to another list."""

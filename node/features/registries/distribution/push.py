@@ -65,15 +65,20 @@ class RegistryWriter(RegistryClient):
         elif is_small and self._single_post:
             await self._write("POST", f"{path}?digest={digest}", scope, headers, await _join(chunks))
             return
+
         async with self.session.request("POST", path, scope) as response:
-            await self.session.require(response, 202, *([201] if mount_from else []))
+            accepted = (201, 202) if mount_from else (202,)
+            await self.session.require(response, *accepted)
             if response.status == 201:
                 return
-            if not (location := response.headers.get("Location")):
+            location = response.headers.get("Location")
+            if not location:
                 raise RemoteError("started an upload without a Location header")
+
         try:
-            url = f"{location}{'&' if '?' in location else '?'}digest={digest}"
-            await self._write("PUT", url, scope, headers, await _join(chunks) if is_small else chunks)
+            separator = "&" if "?" in location else "?"
+            body = await _join(chunks) if is_small else chunks
+            await self._write("PUT", f"{location}{separator}digest={digest}", scope, headers, body)
         except Exception:
             with suppress(RemoteError, TimeoutError):  # Registries limit the number of open uploads.
                 async with asyncio.timeout(1), self.session.request("DELETE", location, scope):
@@ -90,7 +95,8 @@ class RegistryWriter(RegistryClient):
         time_ms: int | None = None,
     ) -> None:
         """See `ImageTarget.put_manifest`. Most registries other than Meridian ignore `replace`."""
-        await self._put_manifest(repository, manifest, tag, {} if replace else {"If-None-Match": "*"}, time_ms)
+        conditions = {} if replace else {"If-None-Match": "*"}
+        await self._put_manifest(repository, manifest, tag, conditions, time_ms)
 
     async def set_tag_time(self, repository: RepositoryName, manifest: RemoteManifest, tag: Tag, time_ms: int) -> None:
         """Replace the source time of a tag that points to `manifest` in Meridian. This needs the permission delete."""
@@ -125,11 +131,14 @@ class RegistryWriter(RegistryClient):
     async def link_referrer(self, repository: RepositoryName, manifest: RemoteManifest) -> None:
         """See `ImageTarget.link_referrer`, and "Pushing Manifests with Subject" in the specification."""
         subject = manifest.parsed.facts.subject
-        if subject is None or manifest.digest in (await self.referrers(repository, subject) or ()):
+        if subject is None:
             return
+        listed = await self.referrers(repository, subject)
+        if listed and manifest.digest in listed:
+            return
+
         async with self._locks.setdefault((repository, subject), asyncio.Lock()):
             tag = referrers_tag(subject)
-            index = {"schemaVersion": 2, "mediaType": OCI_INDEX}
             entries: list[object] = []
             if current := await self.manifest(repository, tag):
                 if current.media_type != OCI_INDEX:
@@ -137,7 +146,9 @@ class RegistryWriter(RegistryClient):
                 if manifest.digest in current.parsed.facts.manifests:
                     return
                 entries = msgspec.json.decode(current.content).get("manifests") or []
-            content = msgspec.json.encode(index | {"manifests": [*entries, manifest_descriptor(manifest)]})
+
+            index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*entries, manifest_descriptor(manifest)]}
+            content = msgspec.json.encode(index)
             path = f"/v2/{repository}/manifests/{tag}"
             await self._write("PUT", path, _push_scope(repository), {"Content-Type": OCI_INDEX}, content)
 

@@ -116,8 +116,9 @@ class RegistrySession:
 
     async def read(self, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
         """Return a whole body, or raise RemoteError if it is too large. A slow one raises TimeoutError."""
+        expected_mib = (response.content_length or max_bytes) / 2**20
         content = bytearray()
-        async with asyncio.timeout(self.spec.timeout_seconds * (1 + (response.content_length or max_bytes) / 2**20)):
+        async with asyncio.timeout(self.spec.timeout_seconds * (1 + expected_mib)):
             async for chunk in response.content.iter_any():
                 content += chunk
                 if len(content) > max_bytes:
@@ -126,26 +127,34 @@ class RegistrySession:
 
     async def require(self, response: aiohttp.ClientResponse, *statuses: int) -> None:
         """Raise RemoteError, with the registry's own message if there is one, unless the status is expected."""
-        if response.status not in statuses:
-            message = code = ""
-            with suppress(*DECODE_ERRORS, LookupError, TypeError, RemoteError, TimeoutError):
-                async with asyncio.timeout(1):
-                    body = await self.read(response, MAX_SMALL_BODY_BYTES)
-                details = {"code": "", "message": "", **msgspec.json.decode(body)["errors"][0]}
-                code = str(details["code"])
-                message = str(details["message"])
-            sent = response.request_info.headers.get("Authorization", "").partition(" ")[2]
-            for secret in filter(None, (sent, self.spec.password)):
+        if response.status in statuses:
+            return
+
+        code = ""
+        message = ""
+        with suppress(*DECODE_ERRORS, LookupError, TypeError, RemoteError, TimeoutError):
+            async with asyncio.timeout(1):
+                body = await self.read(response, MAX_SMALL_BODY_BYTES)
+            first_error = msgspec.json.decode(body)["errors"][0]
+            details = {"code": "", "message": "", **first_error}
+            code = str(details["code"])
+            message = str(details["message"])
+
+        _, _, credentials = response.request_info.headers.get("Authorization", "").partition(" ")
+        for secret in (credentials, self.spec.password):
+            if secret:
                 message = message.replace(secret, "***")
-            error = _status_error("returned", response, message)
-            error.code = code
-            raise error
+
+        error = _status_error("returned", response, message)
+        error.code = code
+        raise error
 
     async def _send(self, method: str, url: URL, headers: Mapping[str, str], body: Any) -> aiohttp.ClientResponse:
         from aiohttp import ClientTimeout
 
         if url.scheme not in ("https", self.url.scheme):
             raise RemoteError("refers to a URL without TLS")
+
         seconds = self.spec.timeout_seconds
         headers = {**self._headers, **headers}
         timeout = ClientTimeout(sock_connect=seconds, sock_read=seconds)
@@ -156,12 +165,12 @@ class RegistrySession:
 
     def _read_challenge(self, response: aiohttp.ClientResponse) -> bool:
         """Remember the response's challenge, and return whether logging in could help."""
-        challenges = {
-            scheme.lower(): {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(parameters)}
-            for scheme, _, parameters in (
-                each.partition(" ") for each in response.headers.getall("WWW-Authenticate", ())
-            )
-        }
+        challenges = {}
+        for header in response.headers.getall("WWW-Authenticate", ()):
+            scheme, _, text = header.partition(" ")
+            parameters = {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(text)}
+            challenges[scheme.lower()] = parameters
+
         if "realm" in challenges.get("bearer", ()):
             self._challenge = challenges["bearer"] | {"scheme": "bearer"}
         elif "basic" in challenges and (self.spec.username or self.spec.ecr_region):
@@ -170,42 +179,50 @@ class RegistrySession:
 
     async def _authorize(self, scope: str, rejected: str | None) -> str:
         """Return the Authorization header for a scope, or "" if the registry has not asked for one."""
-        if self.spec.token or self._challenge is None:
-            return self.spec.token and f"Bearer {self.spec.token}"
-        scope = scope if self._challenge["scheme"] == "bearer" else ""
+        if self.spec.token:
+            return f"Bearer {self.spec.token}"
+        if self._challenge is None:
+            return ""
+
+        if self._challenge["scheme"] != "bearer":
+            scope = ""  # Basic credentials are the same for all scopes.
         async with asyncio.timeout(2 * self.spec.timeout_seconds), self._locks.setdefault(scope, asyncio.Lock()):
             known = self._authorizations.get(scope)
             if known is None or known.header == rejected or clock.monotonic() > known.expires_at:
                 if len(self._authorizations) >= MAX_TOKENS:
                     self._authorizations.clear()
-                known = self._authorizations[scope] = await self._log_in(self._challenge, scope)
+                known = await self._log_in(self._challenge, scope)
+                self._authorizations[scope] = known
         return known.header
 
     async def _log_in(self, challenge: Mapping[str, str], scope: str) -> _Authorization:
-        spec = self.spec
         now = clock.monotonic()
-        basic = base64.b64encode(f"{spec.username}:{spec.password}".encode()).decode() if spec.username else ""
-        basic = await _ecr_token(spec) if spec.ecr_region else basic
+        basic = await _basic_credentials(self.spec)
         if challenge["scheme"] == "basic":
             return _Authorization(f"Basic {basic}", now + ECR_SECONDS)
+
         realm = self.url.join(URL(challenge["realm"]))
-        if basic and not spec.trusts_token_service(str(realm)):
+        if basic and not self.spec.trusts_token_service(str(realm)):
             raise RemoteError(
                 f"asks for the credentials to be sent to {realm.origin()}. If that is its token service, add the host "
                 "to token_hosts",
                 401,
             )
-        query = [("service", challenge.get("service", "")), *(("scope", each) for each in scope.split())]
+
+        query = [("service", challenge.get("service", ""))]
+        query += [("scope", name) for name in scope.split()]
         headers = {"Authorization": f"Basic {basic}"} if basic else {}
         async with await self._send("GET", realm.update_query(query), headers, None) as response:
             if response.status != 200:
                 raise _status_error("refused the login with", response)
             body = await self.read(response, MAX_SMALL_BODY_BYTES)
+
         try:
             issued = msgspec.json.decode(body, type=_TokenResponse)
         except DECODE_ERRORS:
             raise RemoteError("sent an invalid token response") from None
-        return _Authorization(f"Bearer {issued.token or issued.access_token}", now + 0.8 * (issued.expires_in or 60))
+        lifetime_seconds = issued.expires_in or 60
+        return _Authorization(f"Bearer {issued.token or issued.access_token}", now + 0.8 * lifetime_seconds)
 
     @contextmanager
     def _translated_errors(self) -> Iterator[None]:
@@ -214,19 +231,32 @@ class RegistrySession:
                 try:
                     yield
                 except TimeoutError:
-                    raise RemoteError(
-                        f"did not respond within {self.spec.timeout_seconds:g} s", is_transient=True
-                    ) from None
+                    reason = f"did not respond within {self.spec.timeout_seconds:g} s"
+                    raise RemoteError(reason, is_transient=True) from None
         except OutboundError as error:
             raise RemoteError(f"is unavailable: {error}", is_transient=True) from None
 
 
 def _status_error(verb: str, response: aiohttp.ClientResponse, message: str = "") -> RemoteError:
-    phrase = next((f" {each.phrase}" for each in HTTPStatus if each == response.status), "")
-    message = "".join(each if each.isprintable() else " " for each in message[:300])
+    reason = f"{verb} {response.status}"
+    with suppress(ValueError):  # The status may not be a standard one.
+        reason += f" {HTTPStatus(response.status).phrase}"
+    if message:
+        printable = "".join(character if character.isprintable() else " " for character in message[:300])
+        reason += f" ({printable})"
+
     retry = response.headers.get("Retry-After", "")
     retry_seconds = int(retry) if re.fullmatch("[0-9]{1,6}", retry) else 0
-    return RemoteError(f"{verb} {response.status}{phrase}{message and f' ({message})'}", response.status, retry_seconds)
+    return RemoteError(reason, response.status, retry_seconds)
+
+
+async def _basic_credentials(spec: RemoteRegistry) -> str:
+    """Return the credentials for Basic authentication in base64, or "" if there are none."""
+    if spec.ecr_region:
+        return await _ecr_token(spec)
+    if spec.username:
+        return base64.b64encode(f"{spec.username}:{spec.password}".encode()).decode()
+    return ""
 
 
 async def _ecr_token(spec: RemoteRegistry) -> str:
@@ -237,7 +267,8 @@ async def _ecr_token(spec: RemoteRegistry) -> str:
     session = aioboto3.Session(spec.username or None, spec.password or None, region_name=spec.ecr_region)
     try:
         async with session.client("ecr") as ecr:
-            token: str = (await ecr.get_authorization_token())["authorizationData"][0]["authorizationToken"]
+            response = await ecr.get_authorization_token()
+            token: str = response["authorizationData"][0]["authorizationToken"]
     except (BotoCoreError, ClientError) as error:
         reason = error.response["Error"].get("Code") if isinstance(error, ClientError) else type(error).__name__
         raise RemoteError(f"needs a login to Amazon ECR, which failed with {reason}", 401) from None

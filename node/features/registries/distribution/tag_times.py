@@ -110,10 +110,9 @@ async def read_recorded_tags(session: RegistrySession, repository: RepositoryNam
     after = ""
     for _ in range(MAX_LIST_ITEMS // PAGE_SIZE):
         query = urlencode({"limit": PAGE_SIZE, "after": after})
+        path = f"/api/v1/repositories/{repository}/tags?{query}"
         try:
-            async with session.request(
-                "GET", f"/api/v1/repositories/{repository}/tags?{query}", _API_SCOPE
-            ) as response:
+            async with session.request("GET", path, _API_SCOPE) as response:
                 await session.require(response, 200)
                 body = await session.read(response, MAX_PAGE_BYTES)
         except RemoteError as error:

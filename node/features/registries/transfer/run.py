@@ -187,18 +187,11 @@ async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, opti
 
     patterns = options.repositories
     named = {RepositoryName.parse(pattern) for pattern in patterns if globs.literal_prefix(pattern) == pattern}
-    listed: list[RepositoryName] = []
+    selected = set(named)
     has_globs = len(named) < len(set(patterns))
     if has_globs or not patterns:
-        try:
-            listed = await copier.call("source", source.repositories) or []
-        except CopyError as error:
-            advice = "If the source has no catalog, name each repository with --repository."
-            raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
-
-    selected = named | {
-        repository for repository in listed if not patterns or globs.matches(patterns, repository.value)
-    }
+        listed = await _list_repositories(copier, source)
+        selected.update(name for name in listed if not patterns or globs.matches(patterns, name.value))
     if UNNAMED in selected and not options.prefix:
         raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
 
@@ -212,10 +205,19 @@ async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, opti
     return report
 
 
+async def _list_repositories(copier: ImageCopier, source: LayoutReader | RegistryClient) -> list[RepositoryName]:
+    try:
+        return await copier.call("source", source.repositories) or []
+    except CopyError as error:
+        advice = "If the source has no catalog, name each repository with --repository."
+        raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
+
+
 async def _show_lines(bulk: BulkCopy) -> None:
     while True:
         await asyncio.sleep(LINE_SECONDS)
-        phase, (done, total) = [*bulk.progress.items()][-1]
+        phase = next(reversed(bulk.progress))
+        done, total = bulk.progress[phase]
         click.echo(f"{phase}: {done} of {total}, {format_size(bulk.copier.totals.bytes)}", err=True)
 
 
@@ -239,6 +241,7 @@ def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
         show_json(report)
     else:
         _show_report(report)
+
     if report.failures:
         stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
         statuses = [failure.status for failure in report.failures]
@@ -249,7 +252,7 @@ def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
         raise click.ClickException("no image matches --repository and --tag")
 
 
-def _some(names: list[str]) -> str:
+def _first_names(names: list[str]) -> str:
     rest = f" and {len(names) - MAX_NAMES} more, which --json lists" if len(names) > MAX_NAMES else ""
     return ", ".join(names[:MAX_NAMES]) + rest
 
@@ -259,8 +262,8 @@ def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
     paths = sorted(lengths, key=lambda path: -lengths[path])
     described = [f"{path} ({format_count(lengths[path], 'item')})" for path in paths]
     warn(
-        f"the source cannot confirm that these lists are complete: {_some(described)}. Compare the numbers with its "
-        "own console. If they match, pass --trust-lists"
+        f"the source cannot confirm that these lists are complete: {_first_names(described)}. Compare the numbers "
+        "with its own console. If they match, pass --trust-lists"
     )
 
 
@@ -292,18 +295,19 @@ def _show_report(report: CopyReport) -> None:
         outcome = f"verified:     {tags} and {manifests} have the source's digests"
 
     size = format_size(report.copied_bytes)
+    tag_actions = ", ".join(f"{count} {action}" for action, count in report.tags.items())
     click.echo(
         f"repositories: {report.repositories}\n"
-        f"tags:         {', '.join(f'{count} {action}' for action, count in report.tags.items())}\n"
+        f"tags:         {tag_actions}\n"
         f"blobs:        {report.copied_blobs} copied ({size}), {report.mounted_blobs} mounted\n"
         f"{outcome}"
     )
     if report.unconfirmed_lists:
         _warn_of_unconfirmed_lists(report.unconfirmed_lists)
     if report.empty_repositories:
-        warn(f"the source lists no tags for these repositories: {_some(report.empty_repositories)}")
+        warn(f"the source lists no tags for these repositories: {_first_names(report.empty_repositories)}")
     if report.undated_tags:
         warn(
             f"the source has no usable time for {format_count(len(report.undated_tags), 'tag')}: "
-            f"{_some(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
+            f"{_first_names(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
         )

@@ -59,14 +59,17 @@ def _docker_login(hosts: tuple[str, ...]) -> tuple[str, str]:
         auths = settings.get("auths") or {}
         helpers = settings.get("credHelpers") or {}
         for server in (*helpers, *auths):
-            if re.sub("^https?://", "", server).partition("/")[0] not in hosts:
+            host, _, _ = re.sub("^https?://", "", server).partition("/")
+            if host not in hosts:
                 continue
             if helper := helpers.get(server) or settings.get("credsStore"):
                 command = [f"docker-credential-{helper}", "get"]
                 output = subprocess.check_output(command, input=server.encode(), timeout=TIMEOUT_SECONDS)
                 login = json.loads(output)
                 return str(login["Username"]), str(login["Secret"])
-            username, _, password = base64.b64decode(auths[server].get("auth", "")).decode().partition(":")
+
+            decoded = base64.b64decode(auths[server].get("auth", "")).decode()
+            username, _, password = decoded.partition(":")
             return username, password
     except (OSError, ValueError, LookupError, TypeError, AttributeError, subprocess.SubprocessError) as error:
         warn(f"cannot get the source's login from {path} ({type(error).__name__}), so the import is anonymous")

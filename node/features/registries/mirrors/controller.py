@@ -10,6 +10,7 @@ import asyncio
 import math
 from contextlib import suppress
 from datetime import datetime
+from typing import NamedTuple
 
 from consensus.state.cluster import get_membership
 from consensus.state.resources import StoredResource
@@ -19,10 +20,10 @@ from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.metrics import MIRROR_BACKLOG, MIRROR_FAILED, MIRROR_FAILING, MIRROR_SKIPPED
 from node.features.registries.mirrors.sender import MirrorSender
 from node.features.registries.mirrors.status import (
-    MirrorReport,
     MirrorStatus,
     mirror_report,
     read_mirrors,
+    reported_statuses,
     write_report,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS
@@ -33,27 +34,40 @@ from node.schemas.base import NoArguments
 REPORT_SECONDS = 0.5  # The interval at which the report is written, and those of other members are read.
 
 
+class _SenderKey(NamedTuple):
+    """The values whose change restarts a sender."""
+
+    mirror: StoredResource
+    settings_index: int
+
+
+class _RunningSender(NamedTuple):
+    sender: MirrorSender
+    task: asyncio.Task[None]
+
+
 async def run_mirrors(context: ControllerContext) -> None:
     """Run this member's mirrors until cancelled.
 
     A change to a mirror, a residency rule or the settings of admission cancels its copies and starts it again.
     """
-    senders: dict[tuple[StoredResource, int], tuple[MirrorSender, asyncio.Task[None]]] = {}
+    senders: dict[_SenderKey, _RunningSender] = {}
     changes = context.watch(MIRROR, MEMBERSHIP, LEADERSHIP, *SETTINGS_KINDS)
     try:
         async with task_group() as group:
             while True:
                 mirrors = await context.read(read_mirrors)
-                settings = await context.read(lambda txn: txn.kind_mod_index(*SETTINGS_KINDS))
-                wanted = {(stored, settings): spec for stored, spec in await _own_mirrors(context, mirrors)}
+                settings_index = await context.read(lambda txn: txn.kind_mod_index(*SETTINGS_KINDS))
+                own_mirrors = await _own_mirrors(context, mirrors)
+                wanted = {_SenderKey(stored, settings_index): spec for stored, spec in own_mirrors}
 
                 for key in senders.keys() - wanted.keys():
-                    senders.pop(key)[1].cancel()
+                    senders.pop(key).task.cancel()
                 for key in wanted.keys() - senders.keys():
-                    sender = MirrorSender(context, key[0], wanted[key])
-                    senders[key] = sender, group.create_task(sender.run())
+                    sender = MirrorSender(context, key.mirror, wanted[key])
+                    senders[key] = _RunningSender(sender, group.create_task(sender.run()))
 
-                statuses = [sender.status() for sender, _ in senders.values()]
+                statuses = [running.sender.status() for running in senders.values()]
                 _publish_metrics(statuses)
                 with suppress(OSError):  # A full disk must not stop the mirrors.
                     await asyncio.to_thread(write_report, context.cluster.this_member, statuses)
@@ -70,11 +84,13 @@ async def _own_mirrors(
 
     node = context.config.node
     membership = await context.read(get_membership)
-    regions = {each.name: each.region for each in membership.members} if membership else {}
-    is_local = any(spec.region == node.region for _, spec in mirrors)
-    earlier = [name for name, region in regions.items() if is_local and region == node.region and name < node.name]
+    regions = {member.name: member.region for member in membership.members} if membership else {}
+
+    earlier = []
+    if any(spec.region == node.region for _, spec in mirrors):
+        earlier = [name for name, region in regions.items() if region == node.region and name < node.name]
     replies = await context.cluster.call_each(earlier, mirror_report, NoArguments())
-    taken = {each.name for reply in replies if isinstance(reply, MirrorReport) for each in reply.mirrors}
+    taken = {status.name for status in reported_statuses(replies)}
 
     def is_own(name: str, region: str) -> bool:
         if region and region in regions.values():
@@ -84,14 +100,18 @@ async def _own_mirrors(
     return [(stored, spec) for stored, spec in mirrors if not spec.paused and is_own(stored.name, spec.region)]
 
 
+def _failing_seconds(status: MirrorStatus) -> float:
+    if not status.failing_since:
+        return 0
+    since_ms = 1000 * datetime.fromisoformat(status.failing_since).timestamp()
+    return clock.age_ms(since_ms) / 1000
+
+
 def _publish_metrics(statuses: list[MirrorStatus]) -> None:
-    since = {e.name: datetime.fromisoformat(e.failing_since).timestamp() if e.failing_since else 0 for e in statuses}
-    MIRROR_FAILING.replace_series(
-        {name: clock.age_ms(1000 * time) / 1000 if time else 0 for name, time in since.items()}
-    )
-    MIRROR_BACKLOG.replace_series({each.name: each.backlog for each in statuses})
-    MIRROR_FAILED.replace_series({each.name: each.failed for each in statuses})
-    MIRROR_SKIPPED.replace_series({each.name: each.skipped for each in statuses})
+    MIRROR_FAILING.replace_series({status.name: _failing_seconds(status) for status in statuses})
+    MIRROR_BACKLOG.replace_series({status.name: status.backlog for status in statuses})
+    MIRROR_FAILED.replace_series({status.name: status.failed for status in statuses})
+    MIRROR_SKIPPED.replace_series({status.name: status.skipped for status in statuses})
 
 
 CONTROLLER = Controller("mirrors", run_mirrors, on_every_member=True)

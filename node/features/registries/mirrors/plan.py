@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
-from consensus.state import events, reachability
-from consensus.state.catalog import with_tag_order
+from consensus.state import events
 from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
 from consensus.state.view import ReadTxn
+from node.features.registries.mirrors import queries
 from node.features.registries.mirrors.kinds import Mirror
+from node.registry.images import queries as image_queries
 from node.registry.images.graph import MAX_RELATIVES, ManifestReader
 
 MAX_TAG_HISTORY = 100
-
-_TAG_TIME = "SELECT coalesce({source_ms}, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
-_TAG_ACTOR = "SELECT actor FROM tags WHERE repository = ? AND name = ?"
-_TAG_PAGE = (
-    "SELECT name FROM tags WHERE repository = ?1 AND name > ?2 UNION SELECT tag FROM events WHERE ?3"
-    " AND repository = ?4 AND tag > ?2 AND tag <> '' AND type = 'tag.deleted' ORDER BY 1 LIMIT ?5"
-)
 
 
 class MirroredTag(NamedTuple):
@@ -70,8 +63,7 @@ class MirrorPlan:
 
 def tag_page(spec: Mirror, repository: RepositoryName, after: str, limit: int, txn: ReadTxn) -> list[str]:
     """Return the next tags of a repository. They include the deleted ones if the mirror deletes tags."""
-    rows = txn.query(_TAG_PAGE, txn.repository_id(repository), after, spec.delete_tags, repository.value, limit)
-    return [name for (name,) in rows]
+    return queries.tag_names(txn, repository, after, limit, with_deleted=spec.delete_tags)
 
 
 def changed_tags(spec: Mirror, changes: list[events.Event], txn: ReadTxn) -> list[MirroredTag]:
@@ -81,57 +73,67 @@ def changed_tags(spec: Mirror, changes: list[events.Event], txn: ReadTxn) -> lis
         if event.digest and event.type != "image.replicated" and spec.selects_repository(event.repository):
             repository = RepositoryName(event.repository)
             names = [event.tag] if event.tag else _tags_that_reach(txn, repository, [Digest.parse(event.digest)])
-            names += _tags_that_reach(txn, repository, filter(None, map(attachment_subject, names)))
+            subjects = [subject for subject in map(attachment_subject, names) if subject]
+            names += _tags_that_reach(txn, repository, subjects)
             changed += (MirroredTag(repository, Tag(name)) for name in names)
     return changed
 
 
-def tag_time(item: MirroredTag, txn: ReadTxn) -> int | None:
-    """Return the source time for a copy of a tag, in Unix milliseconds, or None if the tag does not exist."""
-    rows = txn.query(with_tag_order(txn, _TAG_TIME), txn.repository_id(item.repository), item.tag.value)
-    return rows[0][0] if rows else None
-
-
-def own_digest(item: MirroredTag, txn: ReadTxn) -> Digest | None:
+def own_digest(mirrored: MirroredTag, txn: ReadTxn) -> Digest | None:
     """Return the target of a tag, or None if it does not exist or was set by the mirror of another registry."""
-    rows = txn.query(_TAG_ACTOR, txn.repository_id(item.repository), item.tag.value)
-    found = txn.resolve(*item) if rows and not rows[0][0].endswith(MIRRORED_SUFFIX) else None
+    actor = queries.tag_actor(txn, mirrored.repository, mirrored.tag)
+    if actor is None or actor.endswith(MIRRORED_SUFFIX):
+        return None
+    found = txn.resolve(mirrored.repository, mirrored.tag)
     return found.digest if found else None
 
 
-def plan_tag(spec: Mirror, item: MirroredTag, txn: ReadTxn) -> MirrorPlan:
+def plan_tag(spec: Mirror, mirrored: MirroredTag, txn: ReadTxn) -> MirrorPlan:
     """Return what the target should have for a tag. The plan is empty if the mirror does not select the tag.
 
     Raises:
         ImageSkipped: the image is selected, but must not or cannot be copied.
         TooLarge: the image has too many platforms and attachments.
     """
-    repository = item.repository
-    name = item.tag.value
-    subject = attachment_subject(item.tag.value)
+    repository, tag = mirrored
+    name = tag.value
+    subject = attachment_subject(name)
     is_cosign_tag = subject is not None and name.endswith(COSIGN_SUFFIXES)
     if subject and "." not in name:  # The writer maintains the target's own lists of referrers under these tags.
-        if spec.selects_tag(name) and _has_more_than_referrers(txn, item, subject):
+        if spec.selects_tag(name) and _has_more_than_referrers(txn, mirrored, subject):
             raise ImageSkipped("the target may need this tag for a list of referrers. Give the image another tag.")
         return MirrorPlan()
-    if txn.resolve(*item) is None:
+
+    if txn.resolve(repository, tag) is None:
         is_selected = spec.delete_tags and (is_cosign_tag or spec.selects_tag(name))
-        history = events.tag_history(txn, repository.value, name, None, MAX_TAG_HISTORY) if is_selected else []
-        is_own = history and history[0].detail != MIRRORED_DETAIL
-        return MirrorPlan(deletable=frozenset(each.digest for each in history if is_own))
-    if not spec.selects_tag(name) or (subject and is_cosign_tag and txn.resolve(repository, subject)):
+        return _plan_deletion(txn, repository, tag) if is_selected else MirrorPlan()
+
+    if not spec.selects_tag(name):
+        return MirrorPlan()
+    if subject and is_cosign_tag and txn.resolve(repository, subject):
         return MirrorPlan()  # A cosign tag is copied with its image.
-    if (digest := own_digest(item, txn)) is None:
+
+    digest = own_digest(mirrored, txn)
+    if digest is None:
         raise ImageSkipped("the mirror of another registry has set this tag")
-    return _plan_image(ManifestReader(txn, repository), item.tag, digest)
+    return _plan_image(ManifestReader(txn, repository), tag, digest)
 
 
-def _has_more_than_referrers(txn: ReadTxn, item: MirroredTag, subject: Digest) -> bool:
+def _plan_deletion(txn: ReadTxn, repository: RepositoryName, tag: Tag) -> MirrorPlan:
+    """Plan the deletion of a tag, unless the mirror of another registry has deleted it here."""
+    history = events.tag_history(txn, repository.value, tag.value, None, MAX_TAG_HISTORY)
+    if not history or history[0].detail == MIRRORED_DETAIL:
+        return MirrorPlan()
+    return MirrorPlan(deletable=frozenset(event.digest for event in history))
+
+
+def _has_more_than_referrers(txn: ReadTxn, mirrored: MirroredTag, subject: Digest) -> bool:
     """Return whether a tag points to anything other than an index of the subject's referrers."""
-    found = txn.resolve(*item)
+    found = txn.resolve(mirrored.repository, mirrored.tag)
     if found is None:
         return False
-    reader = ManifestReader(txn, item.repository)
+
+    reader = ManifestReader(txn, mirrored.repository)
     manifest = reader.get(found.digest)
     if manifest is None or manifest.kind != "index":
         return True
@@ -140,16 +142,14 @@ def _has_more_than_referrers(txn: ReadTxn, item: MirroredTag, subject: Digest) -
 
 
 def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
-    if skipped := _check(reader, digest):
+    if skipped := _check_complete(reader, digest):
         raise skipped
+
     plan = MirrorPlan({tag: digest})
     roots = [digest]
-    find = partial(reachability.attachments, repository=reader.txn.repository_id(reader.repository))
-    for subject in (each.digest for root in roots for each in reader.with_referenced(root)):
-        for name, attachment in reader.txn.inspect(partial(find, subject=subject, limit=MAX_RELATIVES)):
-            if name and not name.value.endswith(COSIGN_SUFFIXES):
-                continue
-            if skipped := _check(reader, attachment):
+    for root in roots:  # The list grows, because an attachment can have attachments.
+        for subject, (name, attachment) in _attachments(reader, root):
+            if skipped := _check_complete(reader, attachment):
                 plan.withhold(attachment, skipped)
                 continue
             if name:
@@ -161,15 +161,26 @@ def _plan_image(reader: ManifestReader, tag: Tag, digest: Digest) -> MirrorPlan:
     return plan
 
 
-def _check(reader: ManifestReader, digest: Digest) -> ImageSkipped | None:
+def _attachments(reader: ManifestReader, root: Digest) -> Iterator[tuple[Digest, image_queries.AttachmentEdge]]:
+    """Yield the referrers and cosign tags of a manifest and of those that it references, each after its subject."""
+    repository_id = reader.txn.repository_id(reader.repository)
+    for subject in reader.with_referenced(root):
+        for edge in image_queries.attachments(reader.txn, repository_id, subject.digest, MAX_RELATIVES):
+            if edge.tag is None or edge.tag.value.endswith(COSIGN_SUFFIXES):
+                yield subject.digest, edge
+
+
+def _check_complete(reader: ManifestReader, digest: Digest) -> ImageSkipped | None:
     """Return the reason why a manifest is incomplete, if there is one."""
-    txn = reader.txn
-    repository = reader.repository
-    if absent := txn.missing(repository, [*map(Digest.parse, reader.absent_entries(digest))], ()):
+    entries = [Digest.parse(entry) for entry in reader.absent_entries(digest)]
+    if absent := reader.txn.missing(reader.repository, blobs=entries, manifests=()):
         return ImageSkipped(f"the index lists the manifest {absent[0]}, which this registry does not have")
     return None
 
 
 def _tags_that_reach(txn: ReadTxn, repository: RepositoryName, digests: Iterable[Digest]) -> list[str]:
-    related = (each for digest in digests for each in txn.related_manifests(repository, digest, MAX_RELATIVES))
-    return [name for each in related for name in each.tags]
+    names = list[str]()
+    for digest in digests:
+        for manifest in txn.related_manifests(repository, digest, MAX_RELATIVES):
+            names += manifest.tags
+    return names

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 from itertools import chain, islice
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import RepositoryName, Tag
@@ -24,6 +24,7 @@ from consensus.system.tasks import run_all
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.mirrors import queries
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
@@ -59,7 +60,9 @@ class MirrorSender:
         self._context = context
         self._stored = stored
         self._spec = spec
-        self._changed, self._unchecked, self._retries = (dict[MirroredTag, None]() for _ in range(3))
+        self._changed = dict[MirroredTag, None]()
+        self._unchecked = dict[MirroredTag, None]()
+        self._retries = dict[MirroredTag, None]()
         self._failed = dict[MirroredTag, _Problem]()
         self._skipped = dict[MirroredTag, _Problem]()
         self._running = set[MirroredTag]()
@@ -73,16 +76,23 @@ class MirrorSender:
     def status(self) -> MirrorStatus:
         """Return the current state."""
         backlog = len(self._changed) + len(self._unchecked) + len(self._running) + self._unlisted
-        since = [each.since_ms for each in (*self._failed.values(), self._stopped) if each]
+        failure_times = [problem.since_ms for problem in (*self._failed.values(), self._stopped) if problem]
+
+        state: Literal["ok", "copying", "failing"] = "ok"
+        if failure_times:
+            state = "failing"
+        elif backlog or self._is_listing:
+            state = "copying"
+
         return MirrorStatus(
             name=self._stored.name,
             version=self._stored.version,
             target=self._spec.target,
-            state="failing" if since else "copying" if backlog or self._is_listing else "ok",
+            state=state,
             member=self._context.config.node.name,
             backlog=backlog,
-            failing_since=timestamp(min(since)) if since else None,
-            error=self._last_error if since else "",
+            failing_since=timestamp(min(failure_times)) if failure_times else None,
+            error=self._last_error if failure_times else "",
             failed=len(self._failed),
             skipped=len(self._skipped),
             failed_images=_listed(self._failed),
@@ -99,18 +109,22 @@ class MirrorSender:
                 await asyncio.sleep(min(self._stopped.retry_at - clock.monotonic(), MAX_PING_SECONDS))
 
     async def _run_once(self) -> None:
-        context = self._context
-        if self._spec.region not in ("", context.config.node.region):
+        if self._spec.region not in ("", self._context.config.node.region):
             raise MemberUnreachable(f"the region {self._spec.region} has no member")
-        spec = await context.keyring.decrypt_spec(MIRROR, self._stored.name, self._stored.spec)
-        cursor = await context.read(events.latest_cursor)
+
+        spec = await self._context.keyring.decrypt_spec(MIRROR, self._stored.name, self._stored.spec)
+        cursor = await self._context.read(events.latest_cursor)
         self._stopped = None
         self._compare_at = 0.0
-        async with Outbound(context.config).streaming_client(spec.ca_certificate) as http:
-            target = MirrorTarget(context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
+
+        async with Outbound(self._context.config).streaming_client(spec.ca_certificate) as http:
+            target = MirrorTarget(self._context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
+            copying = [
+                self._copy_queued(target, self._changed, self._unchecked, self._retries)
+                for _ in range(CONCURRENT_IMAGES - 1)
+            ]
             # One task prefers retries, so that neither they nor a long comparison can hold up the other.
-            orders = [(self._unchecked, self._retries)] * (CONCURRENT_IMAGES - 1) + [(self._retries, self._unchecked)]
-            copying = (self._copy_queued(target, self._changed, *each) for each in orders)
+            copying.append(self._copy_queued(target, self._changed, self._retries, self._unchecked))
             await run_all([self._follow_events(cursor), self._queue_retries(), self._compare_repeatedly(), *copying])
 
     async def _follow_events(self, cursor: int) -> None:
@@ -142,8 +156,8 @@ class MirrorSender:
             self._compare_at = clock.monotonic() + COMPARE_SECONDS
             self._is_listing = True
 
-            rows = await self._context.read(lambda txn: txn.query("SELECT name, tags FROM repositories ORDER BY name"))
-            counts = await asyncio.to_thread(_selected, self._spec, rows)
+            all_counts = await self._context.read(queries.tag_counts)
+            counts = await asyncio.to_thread(_selected, self._spec, all_counts)
             self._unlisted = sum(counts.values())
             for repository in counts:
                 await self._queue_tags(repository)
@@ -187,34 +201,39 @@ class MirrorSender:
         while not condition():
             await self._queues_changed.wait()
 
-    async def _copy(self, target: MirrorTarget, item: MirroredTag) -> None:
+    async def _copy(self, target: MirrorTarget, tag: MirroredTag) -> None:
         try:
-            await target.reconcile(item)
+            await target.reconcile(tag)
         except (ImageSkipped, ImageRefused, RegionDenied, TooLarge, InvalidName) as error:
-            problem = _next_problem(str(error), self._skipped.get(item))
+            problem = _next_problem(str(error), self._skipped.get(tag))
             is_pending = isinstance(error, ImageSkipped | ImageRefused) and error.is_pending
-            self._record(self._skipped, item, problem if is_pending else problem._replace(retry_at=math.inf))
+            if not is_pending:
+                problem = problem._replace(retry_at=math.inf)
+            self._record(self._skipped, tag, problem)
         except Exception as cause:
             failure = CopyError("target", cause) if isinstance(cause, RemoteError) else cause
-            if not self._record(self._failed, item, self._note_failure(str(item), failure, self._failed.get(item))):
+            problem = self._note_failure(str(tag), failure, self._failed.get(tag))
+            is_recorded = self._record(self._failed, tag, problem)
+            if not is_recorded:
                 self._compare_at = min(self._compare_at, clock.monotonic() + MAX_RETRY_SECONDS)
             if isinstance(failure, CopyError) and failure.side == "target":
                 await _wait_for_target(target, failure)
         else:
-            self._failed.pop(item, None)
-            self._skipped.pop(item, None)
+            self._failed.pop(tag, None)
+            self._skipped.pop(tag, None)
 
-    def _record(self, problems: dict[MirroredTag, _Problem], item: MirroredTag, problem: _Problem) -> bool:
+    def _record(self, problems: dict[MirroredTag, _Problem], tag: MirroredTag, problem: _Problem) -> bool:
         """Replace an image's problem, and return whether there was room for it."""
-        self._failed.pop(item, None)
-        self._skipped.pop(item, None)
+        self._failed.pop(tag, None)
+        self._skipped.pop(tag, None)
         if len(problems) < MAX_PROBLEMS:
-            problems[item] = problem
-        return item in problems
+            problems[tag] = problem
+        return tag in problems
 
     def _note_failure(self, image: str, error: Exception, previous: _Problem | None) -> _Problem:
         is_expected = isinstance(error, CopyError | ConsensusError | RegistryError | OSError)
-        reason = self._last_error = str(error) if is_expected else repr(error)
+        reason = str(error) if is_expected else repr(error)
+        self._last_error = reason
         if previous is None or previous.reason != reason:
             fields = {"mirror": self._stored.name, "image": image, "reason": reason}
             log.warning("mirror_failed", extra=fields, exc_info=None if is_expected else error)
@@ -239,14 +258,15 @@ async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
 def _next_problem(reason: str, previous: _Problem | None) -> _Problem:
     """Return a problem whose retry is delayed in proportion to its age."""
     since_ms = previous.since_ms if previous else clock.cluster_ms()
-    delay = min(MIN_RETRY_SECONDS + max(0, clock.cluster_ms() - since_ms) / 4000, MAX_RETRY_SECONDS)
+    age_seconds = max(0, clock.cluster_ms() - since_ms) / 1000
+    delay = min(MIN_RETRY_SECONDS + age_seconds / 4, MAX_RETRY_SECONDS)
     return _Problem(reason[:500], since_ms, clock.monotonic() + delay)
 
 
-def _selected(spec: Mirror, rows: list[tuple[str, int]]) -> dict[RepositoryName, int]:
-    return {RepositoryName(name): count for name, count in rows if spec.selects_repository(name)}
+def _selected(spec: Mirror, tag_counts: dict[str, int]) -> dict[RepositoryName, int]:
+    return {RepositoryName(name): count for name, count in tag_counts.items() if spec.selects_repository(name)}
 
 
 def _listed(problems: dict[MirroredTag, _Problem]) -> tuple[MirrorProblem, ...]:
     newest = islice(reversed(problems.items()), MAX_LISTED)
-    return tuple(MirrorProblem(image=str(item), reason=each.reason) for item, each in newest)
+    return tuple(MirrorProblem(image=str(tag), reason=problem.reason) for tag, problem in newest)

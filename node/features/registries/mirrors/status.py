@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Literal
@@ -14,6 +15,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
+from node.cluster.client import UnreachableMember
 from node.cluster.this_member import ThisMember
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.management.operation import operation
@@ -72,7 +74,17 @@ class MirrorReport(Schema, frozen=True):
 
 def read_mirrors(txn: ReadTxn) -> list[tuple[StoredResource, Mirror]]:
     """Return each mirror as it is stored, and its spec without the secrets."""
-    return [(e, msgspec.convert(MIRROR.without_secrets(e.spec), Mirror)) for e in list_resources(txn, MIRROR.name)]
+    return [
+        (stored, msgspec.convert(MIRROR.without_secrets(stored.spec), Mirror))
+        for stored in list_resources(txn, MIRROR.name)
+    ]
+
+
+def reported_statuses(replies: Iterable[MirrorReport | UnreachableMember]) -> Iterator[MirrorStatus]:
+    """Yield the status of each mirror that one of the responding members runs."""
+    for reply in replies:
+        if isinstance(reply, MirrorReport):
+            yield from reply.mirrors
 
 
 def write_report(this_member: ThisMember, mirrors: list[MirrorStatus]) -> None:
@@ -99,23 +111,23 @@ async def mirror_report(context: MemberContext, _: NoArguments) -> MirrorReport:
 async def list_mirrors(services: Services, _: ApiRequest) -> Page[MirrorStatus]:
     """List the state of all mirrors."""
 
-    def visible(problems: tuple[MirrorProblem, ...]) -> tuple[MirrorProblem, ...]:
-        allows = services.caller.allows
-        actions = (Action.PULL, Action.AUDIT)
-        return tuple(e for e in problems if any(allows(action, e.image.partition(":")[0]) for action in actions))
+    def is_visible(problem: MirrorProblem) -> bool:
+        repository, _, _ = problem.image.partition(":")
+        return services.caller.allows(Action.PULL, repository) or services.caller.allows(Action.AUDIT, repository)
 
     mirrors = await services.read(read_mirrors)
-    items = []
     replies = await services.cluster.call_all(mirror_report, NoArguments()) if mirrors else []
-    reported = {(e.name, e.version): e for reply in replies if isinstance(reply, MirrorReport) for e in reply.mirrors}
+    reported = {(status.name, status.version): status for status in reported_statuses(replies)}
+
+    statuses = []
     for stored, spec in mirrors:
         found = reported.get((stored.name, stored.version)) or MirrorStatus(
             name=stored.name, version=stored.version, target=spec.target, state="paused" if spec.paused else "waiting"
         )
-        failed = visible(found.failed_images)
-        skipped = visible(found.skipped_images)
-        items.append(msgspec.structs.replace(found, failed_images=failed, skipped_images=skipped))
-    return Page(items=tuple(items), next=None)
+        failed = tuple(filter(is_visible, found.failed_images))
+        skipped = tuple(filter(is_visible, found.skipped_images))
+        statuses.append(msgspec.structs.replace(found, failed_images=failed, skipped_images=skipped))
+    return Page(items=tuple(statuses), next=None)
 
 
 def _report_file(this_member: ThisMember) -> Path:
@@ -123,7 +135,9 @@ def _report_file(this_member: ThisMember) -> Path:
 
 
 def _read_report(this_member: ThisMember) -> tuple[MirrorStatus, ...]:
+    path = _report_file(this_member)
     with suppress(OSError, msgspec.DecodeError):
-        if abs(clock.wall_ms() - 1000 * _report_file(this_member).stat().st_mtime) < MAX_REPORT_AGE_MS:
-            return msgspec.json.decode(_report_file(this_member).read_bytes(), type=tuple[MirrorStatus, ...])
+        age_ms = clock.wall_ms() - 1000 * path.stat().st_mtime
+        if abs(age_ms) < MAX_REPORT_AGE_MS:
+            return msgspec.json.decode(path.read_bytes(), type=tuple[MirrorStatus, ...])
     return ()

@@ -18,8 +18,9 @@ from node.features.registries.distribution.client import RemoteManifest, pull_sc
 from node.features.registries.distribution.copy import ImageCopier
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.mirrors import queries
 from node.features.registries.mirrors.kinds import Mirror
-from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag, tag_time
+from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, MirrorPlan, own_digest, plan_tag
 from node.features.security.admission.stored import StoredVerdicts
 from node.management.controllers import ControllerContext
 from node.registry.checks import ContentDestination
@@ -44,17 +45,19 @@ class PlannedSource:
         self.plan = plan
         self._authorize = _authorizer(context, spec)
 
-    async def authorize_plan(self, item: MirroredTag) -> None:
+    async def authorize_plan(self, mirrored: MirroredTag) -> None:
         """Check the image before anything is sent, and remove blocked attachments from the plan.
 
         Raises:
             ImageRefused, RegionDenied: the image must not be copied.
         """
-        image = self.plan.tags[item.tag]
-        await self._authorize(item.repository, manifest=image, tag=item.tag.value, dry_run=True)
-        for attachment in {*chain(self.plan.tags.values(), *self.plan.referrers.values())} - {image}:
+        image = self.plan.tags[mirrored.tag]
+        await self._authorize(mirrored.repository, manifest=image, tag=mirrored.tag.value, dry_run=True)
+
+        attachments = set(chain(self.plan.tags.values(), *self.plan.referrers.values())) - {image}
+        for attachment in attachments:
             try:
-                await self._authorize(item.repository, manifest=attachment, dry_run=True)
+                await self._authorize(mirrored.repository, manifest=attachment, dry_run=True)
             except ImageRefused as error:
                 self.plan.withhold(attachment, error, is_pending=error.is_pending)
 
@@ -62,19 +65,26 @@ class PlannedSource:
         """See `ImageSource.resolve`."""
         if isinstance(reference, Tag):
             return self.plan.tags.get(reference)
-        return reference if await self.context.read(lambda txn: txn.resolve(repository, reference)) else None
+        found = await self.context.read(lambda txn: txn.resolve(repository, reference))
+        return reference if found else None
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """See `ImageSource.manifest`."""
         digest = await self.resolve(repository, reference)
-        if digest is None or (found := await self.context.read(lambda txn: txn.manifest(repository, digest))) is None:
+        if digest is None:
             return None
+        found = await self.context.read(lambda txn: txn.manifest(repository, digest))
+        if found is None:
+            return None
+
         await self._authorize(repository, manifest=digest)
-        return RemoteManifest(digest, found[1], parse_manifest(found[1], found[0].media_type))
+        view, content = found
+        return RemoteManifest(digest, content, parse_manifest(content, view.media_type))
 
     async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int, AsyncGenerator[bytes]]:
         """See `ImageSource.blob`. A blob that is stored elsewhere is fetched first, and kept as a cached copy."""
-        if (found := await self.context.read(lambda txn: txn.blob(repository, digest))) is None:
+        found = await self.context.read(lambda txn: txn.blob(repository, digest))
+        if found is None:
             raise RemoteError(f"has no blob {digest}", 404)
         grant = await self._authorize(repository, blob=digest)
         return found.size_bytes, self._chunks(grant)
@@ -109,7 +119,7 @@ class MirrorTarget(RegistryWriter):
         self._authorize = _authorizer(context, spec)
         self._tag_locks = WeakValueDictionary[MirroredTag, asyncio.Lock]()
 
-    async def reconcile(self, item: MirroredTag) -> None:
+    async def reconcile(self, mirrored: MirroredTag) -> None:
         """Make the target agree with the current state of a tag and of its image's attachments.
 
         Raises:
@@ -118,22 +128,11 @@ class MirrorTarget(RegistryWriter):
             ImageRefused, RegionDenied: an admission policy or a residency rule forbids the copy.
             LogUnavailable: this member cannot confirm that its state is current.
         """
-        plan = await self._context.read(partial(plan_tag, self._spec, item))
+        plan = await self._context.read(partial(plan_tag, self._spec, mirrored))
         if plan.deletable:
-            await self._delete_tag(item, plan.deletable)
+            await self._delete_tag(mirrored, plan.deletable)
         elif plan.tags:
-            source = PlannedSource(self._context, self._spec, plan)
-            await source.authorize_plan(item)
-            copier = ImageCopier(source, self, concurrency=CONCURRENT_REQUESTS)
-            target = self._spec.target_of(item.repository)
-            # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
-            resolve = partial(self.resolve, target)
-            found = {tag: await copier.call("target", partial(resolve, tag), ignore=403) for tag in plan.tags}
-            if plan.referrers or found != plan.tags:
-                try:
-                    await copier.copy(item.repository, plan.tags[item.tag], target, [item.tag])
-                except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
-                    raise ImageRefused(error.reason, is_pending=True) from error
+            await self._copy_image(mirrored, plan)
         if plan.withheld:
             raise plan.withheld
 
@@ -155,29 +154,48 @@ class MirrorTarget(RegistryWriter):
             await self._authorize(source, manifest=manifest.digest, dry_run=True)
             await super().put_manifest(repository, manifest)
             return
-        item = MirroredTag(source, tag)
-        async with self._tag_locks.setdefault(item, asyncio.Lock()):  # Several images can share a cosign tag.
+
+        mirrored = MirroredTag(source, tag)
+        async with self._tag_locks.setdefault(mirrored, asyncio.Lock()):  # Several images can share a cosign tag.
             await self._context.metadata.sync()
-            if await self._context.read(partial(own_digest, item)) == manifest.digest:
+            if await self._context.read(partial(own_digest, mirrored)) == manifest.digest:
                 await self._authorize(source, manifest=manifest.digest, tag=tag.value, dry_run=True)
-                time_ms = await self._context.read(partial(tag_time, item))
+                time_ms = await self._context.read(lambda txn: queries.tag_time(txn, source, tag))
                 await super().put_manifest(repository, manifest, tag, replace=replace, time_ms=time_ms)
 
-    async def _delete_tag(self, item: MirroredTag, digests: frozenset[str]) -> None:
+    async def _copy_image(self, mirrored: MirroredTag, plan: MirrorPlan) -> None:
+        source = PlannedSource(self._context, self._spec, plan)
+        await source.authorize_plan(mirrored)
+        copier = ImageCopier(source, self, concurrency=CONCURRENT_REQUESTS)
+        target = self._spec.target_of(mirrored.repository)
+
+        # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
+        found = {tag: await copier.call("target", partial(self.resolve, target, tag), ignore=403) for tag in plan.tags}
+        if found == plan.tags and not plan.referrers:
+            return
+
+        try:
+            await copier.copy(mirrored.repository, plan.tags[mirrored.tag], target, [mirrored.tag])
+        except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
+            raise ImageRefused(error.reason, is_pending=True) from error
+
+    async def _delete_tag(self, mirrored: MirroredTag, digests: frozenset[str]) -> None:
         """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""
-        target = self._spec.target_of(item.repository)
-        async with self._tag_locks.setdefault(item, asyncio.Lock()):
-            found = await self.resolve(target, item.tag)
+        target = self._spec.target_of(mirrored.repository)
+        async with self._tag_locks.setdefault(mirrored, asyncio.Lock()):
+            found = await self.resolve(target, mirrored.tag)
             if str(found) not in digests:
                 return
+
             await self._context.metadata.sync()
-            if await self._context.read(lambda txn: txn.resolve(*item)):
+            if await self._context.read(lambda txn: txn.resolve(mirrored.repository, mirrored.tag)):
                 return
-            path = f"/v2/{target}/manifests/{item.tag}"
+
+            path = f"/v2/{target}/manifests/{mirrored.tag}"
             scope = f"{pull_scope(target)},delete"
             condition = {"If-Match": f'"{found}"'}  # Someone may have pushed the tag in the target meanwhile.
             async with self.session.request("DELETE", path, scope, headers=condition) as response:
-                if response.status == 412 and await self.resolve(target, item.tag) != found:
+                if response.status == 412 and await self.resolve(target, mirrored.tag) != found:
                     return
                 if response.status in (400, 405):
                     raise ImageSkipped("the tag was deleted, but the target does not support deleting tags")

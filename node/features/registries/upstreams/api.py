@@ -42,5 +42,6 @@ async def list_upstreams(services: Services, _: ApiRequest) -> Page[UpstreamStat
             return UpstreamStatus(name=name, url=spec.url, prefix=spec.prefix, state="failing", error=str(error))
         return UpstreamStatus(name=name, url=spec.url, prefix=spec.prefix, state="ok", member=member)
 
-    routes = sorted(await services.read(upstream_routes), key=lambda each: each.name)
-    return Page(items=tuple(await asyncio.gather(*map(check, routes))), next=None)
+    routes = sorted(await services.read(upstream_routes), key=lambda route: route.name)
+    statuses = await asyncio.gather(*map(check, routes))
+    return Page(items=tuple(statuses), next=None)

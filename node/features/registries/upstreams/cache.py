@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -44,11 +45,24 @@ from replication.stores import BlobReader, UploadNotFound
 REVALIDATE_SECONDS = 2.0  # How long a pull waits for the upstream if it can be served without it.
 RETRY_SECONDS = 5.0  # How long such pulls then do not ask again, and how long an unreachable member is avoided.
 MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
-MANIFEST_SECONDS, BLOB_SECONDS = 25.0, 120.0  # How long a request waits for a job that has not failed.
+MANIFEST_SECONDS = 25.0  # How long a request waits for a job that has not failed.
+BLOB_SECONDS = 120.0  # The same for a blob that can be served before it is stored.
 MAX_FRESH = 20_000
 MAX_SHARED_CALLS = 2000
 
-_Key = tuple[str, bytes, JobRequest]  # The upstream's name and stored spec, and a request.
+
+class _Key(NamedTuple):
+    """A request to one version of an upstream."""
+
+    upstream: str
+    stored_spec: bytes
+    request: JobRequest
+
+
+class _ManifestState(NamedTuple):
+    is_stored: bool
+    follows_upstream: bool
+    is_admission_enforced: bool
 
 
 class _StillFetching(UpstreamUnavailable):
@@ -81,49 +95,64 @@ class UpstreamCache(UpstreamAccess):
     def for_host(self, repository: RepositoryName, host: str) -> RepositoryName:
         """See `UpstreamAccess.for_host`."""
         for route in self._state.read(upstream_routes):
-            is_named = host in route.spec.host_names or host in route.spec.hosts
+            if host not in route.spec.host_names and host not in route.spec.hosts:
+                continue
+
             # With containerd's `override_path`, the name has the prefix already. `docker/dockerfile` does not.
-            has_prefix = "/" in str(route.remote_name(repository) or "")
-            if is_named and (name := repository if has_prefix else route.local_name(repository)):
-                return name
+            remote_name = route.remote_name(repository)
+            if remote_name and "/" in remote_name.value:
+                return repository
+            if cached_name := route.cached_name(repository):
+                return cached_name
         return repository
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.by_default`."""
-        default = next((each for each in upstream_routes(txn) if each.spec.default), None)
+        default = next((route for route in upstream_routes(txn) if route.spec.default), None)
         if default is None or route_of(txn, repository) or txn.has_repository(repository):
             return repository
-        return default.local_name(repository) or repository
+        return default.cached_name(repository) or repository
 
     def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:
         """See `UpstreamAccess.fresh_until`."""
-        route = route_of(txn, repository) if isinstance(reference, Tag) else None
-        if route is None or not (isinstance(reference, Tag) and route.follows(txn, repository, reference)):
+        if not isinstance(reference, Tag):
             return None
+        route = route_of(txn, repository)
+        if route is None or not route.follows(txn, repository, reference):
+            return None
+
         deadline = self._fresh_until.get(_key(route, "manifest", repository, reference))
         return 0 if deadline is None else clock.cluster_ms() + int(1000 * (deadline - clock.monotonic()))
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> tuple[ManifestView, bytes] | None:
         """See `UpstreamAccess.manifest`."""
-        if (route := self._route(repository)) is None:
+        route = self._route(repository)
+        if route is None:
             return None
 
-        def read(txn: ReadTxn) -> tuple[bool, int | None, bool]:
-            is_checked = any(each.mode == "enforce" for each in admission_policies(txn).of(repository.value).values())
-            return bool(txn.resolve(repository, reference)), self.fresh_until(txn, repository, reference), is_checked
+        def read_state(txn: ReadTxn) -> _ManifestState:
+            policies = admission_policies(txn).of(repository.value).values()
+            return _ManifestState(
+                is_stored=txn.resolve(repository, reference) is not None,
+                follows_upstream=self.fresh_until(txn, repository, reference) is not None,
+                is_admission_enforced=any(policy.mode == "enforce" for policy in policies),
+            )
 
-        is_stored, until_ms, is_checked = await self._services.read(read)
+        state = await self._services.read(read_state)
         key = _key(route, "manifest", repository, reference)
+        may_be_early = not state.is_admission_enforced
         reply = None
-        if not is_stored:
+        if not state.is_stored:
             try:
-                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=not is_checked)
+                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=may_be_early)
             except UpstreamNotFound:
                 raise ManifestUnknown(repository, reference) from None
-        elif until_ms is not None:
-            reply = await self._refresh(route, key, may_be_early=not is_checked)
-        if reply is None or reply.is_done or (early := reply.early) is None:
+        elif state.follows_upstream:
+            reply = await self._refresh(route, key, may_be_early=may_be_early)
+
+        if reply is None or reply.is_done or reply.early is None:
             return None
+        early = reply.early
         return ManifestView(Digest.parse(early.digest), early.media_type, early.size_bytes, 0), early.manifest
 
     async def attachments(self, repository: RepositoryName, digest: Digest) -> None:
@@ -133,25 +162,31 @@ class UpstreamCache(UpstreamAccess):
 
     async def blob(self, repository: RepositoryName, digest: Digest, *, must_be_stored: bool) -> UnstoredBlob | None:
         """See `UpstreamAccess.blob`."""
-        if (route := self._route(repository)) is None:
+        route = self._route(repository)
+        if route is None:
             return None
+
         await self._services.registry.checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
         key = _key(route, "blob", repository, digest)
         with suppress(UpstreamNotFound):
             seconds = MANIFEST_SECONDS if must_be_stored else BLOB_SECONDS
             reply = await self._fetch(route, key, seconds, accepts_early=not must_be_stored)
             if reply.early and not reply.is_done:
-                return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key[2], reply))
+                return UnstoredBlob(reply.early.size_bytes, partial(self._open_unstored, key.request, reply))
         return None
 
     async def tags(self, repository: RepositoryName, after: str | None, limit: int, *, is_optional: bool) -> list[str]:
         """See `UpstreamAccess.tags`."""
         route = self._route(repository)
+        if route is None:
+            return []
+
+        seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
         tags = list[str]()
-        while route and len(tags) < limit:
-            request = replace(_key(route, "tags", repository, "")[2], after=tags[-1] if tags else (after or "")[:200])
-            seconds = 2 * REVALIDATE_SECONDS if is_optional else MANIFEST_SECONDS
-            reply = await self._fetch(route, (route.name, route.stored, request), seconds, accepts_early=False)
+        while len(tags) < limit:
+            last_tag = tags[-1] if tags else (after or "")[:200]
+            request = JobRequest(type="tags", upstream=route.name, repository=repository.value, after=last_tag)
+            reply = await self._fetch(route, _Key(route.name, route.stored, request), seconds, accepts_early=False)
             tags += reply.tags
             if len(reply.tags) < TAGS_PER_REPLY:
                 break
@@ -161,13 +196,15 @@ class UpstreamCache(UpstreamAccess):
         """See `UpstreamAccess.ping`."""
         for route in self._state.read(upstream_routes):
             if route.name == upstream:
-                key = (route.name, route.stored, JobRequest(type="ping", upstream=upstream))
-                return (await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)).member
+                key = _Key(route.name, route.stored, JobRequest(type="ping", upstream=upstream))
+                reply = await self._fetch(route, key, MANIFEST_SECONDS, accepts_early=False)
+                return reply.member
         raise UpstreamUnavailable(f"upstream {upstream} has just been deleted")
 
     async def close(self) -> None:
         """Cancel the calls in progress."""
-        for task in (tasks := [*self._calls.values()]):
+        tasks = list(self._calls.values())
+        for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.jobs.close()
@@ -182,12 +219,17 @@ class UpstreamCache(UpstreamAccess):
         """
         if clock.monotonic() < self._fresh_until.get(key, 0) or is_stale_request():
             return None
+
         try:
-            if (reply := await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)).is_done:
+            reply = await self._fetch(route, key, REVALIDATE_SECONDS, accepts_early=True)
+            if reply.is_done:
                 return reply
-            with suppress(*([_StillFetching] if may_be_early else [])):
-                reply = await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
-            return reply  # noqa: TRY300
+            try:
+                return await self._fetch(route, key, MOVE_SECONDS, accepts_early=False)
+            except _StillFetching:
+                if may_be_early:
+                    return reply
+                raise
         except UpstreamUnavailable:
             STALE_RESPONSES.labels(route.name).inc()
             self._remember(key, RETRY_SECONDS)
@@ -199,34 +241,48 @@ class UpstreamCache(UpstreamAccess):
         Raises:
             UpstreamUnavailable: the job has failed, or has no result after `seconds`.
         """
-        request = replace(key[2], accepts_early=accepts_early)
-        if (task := self._calls.get(shared := (*key[:2], request))) is None:
+        request = replace(key.request, accepts_early=accepts_early)
+        call_key = key._replace(request=request)
+        task = self._calls.get(call_key)
+        if task is None:
             if len(self._calls) >= MAX_SHARED_CALLS:
                 raise UpstreamUnavailable("too many requests are waiting for upstreams. Retry shortly.")
-            task = self._calls[shared] = asyncio.create_task(self._poll(route, request))
-            task.add_done_callback(partial(self._on_reply, key, shared))
-        if not (await asyncio.wait([task], timeout=seconds))[0]:
+            task = asyncio.create_task(self._poll(route, request))
+            self._calls[call_key] = task
+            task.add_done_callback(partial(self._on_reply, key, call_key))
+
+        finished, _ = await asyncio.wait([task], timeout=seconds)
+        if not finished:
             name = request.repository or "a response"
             raise _StillFetching(f"{name} is still being fetched from upstream {route.name}. Retry shortly.")
-        if failure := task.result().failure:
-            raise failure.error()
-        return task.result()
 
-    def _on_reply(self, key: _Key, shared: _Key, task: asyncio.Task[JobReply]) -> None:
-        del self._calls[shared]
-        if not task.cancelled() and not task.exception() and task.result().is_done and not task.result().failure:
-            self._remember(key, task.result().fresh_seconds)
+        reply = task.result()
+        if reply.failure:
+            raise reply.failure.error()
+        return reply
+
+    def _on_reply(self, key: _Key, call_key: _Key, task: asyncio.Task[JobReply]) -> None:
+        del self._calls[call_key]
+        if task.cancelled() or task.exception():
+            return
+
+        reply = task.result()
+        if reply.is_done and not reply.failure:
+            self._remember(key, reply.fresh_seconds)
 
     def _remember(self, key: _Key, seconds: float) -> None:
         self._fresh_until.pop(key, None)
-        if seconds and key[2].type in ("manifest", "attachments"):
+        if seconds and key.request.type in ("manifest", "attachments"):
             self._fresh_until[key] = clock.monotonic() + seconds
         if len(self._fresh_until) > MAX_FRESH:
-            del self._fresh_until[next(iter(self._fresh_until))]
+            oldest = next(iter(self._fresh_until))
+            del self._fresh_until[oldest]
 
     async def _poll(self, route: UpstreamRoute, request: JobRequest) -> JobReply:
         members = self._state.read(lambda txn: route.members(txn, request.repository))
-        members = [self._services.this_member.member] if members is None else members
+        if members is None:
+            members = [self._services.this_member.member]
+
         reason = "its regions have no member that may store this repository"
         now = clock.monotonic()
         for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
@@ -253,8 +309,8 @@ class UpstreamCache(UpstreamAccess):
     async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
         """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
         early = started.early
-        registry = self._services.registry
         assert early
+        registry = self._services.registry
         repository = RepositoryName(request.repository)
         digest = Digest.parse(request.reference)
         upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
@@ -290,9 +346,9 @@ class UpstreamCache(UpstreamAccess):
         return UnverifiedReader(early.size_bytes, stop, wait_until_stored(), open_upload, open_stored)
 
 
-def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference | str) -> _Key:
+def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference) -> _Key:
     request = JobRequest(type=type_, upstream=route.name, repository=repository.value, reference=str(reference))
-    return route.name, route.stored, request
+    return _Key(route.name, route.stored, request)
 
 
 @peer_call("upstream-jobs", processing_seconds=lambda _: POLL_SECONDS)

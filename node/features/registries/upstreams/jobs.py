@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -45,10 +46,18 @@ MAX_RUNNING = 512  # Per upstream.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one.
 MAX_LIST_SECONDS = 30.0
 
-_Key = tuple[str, bytes, str, str, str]
+_RESULT_LABELS = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
 _ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
 
 log = logging.getLogger(__name__)
+
+
+class _Key(NamedTuple):
+    upstream: str
+    stored_spec: bytes
+    type: str
+    repository: str
+    reference: str
 
 
 @dataclass(eq=False, slots=True)
@@ -59,7 +68,7 @@ class _Job:
     fresh_until: float = 0.0
     early: EarlyContent | None = None
     failure: JobFailure | None = None
-    tags: list[str] | None = None
+    tags: list[str] = field(default_factory=list)
     task: asyncio.Task[None] = field(init=False)
 
 
@@ -82,24 +91,24 @@ class UpstreamJobs:
         reply = partial(JobReply, member=this_member.member, region=this_member.region)
         routes = await self._services.read(upstream_routes)
         await self._close_unused(routes)
-        route = next((each for each in routes if each.name == request.upstream), None)
-        if (job := route and self._find(route, request)) is None:
+
+        route = next((route for route in routes if route.name == request.upstream), None)
+        job = self._find(route, request) if route else None
+        if job is None:
             reason = "is receiving too many requests" if route else "has just been deleted"
             failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
             return reply(is_done=True, failure=failure)
-        deadline = clock.monotonic() + POLL_SECONDS
-        while not job.task.done() and (now := clock.monotonic()) < deadline:
-            if request.accepts_early and job.early and now > job.started_at + EARLY_SECONDS:
-                break
-            await asyncio.wait([job.task], timeout=0.05 if request.accepts_early else deadline - now)
-        start = bisect_right(job.tags or (), request.after)
+
+        await _wait_for_result(job, accepts_early=request.accepts_early)
+
+        start = bisect_right(job.tags, request.after)
         return reply(
             job=job.id,
             is_done=job.task.done(),
             failure=job.failure,
             fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
             early=job.early if request.accepts_early else None,
-            tags=tuple((job.tags or ())[start : start + TAGS_PER_REPLY]),
+            tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
         )
 
     async def close(self) -> None:
@@ -113,25 +122,35 @@ class UpstreamJobs:
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
         key = _key(route, request)
-        if (job := self._finished.get(key)) and (job.id == request.job or self._is_fresh(job, request)):
-            return job
-        if key not in self._running and sum(each[0] == route.name for each in self._running) >= MAX_RUNNING:
-            return None
+        finished = self._finished.get(key)
+        if finished and (finished.id == request.job or self._is_fresh(finished, request)):
+            return finished
+
+        if key not in self._running:
+            running_jobs = sum(other.upstream == route.name for other in self._running)
+            if running_jobs >= MAX_RUNNING:
+                return None
         return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
 
     def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
-        if clock.monotonic() >= job.fresh_until or request.type != "manifest":
-            return clock.monotonic() < job.fresh_until
+        if clock.monotonic() >= job.fresh_until:
+            return False
+        if request.type != "manifest":
+            return True
+
         repository = RepositoryName(request.repository)
         reference = parse_reference(request.reference)
         return self._services.state.read(lambda txn: txn.resolve(repository, reference)) is not None
 
     def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
         key = _key(route, request)
-        if (job := self._running.get(key)) is None:
-            job = self._running[key] = _Job(route)
-            job.task = asyncio.create_task(self._run(job, route, request))
-            job.task.add_done_callback(lambda _: self._retire(key, job))
+        if key in self._running:
+            return self._running[key]
+
+        job = _Job(route)
+        self._running[key] = job
+        job.task = asyncio.create_task(self._run(job, route, request))
+        job.task.add_done_callback(lambda _: self._retire(key, job))
         return job
 
     async def _run(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> None:
@@ -152,17 +171,18 @@ class UpstreamJobs:
             raise
         finally:
             job.early = None
-            result = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
             status = job.failure.status if job.failure else 200
-            FETCHES.labels(route.name, request.type, result.get(status, "failed")).inc()
+            FETCHES.labels(route.name, request.type, _RESULT_LABELS.get(status, "failed")).inc()
 
     async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
         """Do the work, and return the number of seconds for which the result is fresh."""
-        if (transfers := self._transfers.get(key := (route.name, route.stored))) is None:
-            transfers = self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
+
+        def publish(early: EarlyContent) -> None:
+            job.early = early
+
+        transfers = self._transfers_of(route)
         repository = RepositoryName(request.repository)
         ttl_seconds = route.spec.tag_ttl_seconds
-        publish = partial(setattr, job, "early")
         match request.type:
             case "manifest":
                 if unchanged := await transfers.manifest(repository, parse_reference(request.reference), publish):
@@ -178,9 +198,16 @@ class UpstreamJobs:
                     self._find(route, waiting)
                 return 0.0
             case "ping":
-                await (await transfers.client()).ping()
+                client = await transfers.client()
+                await client.ping()
                 return 0.0
         return ttl_seconds
+
+    def _transfers_of(self, route: UpstreamRoute) -> UpstreamTransfers:
+        key = (route.name, route.stored)
+        if key not in self._transfers:
+            self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
+        return self._transfers[key]
 
     def _blob_fetcher(self, route: UpstreamRoute) -> Callable[[RepositoryName, Digest], Awaitable[None]]:
         async def fetch(repository: RepositoryName, digest: Digest) -> None:
@@ -199,15 +226,18 @@ class UpstreamJobs:
         self._finished[key] = job
         self._finished_size += _size(job)
         while self._finished_size > MAX_FINISHED and len(self._finished) > 1:
-            self._forget(next(iter(self._finished)))
+            oldest = next(iter(self._finished))
+            self._forget(oldest)
 
     def _forget(self, key: _Key) -> None:
         with suppress(KeyError):
             self._finished_size -= _size(self._finished.pop(key))
 
     async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
-        used = {(each.name, each.stored) for each in (*routes, *(job.route for job in self._running.values()))}
-        for transfers in [self._transfers.pop(key) for key in self._transfers.keys() - used]:
+        running_routes = [job.route for job in self._running.values()]
+        used = {(route.name, route.stored) for route in (*routes, *running_routes)}
+        unused = [self._transfers.pop(key) for key in self._transfers.keys() - used]
+        for transfers in unused:
             await transfers.close()
 
 
@@ -230,19 +260,25 @@ class _BlobFailed(RemoteError):
         self.failure = failure
 
 
+async def _wait_for_result(job: _Job, *, accepts_early: bool) -> None:
+    """Wait for up to POLL_SECONDS until a job is done, or has early content that the caller may use."""
+    deadline = clock.monotonic() + POLL_SECONDS
+    while not job.task.done():
+        now = clock.monotonic()
+        has_early_result = accepts_early and job.early and now > job.started_at + EARLY_SECONDS
+        if has_early_result or now >= deadline:
+            return
+        await asyncio.wait([job.task], timeout=0.05 if accepts_early else deadline - now)
+
+
 def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
     """Return the identity of a job. An edit of the upstream outdates all results, but does not interrupt a download."""
-    return (
-        route.name,
-        b"" if request.type == "blob" else route.stored,
-        request.type,
-        request.repository,
-        request.reference,
-    )
+    stored_spec = b"" if request.type == "blob" else route.stored
+    return _Key(route.name, stored_spec, request.type, request.repository, request.reference)
 
 
 def _size(job: _Job) -> int:
-    return 10 + len(job.tags or ())
+    return 10 + len(job.tags)
 
 
 def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> JobFailure:
@@ -262,6 +298,10 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
             status = 403
         case StoreError() | sqlite3.Error() | OSError():
             reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "a disk has failed"
-    name = request.repository + (request.reference and ("@" if ":" in request.reference else ":") + request.reference)
+
+    name = request.repository
+    if request.reference:
+        separator = "@" if ":" in request.reference else ":"
+        name += separator + request.reference
     message = f"cannot fetch {name}: {reason}" if name else reason
     return JobFailure(status=status, message=message, retry_seconds=retry_seconds)

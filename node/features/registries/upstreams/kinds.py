@@ -12,6 +12,7 @@ from msgspec import Meta
 from consensus.errors import InvalidName
 from consensus.model import globs
 from consensus.model.globs import END, RepositoryGlob
+from consensus.model.members import Member
 from consensus.model.names import RepositoryName, Tag
 from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn, ResourceRows
@@ -22,6 +23,7 @@ from node.features.registries.distribution.spec import (
     NamePrefix,
     RemoteRegistry,
 )
+from node.features.registries.upstreams import queries
 from node.resources.kinds import ResourceKind, Review
 from replication.placement.rules import denied_regions
 
@@ -29,7 +31,6 @@ UPSTREAM_KIND = "Upstream"
 ACTOR = UPSTREAM_ACTOR
 
 _INTERNAL_PREFIX = "meridian/"
-_TAG_ACTOR = "SELECT actor FROM tags WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND name = ?"
 
 
 class Upstream(RemoteRegistry, frozen=True, kw_only=True):
@@ -71,40 +72,40 @@ class UpstreamRoute(NamedTuple):
 
     def remote_name(self, repository: RepositoryName) -> RepositoryName | None:
         """Return the upstream's name for a repository, or None if the repository does not cache this upstream."""
-        prefix = self.spec.prefix and f"{self.spec.prefix}/"
+        prefix = f"{self.spec.prefix}/" if self.spec.prefix else ""
         name = repository.value
         if not name.startswith(prefix) or name.startswith(_INTERNAL_PREFIX):
             return None
         name = name.removeprefix(prefix)
         return RepositoryName(name) if globs.matches(self.spec.repositories or ("**",), name) else None
 
-    def local_name(self, remote: RepositoryName) -> RepositoryName | None:
+    def cached_name(self, remote: RepositoryName) -> RepositoryName | None:
         """Return the repository that caches one of the upstream's, or None if that is excluded or too long."""
         with suppress(InvalidName):
-            local = RepositoryName.parse(f"{self.spec.prefix}/{remote}".lstrip("/"))
-            return local if self.remote_name(local) else None
+            cached = RepositoryName.parse(f"{self.spec.prefix}/{remote}".lstrip("/"))
+            return cached if self.remote_name(cached) else None
         return None
 
     def follows(self, txn: ReadTxn, repository: RepositoryName, tag: Tag) -> bool:
         """Return whether the upstream may set a tag. It must not undo a push, a promotion or a rollback."""
-        return self.spec.overwrite_tags or txn.rows(_TAG_ACTOR, repository.value, tag.value) in ([], [(ACTOR,)])
+        return self.spec.overwrite_tags or queries.tag_actor(txn, repository, tag) in (None, ACTOR)
 
     def members(self, txn: ReadTxn, repository: str) -> list[str] | None:
         """Return the members that may fetch a repository, most preferred first, or None on a standalone node."""
-        if (membership := get_membership(txn)) is None:
+        membership = get_membership(txn)
+        if membership is None:
             return None
+
         denied = denied_regions(txn.policy().policy, repository)
-        regions = self.spec.regions
-        ranked = sorted(
-            (
-                regions.index(each.region) if regions else 0,
-                sha256(f"{each.name} {self.name}".encode()).digest(),
-                each.name,
-            )
-            for each in membership.members
-            if not each.leaving and each.region not in denied and (each.region in regions or not regions)
-        )
-        return [name for *_, name in ranked]
+        members = [member for member in membership.members if not member.leaving and member.region not in denied]
+        if self.spec.regions:
+            members = [member for member in members if member.region in self.spec.regions]
+        return [member.name for member in sorted(members, key=self._rank)]
+
+    def _rank(self, member: Member) -> tuple[int, bytes]:
+        """Order by the preferred regions, and then by a hash that spreads the upstreams over the members."""
+        preference = self.spec.regions.index(member.region) if self.spec.regions else 0
+        return preference, sha256(f"{member.name} {self.name}".encode()).digest()
 
 
 def upstream_routes(txn: ReadTxn) -> list[UpstreamRoute]:
@@ -114,28 +115,32 @@ def upstream_routes(txn: ReadTxn) -> list[UpstreamRoute]:
 
 def route_of(txn: ReadTxn, repository: RepositoryName) -> UpstreamRoute | None:
     """Return the upstream that a repository caches, if any."""
-    return next((each for each in upstream_routes(txn) if each.remote_name(repository)), None)
+    return next((route for route in upstream_routes(txn) if route.remote_name(repository)), None)
 
 
 def _compile(rows: ResourceRows) -> list[UpstreamRoute]:
     routes = [
         UpstreamRoute(name, msgspec.convert(UPSTREAM.without_secrets(spec), Upstream), spec) for _, name, spec in rows
     ]
-    return sorted(routes, key=lambda each: (-len(each.spec.prefix), each.name))
+    return sorted(routes, key=lambda route: (-len(route.spec.prefix), route.name))
 
 
 async def _review(review: Review) -> None:
     routes = _compile(review.after)
-    changed = {name for _, name, _ in {*review.after} - {*review.before}}
-    if len(defaults := [each.name for each in routes if each.spec.default]) > 1:
+    defaults = [route.name for route in routes if route.spec.default]
+    if len(defaults) > 1:
         raise ValueError(f"only one Upstream can be the default, but {' and '.join(defaults)} would be")
+
+    changed = {name for _, name, _ in set(review.after) - set(review.before)}
     for position, (name, spec, _) in enumerate(routes):
         for other in routes[:position]:
             if other.spec.prefix == spec.prefix and not other.spec.repositories:
                 raise ValueError(f"Upstream/{name} would never be used, because {other.name} has the same prefix")
         if f"{spec.prefix}/".startswith(_INTERNAL_PREFIX):
             raise ValueError(f"Upstream/{name}: the prefix {_INTERNAL_PREFIX} is reserved for the registry's own data")
-        if name in changed and (spec.default or not spec.prefix) and not spec.repositories:
+
+        receives_all_names = (spec.default or not spec.prefix) and not spec.repositories
+        if name in changed and receives_all_names:
             review.warnings.append(
                 f"Upstream/{name} receives the name of every unknown repository that a client pulls, and can serve an "
                 "image for it. Set repositories to limit that"

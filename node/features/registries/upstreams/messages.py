@@ -52,8 +52,9 @@ class JobFailure(Schema, frozen=True):
 
     def error(self) -> UpstreamUnavailable:
         """Return the exception for a client."""
-        kind = {403: UpstreamRefused, 404: UpstreamNotFound, 429: UpstreamRateLimited}.get(self.status)
-        return (kind or UpstreamUnavailable)(self.message, self.retry_seconds)
+        error_types = {403: UpstreamRefused, 404: UpstreamNotFound, 429: UpstreamRateLimited}
+        error_type = error_types.get(self.status, UpstreamUnavailable)
+        return error_type(self.message, self.retry_seconds)
 
 
 class JobReply(Schema, frozen=True):

@@ -11,7 +11,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from functools import partial
-from typing import Any
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -41,7 +40,8 @@ from node.telemetry.audit import AuditType
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
 MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
-MAX_ATTACHMENTS, MAX_MANIFESTS = 100, 1000  # Per subject, and per job.
+MAX_ATTACHMENTS = 100  # Per subject.
+MAX_MANIFESTS = 1000  # Per job.
 MAX_EARLY_BYTES = 128 * 1024  # A larger manifest does not fit in a reply, and is served only once it is stored.
 MAX_TAGS = 100_000
 MIN_BYTES_PER_SECOND = 10_000  # A slower download would keep its slot for too long.
@@ -101,15 +101,18 @@ class UpstreamTransfers:
 
         `publish` receives the manifest before its blobs are stored.
         """
-        return await _ImageFetch(self, await self.client(), repository).store(reference, publish=publish)
+        fetch = _ImageFetch(self, await self.client(), repository)
+        return await fetch.store(reference, publish=publish)
 
     async def complete(self, repository: RepositoryName, digest: Digest) -> None:
         """Store the new attachments of a manifest, and any platforms that an admission policy needs."""
-        await _ImageFetch(self, await self.client(), repository).complete(digest)
+        fetch = _ImageFetch(self, await self.client(), repository)
+        await fetch.complete(digest)
 
     async def tags(self, repository: RepositoryName) -> list[str]:
         """Return the upstream's tags in ASCII order."""
-        tags = await (await self.client()).tags(self.remote_name(repository), MAX_TAGS)
+        client = await self.client()
+        tags = await client.tags(self.remote_name(repository), MAX_TAGS)
         return sorted({tag.value for tag in tags})
 
     async def blob(self, repository: RepositoryName, digest: Digest, publish: Publish) -> None:
@@ -122,13 +125,16 @@ class UpstreamTransfers:
         mount = partial(self.services.registry.mount_blob, self.requester(Purpose.MOUNT), repository, digest)
         if await mount(repository):
             return
+
         download = self._downloads.setdefault(digest, _Download())
         is_shared = download.lock.locked() or digest in self._delivered
         if is_shared and not await client.has_blob(self.remote_name(repository), digest):
             raise RemoteError("does not have this blob", 404)
+
         download.listeners.append(publish)
         if download.early:
             publish(download.early)
+
         async with download.lock:
             if download.has_failed:  # Clients may have read some of its bytes, so they must not continue with another.
                 raise RemoteError("did not deliver the blob, which was being fetched for another repository")
@@ -151,7 +157,8 @@ class UpstreamTransfers:
 
     def remote_name(self, repository: RepositoryName) -> RepositoryName:
         """Return the upstream's name for a repository."""
-        if (name := self.route.remote_name(repository)) is None:
+        name = self.route.remote_name(repository)
+        if name is None:
             raise RemoteError("no longer provides this repository", 404)
         return name
 
@@ -167,7 +174,8 @@ class UpstreamTransfers:
         """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
         async with AsyncExitStack() as stack:
             if self._size_in_manifest(repository, digest) is None:
-                for quota in sorted(self.services.state.read(ReadTxn.rules).quotas.of(repository.value)):
+                rules = self.services.state.read(ReadTxn.rules)
+                for quota in sorted(rules.quotas.of(repository.value)):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
             yield
 
@@ -182,13 +190,15 @@ class UpstreamTransfers:
 
         async def authorize(least_bytes: int) -> float:
             addition = Addition(repository, arriving=ArrivingBlob(digest, least_bytes))
-            return (await self.services.registry.checks.authorize_add(requester, addition)).blob_bytes
+            allowance = await self.services.registry.checks.authorize_add(requester, addition)
+            return allowance.blob_bytes
 
         async def counted(allowed_bytes: float) -> AsyncIterator[bytes]:
             received_bytes = 0
             async for chunk in chunks:
                 RECEIVED_BYTES.labels(self.route.name).inc(len(chunk))
-                if (received_bytes := received_bytes + len(chunk)) > size_bytes > 0:
+                received_bytes += len(chunk)
+                if size_bytes > 0 and received_bytes > size_bytes:
                     raise RemoteError(f"sent more than the {size_bytes} bytes of the blob")
                 if clock.monotonic() > grace_until + received_bytes / MIN_BYTES_PER_SECOND:
                     raise RemoteError(f"sent the blob at less than {MIN_BYTES_PER_SECOND} bytes per second")
@@ -215,7 +225,8 @@ class UpstreamTransfers:
         self.services.audit(AuditType.BLOB_PUSHED, ACTOR, "", repository.value, digest=str(digest), detail=detail)
         self._delivered[digest] = repository
         if len(self._delivered) > MAX_DELIVERED:
-            del self._delivered[next(iter(self._delivered))]
+            oldest = next(iter(self._delivered))
+            del self._delivered[oldest]
 
 
 class _ImageFetch:
@@ -236,11 +247,11 @@ class _ImageFetch:
 
         With `is_whole`, an index is stored with all of its entries, and a tag that the upstream lacks is not an error.
         """
-        repository = self._repository
         tag = reference if isinstance(reference, Tag) else None
         self._visited.add(reference)
         if len(self._visited) > MAX_MANIFESTS:
             raise RemoteError(f"has more than {MAX_MANIFESTS} platforms and attachments for one image")
+
         old, is_followed = await self._read(partial(self._look_up, reference))
         if old and not is_followed:
             return old.digest
@@ -249,24 +260,26 @@ class _ImageFetch:
             if current is None or (old and current == old.digest):  # A tag that the upstream has deleted is kept.
                 return old.digest if old else None
             reference = current
+
         manifest = await self._get(reference)
-        blobs = {each: manifest.parsed.sizes[each] for each in manifest.parsed.facts.blobs[:MAX_CHECKED_BLOBS]}
-        tags = {tag: manifest.digest} if tag else {}
-        sizes = {manifest.digest: len(manifest.content)}
-        # No client may get a manifest that its push is going to refuse.
-        await self._transfers.services.registry.checks.authorize_add(
-            self._transfers.requester(Purpose.CACHE_IMAGE), Addition(repository, tags, sizes, blobs), linearizable=True
-        )
+        await self._authorize(manifest, tag)  # No client may get a manifest that its push is going to refuse.
+
         if len(manifest.content) <= MAX_EARLY_BYTES:
-            fields = {"digest": str(manifest.digest), "media_type": manifest.media_type}
-            publish(EarlyContent(size_bytes=len(manifest.content), manifest=manifest.content, **fields))
-        self._transfers.unstored[repository, manifest.digest] = manifest
+            early = EarlyContent(
+                size_bytes=len(manifest.content),
+                digest=str(manifest.digest),
+                media_type=manifest.media_type,
+                manifest=manifest.content,
+            )
+            publish(early)
+
+        self._transfers.unstored[self._repository, manifest.digest] = manifest
         try:
             is_whole = is_whole or bool(tag and attachment_subject(tag.value))
             await self._store_references(manifest, old, is_whole=is_whole)
             await self._push(manifest, tag, old)
         finally:
-            self._transfers.unstored.pop((repository, manifest.digest), None)
+            self._transfers.unstored.pop((self._repository, manifest.digest), None)
         return None
 
     async def complete(self, digest: Digest) -> None:
@@ -274,37 +287,57 @@ class _ImageFetch:
         manifest, _ = await self._read(partial(self._look_up, digest))
         needs_all = await self._read(self._needs_all_platforms)
         if manifest and needs_all:
-            await _run_all(partial(self.store, each) for each in manifest.parsed.facts.manifests)
+            await _run_all(partial(self.store, child) for child in manifest.parsed.facts.manifests)
         await self._store_attachments(digest)
 
+    async def _authorize(self, manifest: RemoteManifest, tag: Tag | None) -> None:
+        tags = {tag: manifest.digest} if tag else {}
+        manifest_sizes = {manifest.digest: len(manifest.content)}
+        blob_sizes = {blob: manifest.parsed.sizes[blob] for blob in manifest.parsed.facts.blobs[:MAX_CHECKED_BLOBS]}
+        addition = Addition(self._repository, tags, manifest_sizes, blob_sizes)
+        requester = self._transfers.requester(Purpose.CACHE_IMAGE)
+        await self._transfers.services.registry.checks.authorize_add(requester, addition, linearizable=True)
+
     async def _get(self, reference: Reference) -> RemoteManifest:
-        known = None
         if isinstance(reference, Digest):
-            known = self._transfers.unstored.get((self._repository, reference))
-            known = known or (await self._read(partial(self._look_up, reference)))[0]
-        if (manifest := known or await self._client.manifest(self._remote, reference)) is None:
+            if unstored := self._transfers.unstored.get((self._repository, reference)):
+                return unstored
+            stored, _ = await self._read(partial(self._look_up, reference))
+            if stored:
+                return stored
+
+        manifest = await self._client.manifest(self._remote, reference)
+        if manifest is None:
             raise RemoteError("does not have this manifest", 404)
         return manifest
 
     async def _store_references(self, manifest: RemoteManifest, old: RemoteManifest | None, *, is_whole: bool) -> None:
         facts = manifest.parsed.facts
-        repository = self._repository
-        blobs = await self._transfers.services.this_member.read(lambda txn: txn.missing(repository, facts.blobs, ()))
+        blobs = await self._transfers.services.this_member.read(
+            lambda txn: txn.missing(self._repository, facts.blobs, ())
+        )
         children: Iterable[Digest] = facts.manifests
         if children and not is_whole and not await self._read(self._needs_all_platforms):
             # A tag must not move to an index whose platforms would fail to pull if the upstream then went down.
-            before = _platforms(old.content) if old else {}
-            after = _platforms(manifest.content)
-            absent = await self._transfers.services.this_member.read(lambda txn: txn.missing(repository, (), [*before]))
-            used = {before[each] for each in before.keys() - absent}
-            children = [each for each in children if after.get(each) in used]
+            children = await self._children_in_use(manifest, old)
+
         await _run_all(
             [
                 partial(self._try_attachments, manifest.digest),
-                *(partial(self._transfers.fetch_blob, repository, each) for each in blobs),
-                *(partial(self.store, each, is_whole=True) for each in children),
+                *(partial(self._transfers.fetch_blob, self._repository, blob) for blob in blobs),
+                *(partial(self.store, child, is_whole=True) for child in children),
             ]
         )
+
+    async def _children_in_use(self, index: RemoteManifest, old: RemoteManifest | None) -> list[Digest]:
+        """Return the entries of an index whose platforms are stored for the index that it replaces."""
+        old_platforms = _platforms(old.content) if old else {}
+        new_platforms = _platforms(index.content)
+        absent = await self._transfers.services.this_member.read(
+            lambda txn: txn.missing(self._repository, (), list(old_platforms))
+        )
+        used = {old_platforms[child] for child in old_platforms.keys() - absent}
+        return [child for child in index.parsed.facts.manifests if new_platforms.get(child) in used]
 
     async def _try_attachments(self, subject: Digest) -> None:
         """Store the attachments before their subject, so that its first admission check finds its signatures."""
@@ -317,8 +350,6 @@ class _ImageFetch:
     async def _store_attachments(self, subject: Digest) -> None:
         """Store as many attachments as possible, and then raise the first error."""
         failures = list[Exception]()
-        name = f"{subject.algorithm}-{subject.hex}"
-        referrers = None
 
         async def store(reference: Reference) -> None:
             try:
@@ -326,17 +357,26 @@ class _ImageFetch:
             except (RemoteError, RegistryError, InvalidManifest) as error:
                 failures.append(error)
 
+        referrers = None
         try:
             async with asyncio.timeout(3 * self._transfers.route.spec.timeout_seconds):
                 referrers = await self._client.referrers(self._remote, subject)
-        except (RemoteError, TimeoutError) as error:
-            failures.append(error if isinstance(error, RemoteError) else RemoteError("sent an endless list"))
+        except RemoteError as error:
+            failures.append(error)
+        except TimeoutError:
+            failures.append(RemoteError("sent an endless list"))
         if referrers and len(referrers) > MAX_ATTACHMENTS:
             failures.append(RemoteError(f"lists {len(referrers)} referrers, of which {MAX_ATTACHMENTS} are stored"))
+
         suffixes = (*COSIGN_SUFFIXES, "") if referrers is None else COSIGN_SUFFIXES  # "" lists the referrers.
-        tags = [Tag(name + suffix) for suffix in suffixes if subject.algorithm == "sha256"]
-        new = [each for each in (*tags, *(referrers or ())[:MAX_ATTACHMENTS]) if each not in self._visited]
-        await _run_all(partial(store, each) for each in new)
+        references: list[Reference] = []
+        if subject.algorithm == "sha256":
+            references += [Tag(f"sha256-{subject.hex}{suffix}") for suffix in suffixes]
+        if referrers:
+            references += referrers[:MAX_ATTACHMENTS]
+
+        new = [reference for reference in references if reference not in self._visited]
+        await _run_all(partial(store, reference) for reference in new)
         if failures:
             raise failures[0]
 
@@ -344,17 +384,18 @@ class _ImageFetch:
         if tag and not await self._read(lambda txn: self._transfers.route.follows(txn, self._repository, tag)):
             return
         condition = Condition(match=frozenset([old.digest])) if old else Condition(none_match=ANYTHING)
-        push = ManifestPush(
-            manifest.content, manifest.media_type, manifest.digest, (tag,) if tag else (), condition, ACTOR, sparse=True
-        )
+        tags = (tag,) if tag else ()
+        push = ManifestPush(manifest.content, manifest.media_type, manifest.digest, tags, condition, ACTOR, sparse=True)
         with suppress(TagConflict):  # A client has set the tag in the meantime.
             await self._transfers.services.registry.push_manifest(self._repository, push)
 
     def _look_up(self, reference: Reference, txn: ReadTxn) -> tuple[RemoteManifest | None, bool]:
         """Return the stored manifest, and whether the upstream may replace it."""
         view = txn.resolve(self._repository, reference)
-        if view is None or (found := txn.manifest(self._repository, view.digest)) is None:
+        found = txn.manifest(self._repository, view.digest) if view else None
+        if found is None:
             return None, True
+
         view, content = found
         is_followed = isinstance(reference, Tag) and self._transfers.route.follows(txn, self._repository, reference)
         return RemoteManifest(view.digest, content, parse_manifest(content, view.media_type)), is_followed
@@ -364,15 +405,15 @@ class _ImageFetch:
         return any(policy.vulnerabilities or policy.require_provenance or policy.expression for policy in policies)
 
 
-def _platforms(content: bytes) -> dict[Digest, tuple[Any, ...]]:
+def _platforms(content: bytes) -> dict[Digest, tuple[str, ...]]:
     """Return the platform of each entry of an index. The result is empty for any other manifest."""
     with suppress(*DECODE_ERRORS, LookupError, TypeError, AttributeError):
-        return {
-            Digest.parse(entry["digest"]): tuple(
-                str((entry.get("platform") or {}).get(name)) for name in ("os", "architecture", "variant")
-            )
-            for entry in msgspec.json.decode(content)["manifests"]
-        }
+        platforms = {}
+        for entry in msgspec.json.decode(content)["manifests"]:
+            digest = Digest.parse(entry["digest"])
+            platform = entry.get("platform") or {}
+            platforms[digest] = tuple(str(platform.get(name)) for name in ("os", "architecture", "variant"))
+        return platforms
     return {}
 
 

@@ -14,7 +14,7 @@ import asyncio
 import os
 import struct
 from contextlib import suppress
-from socket import IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
+from socket import AF_UNIX, IPPROTO_TCP, MSG_MORE, SOL_SOCKET, TCP_INFO, socket
 
 from node.http.batch import Batch
 
@@ -141,7 +141,7 @@ class SocketWriter:
             self.close()
         # A TLS transport does not report the data that it has already passed to the transport below it.
         self.unsent_bytes = self._transport.get_write_buffer_size() or self._is_close_deferred * TLS_PIECE_BYTES
-        acknowledged = self._acknowledged_bytes() if self.unsent_bytes else self._acknowledged
+        acknowledged = self._sample_progress() if self.unsent_bytes else self._acknowledged
         if not self.unsent_bytes or acknowledged != self._acknowledged:
             self._acknowledged = acknowledged
             self._progress_at = now
@@ -175,7 +175,11 @@ class SocketWriter:
         capacity, queued = self._send_buffer()
         return self._transport.get_write_buffer_size() > 0 or 2 * queued > capacity
 
-    def _acknowledged_bytes(self) -> int:
+    def _sample_progress(self) -> int:
+        """Return a number that changes when the client takes data. A Unix socket has no acknowledgements to count."""
+        if self._socket.family == AF_UNIX:
+            return self.unsent_bytes
+
         tcp_info = self._socket.getsockopt(IPPROTO_TCP, TCP_INFO, _ACKNOWLEDGED.size)
         return int(_ACKNOWLEDGED.unpack(tcp_info)[0])
 

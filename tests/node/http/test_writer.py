@@ -6,6 +6,7 @@ import asyncio
 import socket
 from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -52,3 +53,15 @@ async def test_file_larger_than_socket_buffer_is_sent_whole_or_fails(tmp_path: P
     reader, writer = await asyncio.open_connection(sock=theirs)
     assert await reader.read() == b"head" + content[7:]
     writer.close()
+
+
+def test_stall_is_detected_on_a_unix_socket() -> None:
+    transport = Mock()
+    transport.get_write_buffer_size.return_value = 2000
+    with socket.socket(socket.AF_UNIX) as unix_socket:
+        writer = SocketWriter(transport, unix_socket, Batch())
+        assert not writer.is_stalled(now=0, seconds=5)
+
+        transport.get_write_buffer_size.return_value = 1000
+        assert not writer.is_stalled(now=10, seconds=5)
+        assert writer.is_stalled(now=20, seconds=5)

@@ -150,7 +150,7 @@ class CopyHolder:
 
     async def _fetch_all(self, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
         """Fetch the blobs, and remove each from `missing` once it is stored. Failures are appended to `reasons`."""
-        async with asyncio.TaskGroup() as group:
+        async with task_group() as group:
             try:
                 async for request in self._requests_when_recorded(batch):
                     group.create_task(self._fetch(request, missing, reasons))

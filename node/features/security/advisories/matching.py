@@ -2,6 +2,7 @@
 
 import asyncio
 import tempfile
+from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -16,7 +17,7 @@ from consensus.state.scans.queries import MatchedFeeds, has_unmatched_packages, 
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
-from consensus.system.tasks import first_error
+from consensus.system.tasks import task_group
 from consensus.version import RELEASE
 from node.errors import BlobUnknown, RegionDenied
 from node.features.security.advisories import feeds, notices, queries
@@ -74,9 +75,9 @@ class _Matcher:
                 while True:
                     if not await self._match_new(self._digest):
                         await changes.wait()
-            except* (InspectionFailed, StoreError, OSError) as errors:
+            except (InspectionFailed, StoreError, OSError) as error:
                 failures += 1
-                await self._back_off(changes, failures, str(first_error(errors)))
+                await self._back_off(changes, failures, str(error))
 
     async def _catch_up(self, changes: Subscription) -> None:
         """Build the index and match all packages against it, as far as that is still needed. Delete older indexes."""
@@ -96,7 +97,7 @@ class _Matcher:
             await asyncio.to_thread(path.unlink)
 
     async def _build_index_while_matching(self, changes: Subscription) -> set[str]:
-        async with asyncio.TaskGroup() as group:
+        async with task_group() as group:
             building = group.create_task(self._build_index())
             building.add_done_callback(lambda _: changes.wake())
             while not building.done():
@@ -296,11 +297,9 @@ def _found_ms(advisory: Advisory, known: dict[str, list[Advisory]], now_ms: int)
 async def match_packages(context: ControllerContext) -> None:
     """Keep the matches of all packages up to date, until cancelled."""
     while True:
-        try:
+        with suppress(_FeedsChanged):
             matcher = await context.read(lambda txn: _Matcher(context, txn))
             await matcher.run()
-        except* _FeedsChanged:
-            pass
 
 
 CONTROLLER = Controller("advisory-matching", match_packages)

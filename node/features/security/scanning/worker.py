@@ -16,6 +16,7 @@ from consensus.state.cluster import get_membership
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import task_group
 from node.errors import RegistryError
 from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import NO_MEMBER
@@ -48,7 +49,7 @@ class _Worker:
         self._failed: dict[Job, _Failure] = {}
 
     async def run(self) -> None:
-        async with asyncio.TaskGroup() as group:
+        async with task_group() as group:
             while True:
                 limit = len(self._failed) + len(self._running) + LOOKAHEAD
                 queued = await self._context.read(partial(self._queued, limit))

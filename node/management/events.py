@@ -50,12 +50,13 @@ async def follow_events(
 ) -> AsyncIterator[NewEvents]:
     """Yield batches of up to `limit` events that follow `cursor`, or that start at the oldest event if it is None.
 
-    A batch may be empty. The fallback timer yields one, which moves the cursor past the events of other types.
+    A batch may be empty, to move the cursor past events of other types before they are trimmed. That happens after
+    `limit` of those events, and with the fallback timer.
 
     Raises:
         CursorUnknown: `cursor` is beyond the newest event.
     """
-    changes = watch.subscribe(EventsOfType(types) if types else EVENTS)
+    changes = watch.subscribe(EventsOfType(types) if types else EVENTS, lambda txn: latest_cursor(txn) // limit)
     while True:
         batch = await read(partial(read_new_events, after=cursor, types=types, limit=limit))
         yield batch

@@ -206,6 +206,17 @@ async def test_cursor_passes_events_of_other_types_and_an_idle_controller_writes
         assert (job.seen, api.services.state.applied()) == ([], applied)
 
 
+async def test_cursor_keeps_up_with_many_events_of_other_types(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(controllers, "IDLE_SAVE_SECONDS", 0)
+    await create(api, "ab")
+    async with running(api, Controller("job", Job())):
+        await until(lambda: saved_cursor(api) == 2)
+        await api.node.push_image("team/app", "v1")
+        await until(lambda: saved_cursor(api) == 4)
+
+
 async def test_controller_skips_events_that_have_been_trimmed(api: ManagedNode) -> None:
     await create(api, "abcd")
     for command in (SaveCursor("job", 1), TrimEvents(3, 0)):

@@ -23,6 +23,7 @@ from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file
 from node.cluster.store_listing import PREFIX_BYTES, Shard, StoreListing
 from node.metadata.background_reads import BackgroundReader, background_reader, throttle
+from node.metadata.jobs import run_with_restarts
 from node.metadata.watch import MEMBERSHIP, StateWatch
 from node.runtime import threads
 from node.runtime.launch import ProcessSpec
@@ -118,12 +119,16 @@ class InventoryGossip:
     async def _poll_members(self, index: InventoryIndex, group: asyncio.TaskGroup, watch: StateWatch) -> None:
         """Keep one polling task running for each other member, until cancelled."""
         tasks: dict[str, asyncio.Task[None]] = {}
-        async for _ in watch.subscribe(MEMBERSHIP):
-            members = set(self._peers.directory.members)
-            for name in tasks.keys() - members:
-                tasks.pop(name).cancel()
-            for name in sorted(members - tasks.keys()):
-                tasks[name] = group.create_task(index.poll_member(name, self._peers))
+
+        async def follow_membership() -> None:
+            async for _ in watch.subscribe(MEMBERSHIP):
+                members = set(self._peers.directory.members)
+                for name in tasks.keys() - members:
+                    tasks.pop(name).cancel()
+                for name in sorted(members - tasks.keys()):
+                    tasks[name] = group.create_task(index.poll_member(name, self._peers))
+
+        await run_with_restarts("gossip", follow_membership)  # A failed read of the state must not stop the replicator.
 
     async def _open_with_retry(self, file: Path, worker: ThreadPoolExecutor) -> InventoryIndex:
         """Open the inventory database, retrying with backoff. Only the first failure is logged."""

@@ -267,7 +267,8 @@ async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:
     metadata = MetadataClient(spec.metadata_socket)
     try:
         async with aclosing(StateWatch(metadata, spec.config.data / "state")) as watch:
-            await StoreGuard(spec.config, blobs).wait(watch)
+            guard = StoreGuard(spec.config, blobs)
+            await run_with_restarts("store-owner", partial(guard.wait, watch))
     finally:
         await metadata.close()
 

@@ -25,7 +25,7 @@ from node.cluster.store_listing import StoreListing
 from node.config.schema import Config
 from node.metadata.background_reads import background_reader
 from node.metadata.watch import StateWatch
-from node.replicator import gossip
+from node.replicator import gossip, process
 from node.replicator.gossip import InventoryIndex, run_gossip
 from node.runtime.launch import ProcessSpec
 from node.storage.filesystem import FilesystemStore
@@ -172,6 +172,24 @@ async def test_unexpected_gossip_error_stops_process(
             await until(stopping.is_set)
         assert [each.message for each in caplog.records] == ["replicator_failed"]
         assert "unexpected error" in caplog.text
+
+
+async def test_failed_read_of_the_state_does_not_stop_the_replicator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.metadata.jobs.MIN_RESTART_SECONDS", 0.0)
+    watch = MagicMock(StateWatch)
+    watch.subscribe.side_effect = [sqlite3.OperationalError("disk I/O error"), MagicMock()] * 2
+    monkeypatch.setattr(process, "StateWatch", lambda *_: watch)
+
+    async with scanning_index(tmp_path / "node") as (_, blobs, _), no_peers() as peers:
+        spec = process_spec(tmp_path / "node")
+        await process._wait_for_store(spec, blobs)
+
+        stopping = asyncio.Event()
+        async with run_gossip(spec, blobs, peers, stopping.set, listing=StoreListing(blobs), watch=watch):
+            await until(lambda: watch.subscribe.call_count == 4)
+        assert not stopping.is_set()
 
 
 @pytest.mark.parametrize(("peer_count", "seconds"), [(1, 1), (2, 1), (12, 6)])

@@ -74,10 +74,13 @@ class RbacAuthenticator:
         try:
             state = await self.state()
         except StateUnconfirmed as error:
-            options, local = read_options.get(), self._local_state().value
-            if not (is_blob_pull and local and options and not options.never_stale):
+            options = read_options.get()
+            unconfirmed_state = self._local_state().value
+            may_be_stale = is_blob_pull and options and not options.never_stale
+            if not (may_be_stale and unconfirmed_state):
                 raise
-            return _Unconfirmed(local, error)
+            return _Unconfirmed(unconfirmed_state, error)
+
         try:
             principal = self._identify(state, header, address) or await self._log_in(state, header or b"", address)
         except InvalidCredentials:
@@ -95,7 +98,8 @@ class RbacAuthenticator:
         except InvalidCredentials:
             return None
         if principal and principal.grants.limits:
-            return None if any(self._throttle.delay(*each) for each in _allowances(principal, address)) else principal
+            is_throttled = any(self._throttle.delay(key, rate) for key, rate in _allowances(principal, address))
+            return None if is_throttled else principal
         return principal
 
     def record_request(self, caller: Caller, address: str) -> None:
@@ -108,7 +112,8 @@ class RbacAuthenticator:
         """Count a request against the rate limits, or raise RateLimited."""
         for key, rate in _allowances(principal, address):
             if seconds := self._throttle.delay(key, rate):
-                raise RateLimited(f"too many requests: RateLimit {key.split()[1]} is exceeded", seconds, principal)
+                limit_name = key.split()[1]
+                raise RateLimited(f"too many requests: RateLimit {limit_name} is exceeded", seconds, principal)
         self.record_request(principal, address)
 
     def anonymous(self, state: AccessState) -> Principal:
@@ -131,6 +136,7 @@ class RbacAuthenticator:
         """Return the caller, or None if the header has Basic credentials that must be checked."""
         if not header or header == _EMPTY_BASIC:
             return self.anonymous(state)
+
         key = sha256(header).digest()
         cached = self._headers.get(key)
         if (
@@ -140,6 +146,7 @@ class RbacAuthenticator:
         ):
             needs_check = cached.username and not self.logins.passwords.may_use_cache(cached.username, address)
             return None if needs_check else cached.principal
+
         scheme, _, token = header.partition(b" ")
         if scheme.lower() != b"bearer":
             return None
@@ -152,6 +159,7 @@ class RbacAuthenticator:
         username, secret = parse_basic(header)
         principal = await self.logins.with_basic(state, username, secret, address)
         principal.expires_ms = min(principal.expires_ms, clock.cluster_ms() + BASIC_CACHE_MS)
+
         assert principal.credential
         is_user = principal.name.startswith("user:")
         has_password = is_user and principal.credential.type != "key" and not principal.login.session

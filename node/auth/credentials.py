@@ -123,8 +123,12 @@ async def update_resource(
         stored = await read(lambda txn: get_resource(txn, kind, name))
         spec = change(msgspec.json.decode(stored.spec) if stored else None)
         encoded = None if spec is None else msgspec.json.encode(spec)
-        write = ResourceWrite(kind, name, encoded, stored.version if stored else 0, stored.owner if stored else "")
-        if (await proposer.propose(WriteResources((write,)))).status is ResultStatus.DONE:
+        version = stored.version if stored else 0
+        owner = stored.owner if stored else ""
+
+        write = ResourceWrite(kind, name, encoded, version, owner)
+        result = await proposer.propose(WriteResources((write,)))
+        if result.status is ResultStatus.DONE:
             return
         await asyncio.sleep(0.05 * entropy.fraction())
     raise Conflict(f"other clients keep changing {kind} {name}; nothing was changed, so retry later")

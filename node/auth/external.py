@@ -82,7 +82,8 @@ class ExternalLogins:
         rule = await self._spec(state.workloads[name])
         account = state.accounts[f"workload:{name}"]
         subject, expires = await self.oidc.verify_workload(rule, token)
-        return Login(account.name, next(iter(account.credentials)), expires_ms=1000 * expires), subject
+        credential_id = next(iter(account.credentials))
+        return Login(account.name, credential_id, expires_ms=1000 * expires), subject
 
     async def record(self, state: AccessState, provider: str, identity: ExternalIdentity) -> Login:
         """Bring the user's record up to date, and return the login."""
@@ -92,6 +93,7 @@ class ExternalLogins:
             raise InvalidCredentials(
                 f"a user name must be ASCII without spaces or colons, and a user can have at most {MAX_GROUPS} groups"
             )
+
         account = state.accounts.get(f"user:{name}")
         now_ms = clock.cluster_ms()
         fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms}
@@ -105,7 +107,7 @@ class ExternalLogins:
                     f"with `meridian user delete {name}`."
                 )
             credentials = credentials_of(spec) if spec else [Credential(id=new_id(), type="external")]
-            credential = next(each for each in credentials if each.type == "external")
+            credential = next(candidate for candidate in credentials if candidate.type == "external")
             return with_credentials(fields, credentials)
 
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
@@ -115,6 +117,7 @@ class ExternalLogins:
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
                 await update()
         assert credential
+
         token = ""
         if identity.refresh_token:
             issuer = msgspec.json.decode(state.providers[provider].spec)["issuer"]
@@ -128,7 +131,8 @@ class ExternalLogins:
         provider = state.providers[account.provider]
         try:
             if provider.kind == LDAP_PROVIDER.name:
-                identity = await self._ldap.lookup(await self._spec(provider), account.resource.partition("/")[2])
+                username = account.resource.partition("/")[2]
+                identity = await self._ldap.lookup(await self._spec(provider), username)
             elif login.provider_token:
                 identity = await self._refresh(await self._spec(provider), login.provider_token)
             else:
@@ -140,13 +144,17 @@ class ExternalLogins:
         except InvalidCredentials:
             await self._end_grace(account)
             raise
-        if (identity.subject, f"{provider.name}/{identity.username}") != (account.spec["subject"], account.resource):
+
+        has_same_subject = identity.subject == account.spec["subject"]
+        has_same_name = f"{provider.name}/{identity.username}" == account.resource
+        if not (has_same_subject and has_same_name):
             raise InvalidCredentials("the account has changed at the identity provider. Log in again.")
         current = await self.record(state, provider.name, identity)
         return login._replace(provider_token=current.provider_token or login.provider_token)
 
     async def _refresh(self, provider: OidcProvider, encrypted: str) -> ExternalIdentity:
-        issuer, _, token = (await self._keyring.decrypt(encrypted, _TOKEN_PURPOSE)).partition(" ")
+        decrypted = await self._keyring.decrypt(encrypted, _TOKEN_PURPOSE)
+        issuer, _, token = decrypted.partition(" ")
         if issuer != provider.issuer:  # One issuer's token must not be sent to another.
             raise InvalidCredentials("the identity provider has changed. Log in again.")
         return await self.oidc.refresh(provider, token)

@@ -115,20 +115,26 @@ class RateLimit(ResourceSpec, frozen=True):
 async def review_bindings(review: Review) -> None:
     """Require every bound role to exist, and warn about changed bindings that may not do what was intended."""
     _check_quota(review, "RoleBinding")
+
     roles = dict(BUILT_IN_ROLES)
-    for _, name, spec in (row for row in review.after if row[0] == "Role"):
+    for kind, name, spec in review.after:
+        if kind != "Role":
+            continue
         if name in BUILT_IN_ROLES:
             raise ValueError(f"Role {name} is built in and cannot be changed; choose another name")
         roles[name] = frozenset(map(Action, msgspec.json.decode(spec, type=Role).actions))
+
     before = set(review.before)
-    for row in (row for row in review.after if row[0] == "RoleBinding"):
-        binding = msgspec.json.decode(row[2], type=RoleBinding)
-        subject = f"RoleBinding {row[1]}"
+    for kind, name, spec in review.after:
+        if kind != "RoleBinding":
+            continue
+        binding = msgspec.json.decode(spec, type=RoleBinding)
+        subject = f"RoleBinding {name}"
         if binding.role not in roles:
             known = ", ".join(BUILT_IN_ROLES)
             raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")
-        if row not in before:
-            review.warnings.extend(f"{subject} {each}" for each in _warnings(binding, roles[binding.role]))
+        if (kind, name, spec) not in before:
+            review.warnings.extend(f"{subject} {warning}" for warning in _warnings(binding, roles[binding.role]))
 
 
 async def review_robots(review: Review) -> None:
@@ -140,11 +146,14 @@ def _check_quota(review: Review, kind: str) -> None:
     """Keep maintainers from slowing down every request, and from using up the resources that administrators need."""
     if not review.is_delegated:
         return
-    before, after = ([spec for each, _, spec in rows if each == kind] for rows in (review.before, review.after))
+
+    before = [spec for row_kind, _, spec in review.before if row_kind == kind]
+    after = [spec for row_kind, _, spec in review.after if row_kind == kind]
     if len(after) > max(len(before), MAX_DELEGATED_COUNT):
         raise ValueError(
             f"the cluster has {len(before)} resources of the kind {kind}; only an administrator can add more"
         )
+
     points = _points(after)
     for namespace in points - _points(before):
         if points[namespace] > MAX_NAMESPACE_POINTS:
@@ -159,18 +168,23 @@ def _points(specs: list[bytes]) -> Counter[str]:
     points = Counter[str]()
     for spec in map(msgspec.json.decode, specs):
         globs = spec.get("repositories", ())
-        cost = 2 + len(spec.get("subjects", ())) + sum(1 if is_simple(each) else 20 for each in globs)
-        points.update(dict.fromkeys((each.partition("/")[0] for each in globs), cost))
+        glob_cost = sum(1 if is_simple(glob) else 20 for glob in globs)
+        cost = 2 + len(spec.get("subjects", ())) + glob_cost
+        namespaces = [glob.partition("/")[0] for glob in globs]
+        points.update(dict.fromkeys(namespaces, cost))
     return points
 
 
 def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
     if binding.effect == "deny":
         narrow = filter(ends_in_single_star, binding.repositories)
-        warnings = [f"does not deny the repositories nested below {g}; use {g}* to include them" for g in narrow]
+        warnings = [
+            f"does not deny the repositories nested below {glob}; use {glob}* to include them" for glob in narrow
+        ]
         if Action.MANAGE in actions and ALL_REPOSITORIES in binding.repositories:
             warnings.append("denies manage, so it locks out every administrator among its subjects")
         return warnings
+
     warnings = []
     if ANONYMOUS in binding.subjects and actions & {Action.PUSH, Action.DELETE}:
         warnings.append("lets anyone change images without logging in")

@@ -46,6 +46,13 @@ class IssuedTokens(NamedTuple):
     refresh: str
 
 
+class _PrivateKey(NamedTuple):
+    """A decrypted signing key."""
+
+    id: str
+    pem: str
+
+
 class Logins:
     """One gateway's login service. `address` is always the client's IP address.
 
@@ -75,7 +82,7 @@ class Logins:
         self._audit = audit
         self._salt = entropy.token_bytes(32)
         self._verified: dict[str, bytes] = {}  # For each user, a salted hash of the last correct password.
-        self._signing_key = ("", "")  # The id and the PEM of the last key that was used.
+        self._signing_key = _PrivateKey(id="", pem="")  # The last key that was used.
         self._key_lock = asyncio.Lock()
 
     async def with_basic(self, state: AccessState, username: str, secret: str, address: str) -> Principal:
@@ -94,7 +101,8 @@ class Logins:
             return await self.passwords.check(username, secret, address, verify), "password"
 
         names = (f"user:{username}", username.replace("+", ":", 1))
-        return await self._attempt(state, check, address, next(filter(state.accounts.__contains__, names), ""))
+        claimed = next((name for name in names if name in state.accounts), "")
+        return await self._attempt(state, check, address, claimed)
 
     async def with_refresh_token(self, state: AccessState, token: str, address: str) -> Principal:
         """Log in with a refresh token. A key is its own refresh token."""
@@ -112,7 +120,8 @@ class Logins:
             provider = await self.external.oidc_provider(state, name)
             oidc = self.external.oidc
             redeem = oidc.redeem_device if "device_code" in grant else oidc.redeem_code
-            return await self.external.record(state, name, await redeem(provider, **grant)), "OIDC"
+            identity = await redeem(provider, **grant)
+            return await self.external.record(state, name, identity), "OIDC"
 
         self.count_provider_request(address)
         return await self._attempt(state, check, address)
@@ -138,13 +147,17 @@ class Logins:
         key = await self._active_key(principal.state)
         if account and not login.session:
             login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))
+
         expires_ms = min(login.expires_ms, now_ms + 1000 * self._config.token_seconds)
         granted = tokens.grant(principal, scopes)
-        access = tokens.encode(*key, tokens.ACCESS, login._replace(expires_ms=expires_ms, provider_token=""), granted)
+        access_login = login._replace(expires_ms=expires_ms, provider_token="")
+        access = tokens.encode(key.id, key.pem, tokens.ACCESS, access_login, granted)
+
         refresh = ""
         if offline and principal.credential:
             # Docker stores a refresh token in place of the secret and never renews it, so it must last as the key does.
-            refresh = secret if principal.credential.type == "key" else tokens.encode(*key, tokens.REFRESH, login)
+            is_key = principal.credential.type == "key"
+            refresh = secret if is_key else tokens.encode(key.id, key.pem, tokens.REFRESH, login)
         return IssuedTokens(access, granted, expires_ms // 1000 - now_ms // 1000, refresh)
 
     def _session_end(self, principal: Principal, now_ms: int) -> int:
@@ -161,11 +174,13 @@ class Logins:
         try:
             login, method = await check()
             is_external = "/" in login.principal  # The check may have changed the user's record.
-            principal = _unexpired(Principal(await self._load() if is_external else state, login))
+            current_state = await self._load() if is_external else state
+            principal = _unexpired(Principal(current_state, login))
         except (InvalidCredentials, RateLimited) as error:
             self._audit(AuditType.LOGIN_FAILED, claimed or "unknown", address, detail=str(error))
             metrics.metrics().logins.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
             raise
+
         self._audit(AuditType.LOGIN_SUCCEEDED, principal.name, address, detail=method)
         metrics.metrics().logins.labels("succeeded").inc()
         return principal
@@ -175,7 +190,8 @@ class Logins:
         account = state.owners.get(key_id)
         if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
             raise InvalidCredentials("the key is wrong or has been revoked")
-        if username not in (None, account.login_name, account.login_name.partition("/")[2] or None):
+        name_at_provider = account.login_name.partition("/")[2] or None
+        if username not in (None, account.login_name, name_at_provider):
             raise InvalidCredentials(f"the user name for this key is {account.login_name}")
         login = Login(account.name, key_id)
         return await self._recheck(state, login), f"key {key_id}"
@@ -191,17 +207,22 @@ class Logins:
     async def _check_password(self, state: AccessState, username: str, password: str) -> Login:
         if not _USERNAME.fullmatch(username) or not 0 < len(password) <= MAX_PASSWORD_CHARACTERS:
             raise InvalidCredentials(_WRONG)
+
         account = state.accounts.get(f"user:{username}")
         credential = account.credential("password") if account else None
         if await self._is_correct(username, credential, password):
             assert credential
             return Login(f"user:{username}", credential.id)
+
         provider, _, name = username.rpartition("/")
         directories = [
-            each for each in state.providers.values() if each.kind == LDAP_PROVIDER.name and provider in ("", each.name)
+            stored
+            for stored in state.providers.values()
+            if stored.kind == LDAP_PROVIDER.name and provider in ("", stored.name)
         ]
         if len(directories) != 1 or (account and not provider):
             raise InvalidCredentials(_WRONG)
+
         try:
             return await self.external.with_ldap(state, directories[0], name, password)
         except NameTaken:
@@ -211,24 +232,26 @@ class Logins:
 
     async def _is_correct(self, username: str, credential: Credential | None, password: str) -> bool:
         """Verify a local password. Clients log in for every pull, so a correct one is hashed slowly only once."""
-        proof = hmac.digest(self._salt, f"{credential.hash if credential else ''} {password}".encode(), hashlib.sha256)
+        stored_hash = credential.hash if credential else ""
+        proof = hmac.digest(self._salt, f"{stored_hash} {password}".encode(), hashlib.sha256)
         if hmac.compare_digest(self._verified.get(username, b""), proof):
             return True
         if is_correct := await verify_password(credential, password):
             self._verified[username] = proof
         return is_correct
 
-    async def _active_key(self, state: AccessState) -> tuple[str, str]:
+    async def _active_key(self, state: AccessState) -> _PrivateKey:
         if not state.keys:
             async with self._key_lock:
                 if not (await self._load()).keys:
                     current_actor.set(Actor("system:login"))
                     await self._create_key()
             state = await self._load()
-        key_id, key = next(each for each in state.keys.items() if each[1].private)
-        if self._signing_key[0] == key_id:
-            return self._signing_key
-        self._signing_key = key_id, await self._keyring.decrypt(key.private, signing_keys.PURPOSE)
+
+        key_id = next(key_id for key_id, key in state.keys.items() if key.private)
+        if self._signing_key.id != key_id:
+            pem = await self._keyring.decrypt(state.keys[key_id].private, signing_keys.PURPOSE)
+            self._signing_key = _PrivateKey(key_id, pem)
         return self._signing_key
 
 

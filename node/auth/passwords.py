@@ -72,6 +72,7 @@ class PasswordThrottle:
                 raise RateLimited(_TOO_MANY_FAILURES, seconds)
             if queue.login and queue.finished_at > started_at and hmac.compare_digest(queue.attempt, attempt):
                 return queue.login
+
             login = await self._verify(_pair(username, address), f"address {client_key(address)}", verify)
             queue.attempt = attempt
             queue.login = login
@@ -82,12 +83,14 @@ class PasswordThrottle:
         is_known = self._is_known(pair)
         if self._checks >= MAX_CHECKS * (2 if is_known else 1):
             raise RateLimited("the registry is checking too many passwords", 1)
+
         self._checks += 1
         # The address is charged in advance, so that parallel guesses count. That excludes a known pair, because its
         # address may have no allowance left to charge, and the refund would then pay for another guess.
         advance = int(not is_known)
         failures = 0
         self._throttle.charge(address_key, ADDRESS_FAILURES, advance)
+
         try:
             login = await verify()
         except InvalidCredentials:

@@ -61,6 +61,7 @@ class Principal(Caller):
         self.state = state
         self.login = login
         self.scope = scope
+
         self.account = account = state.accounts.get(login.principal)
         self.credential = credential = account.credentials.get(login.credential) if account else None
         self.expires_ms = login.expires_ms
@@ -114,6 +115,7 @@ class Principal(Caller):
         """Return "" if the caller is an administrator, or the resource gives no access that the caller lacks."""
         if self.allows(Action.MANAGE):
             return ""
+
         if kind == ROBOT.name:
             needed = REPOSITORY_ACTIONS
             repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
@@ -128,6 +130,7 @@ class Principal(Caller):
         else:
             needed = self.state.policy.roles[spec["role"]] | {Action.GRANT}
             repositories = spec["repositories"]
+
         for glob in repositories:
             if missing := sorted(action for action in needed if not self.allows(action, glob)):
                 return f"you can give only access that you have, and you lack {', '.join(missing)} on {glob}"
@@ -138,6 +141,7 @@ class Principal(Caller):
         error = super().denial(action, repositories)
         if not self.account:
             return error
+
         decision = self.decide(action, repositories)
         if not decision.allowed and self.grants.permissions.allows(action, repositories):
             error = Forbidden(f"access denied: {action} on {repositories} is refused, because {decision.reason}")
@@ -156,10 +160,12 @@ class Principal(Caller):
         return self.grants.permissions.decide(action, repositories)
 
     def _in_scope(self, action: Action, repositories: str) -> bool:
-        action = Action.PULL if action is Action.PULL_UNVERIFIED else action  # Clients do not know this one.
-        return self.scope is None or action in self.scope.get(
-            ALL_REPOSITORIES if action is Action.LIST else repositories, ()
-        )
+        if self.scope is None:
+            return True
+        if action is Action.PULL_UNVERIFIED:  # Clients do not know this one.
+            action = Action.PULL
+        scope_name = ALL_REPOSITORIES if action is Action.LIST else repositories
+        return action in self.scope.get(scope_name, ())
 
 
 def _limits(account: Account, credential: Credential) -> list[Rule]:

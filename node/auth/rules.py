@@ -120,11 +120,11 @@ class Policy:
 
     def permissions(self, subjects: Iterable[str]) -> Permissions:
         """Return the permissions of an authenticated principal that has the given subjects."""
-        ordered = sorted(subjects)
-        grants, denials = (
-            [rule for subject in ordered for rule in self._rules.get((effect, subject), ())]
-            for effect in ("allow", "deny")
-        )
+        grants: list[Rule] = []
+        denials: list[Rule] = []
+        for subject in sorted(subjects):
+            grants += self._rules.get(("allow", subject), ())
+            denials += self._rules.get(("deny", subject), ())
         return Permissions(grants, denials, self.anonymous)
 
 

@@ -36,7 +36,7 @@ class SigningKey(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def read_keys(txn: ReadTxn) -> dict[str, SigningKey]:
     """Return all signing keys by their ids."""
-    return {each.name: msgspec.json.decode(each.spec, type=SigningKey) for each in list_resources(txn, KIND)}
+    return {stored.name: msgspec.json.decode(stored.spec, type=SigningKey) for stored in list_resources(txn, KIND)}
 
 
 async def rotate(
@@ -56,15 +56,19 @@ async def rotate(
     private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
     public = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     created = SigningKey(public, now_ms, await keyring.encrypt(private, PURPOSE))
+
     for _ in range(WRITE_ATTEMPTS):
         keys, mod_index = await read(lambda txn: (read_keys(txn), txn.kind_mod_index(KIND)))
         if keys and only_first:
             return ""
+
         writes = [ResourceWrite(KIND, key_id, msgspec.json.encode(created))]
         for name, old in keys.items():
             retired = SigningKey(old.public, old.created_ms, retired_ms=old.retired_ms or now_ms)
             is_needed = not revoke and retired.retired_ms + 1000 * MAX_SESSION_SECONDS > now_ms
             writes.append(ResourceWrite(KIND, name, msgspec.json.encode(retired) if is_needed else None))
-        if (await proposer.propose(WriteResources(tuple(writes), {KIND: mod_index}))).status is ResultStatus.DONE:
+
+        result = await proposer.propose(WriteResources(tuple(writes), {KIND: mod_index}))
+        if result.status is ResultStatus.DONE:
             return key_id
     raise SecretUnavailable("other clients keep replacing the signing key; retry later")

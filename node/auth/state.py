@@ -64,7 +64,7 @@ class Account:
 
     def credential(self, type_: str) -> Credential | None:
         """Return the first credential of a type."""
-        return next((each for each in self.credentials.values() if each.type == type_), None)
+        return next((credential for credential in self.credentials.values() if credential.type == type_), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Grants:
     @property
     def groups(self) -> tuple[str, ...]:
         """The subjects that are groups, sorted."""
-        return tuple(sorted(each for each in self.subjects if each.startswith("group:")))
+        return tuple(sorted(subject for subject in self.subjects if subject.startswith("group:")))
 
 
 @dataclass(frozen=True, eq=False)
@@ -103,14 +103,23 @@ class AccessState:
         """Return the grants of an account, or of anonymous clients for None."""
         name = account.name if account else ANONYMOUS
         if name not in self._grants:
-            subjects = {name}
-            if account:
-                subjects |= {f"group:{account.provider}/{each}" for each in account.spec.get("groups", ())}
-                subjects |= {AUTHENTICATED, *(group for each in subjects for group in self.memberships.get(each, ()))}
+            subjects = self._subjects(account) if account else {ANONYMOUS}
             permissions = self.policy.permissions(subjects) if account else self.policy.anonymous
-            limits = tuple(each for each in self.limits.items() if not subjects.isdisjoint(each[1].subjects))
+            limits = tuple(
+                (limit_name, limit)
+                for limit_name, limit in self.limits.items()
+                if subjects.intersection(limit.subjects)
+            )
             self._grants[name] = Grants(frozenset(subjects), permissions, limits)
         return self._grants[name]
+
+    def _subjects(self, account: Account) -> set[str]:
+        """Return every subject by which a role binding can name the account."""
+        provider_groups = [f"group:{account.provider}/{group}" for group in account.spec.get("groups", ())]
+        subjects = {AUTHENTICATED, account.name, *provider_groups}
+        for member in (account.name, *provider_groups):
+            subjects.update(self.memberships.get(member, ()))
+        return subjects
 
     def decide(self, account: Account | None, action: Action, repositories: str) -> Decision:
         """Explain whether an account, or an anonymous client for None, may perform an action."""
@@ -136,15 +145,16 @@ class StateCache:
         def accounts_of(kind: str) -> list[Account]:
             return self._cached(txn, (kind,), partial(self._load_accounts, txn, kind))
 
+        def build_policy() -> Policy:
+            return Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING))
+
         providers = _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
-        accounts = [each for kind in (USER, ROBOT, WORKLOAD_IDENTITY) for each in accounts_of(kind.name)]
-        accounts += [each for each in accounts_of(EXTERNAL_USER) if each.provider in providers]
+        accounts = accounts_of(USER.name) + accounts_of(ROBOT.name) + accounts_of(WORKLOAD_IDENTITY.name)
+        accounts += [account for account in accounts_of(EXTERNAL_USER) if account.provider in providers]
         return AccessState(
-            policy=self._cached(
-                txn, (ROLE.name, ROLE_BINDING.name), lambda: Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING))
-            ),
-            accounts={each.name: each for each in accounts},
-            owners={credential_id: each for each in accounts for credential_id in each.credentials},
+            policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name), build_policy),
+            accounts={account.name: account for account in accounts},
+            owners={credential_id: account for account in accounts for credential_id in account.credentials},
             memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
             limits=_specs(txn, RATE_LIMIT),
             providers=providers,
@@ -154,7 +164,7 @@ class StateCache:
 
     def _load_accounts(self, txn: ReadTxn, kind: str) -> list[Account]:
         known = self._accounts.get(kind, {})
-        self._accounts[kind] = {each: known.get(each) or _account(each) for each in list_resources(txn, kind)}
+        self._accounts[kind] = {stored: known.get(stored) or _account(stored) for stored in list_resources(txn, kind)}
         return list(self._accounts[kind].values())
 
     def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
@@ -167,11 +177,13 @@ class StateCache:
 
 
 def _stored(txn: ReadTxn, kind: str) -> dict[str, StoredResource]:
-    return {each.name: each for each in list_resources(txn, kind)}
+    return {stored.name: stored for stored in list_resources(txn, kind)}
 
 
 def _specs(txn: ReadTxn, kind: ResourceKind[Any]) -> dict[str, Any]:
-    return {each.name: msgspec.json.decode(each.spec, type=kind.spec_type) for each in list_resources(txn, kind.name)}
+    return {
+        stored.name: msgspec.json.decode(stored.spec, type=kind.spec_type) for stored in list_resources(txn, kind.name)
+    }
 
 
 def _memberships(txn: ReadTxn) -> dict[str, list[str]]:
@@ -188,10 +200,12 @@ def _account(stored: StoredResource) -> Account:
         credential = Credential(id=f"{stored.name}@{stored.version}", type="external")
         spec = {"session_seconds": msgspec.convert(spec, WORKLOAD_IDENTITY.spec_type).session_seconds}
         return Account(f"workload:{stored.name}", stored.kind, spec, {credential.id: credential})
-    credentials = {each.id: each for each in credentials_of(spec)}
+
+    credentials = {credential.id: credential for credential in credentials_of(spec)}
     spec.pop(HIDDEN_FIELD, None)
     if stored.kind != ROBOT.name:
         return Account(f"user:{stored.name}", stored.kind, spec, credentials)
+
     robot = msgspec.convert(spec, ROBOT.spec_type)
     expires_ms = max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0
     is_confined = ALL_REPOSITORIES not in robot.repositories

@@ -53,15 +53,22 @@ class Throttle:
         _SLOT.pack_into(self._table, offset, tag, full_at)
 
     def _find(self, key: str) -> tuple[int, int, float]:
+        """Return the offset of the key's slot, the key's tag, and the time at which its allowance is full again."""
         digest = self._hash.copy()
         digest.update(key.encode())
         position, tag = struct.unpack("QQ", digest.digest())
-        start = position % SETS * _SET.size
-        values = _SET.unpack_from(self._table, start)
+        set_offset = position % SETS * _SET.size
+        values = _SET.unpack_from(self._table, set_offset)
         tags = values[::2]
         times = values[1::2]
-        way = tags.index(tag) if tag in tags else times.index(min(times))
-        return start + way * _SLOT.size, tag, times[way] if tag in tags else 0.0
+
+        if tag in tags:
+            way = tags.index(tag)
+            full_at = times[way]
+        else:
+            way = times.index(min(times))
+            full_at = 0.0
+        return set_offset + way * _SLOT.size, tag, full_at
 
 
 def _map(path: Path | None, size: int) -> mmap.mmap:

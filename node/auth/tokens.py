@@ -26,7 +26,8 @@ from node.auth.state import AccessState
 from node.http.errors import MalformedRequest
 
 ISSUER = "meridian"
-ACCESS, REFRESH = "meridian", "meridian-refresh"  # The audiences.
+ACCESS = "meridian"  # The audience of access tokens.
+REFRESH = "meridian-refresh"  # The audience of refresh tokens.
 MAX_TOKEN_BYTES = 16 * 1024
 MAX_SCOPES = 64
 MAX_SCOPE_CHARACTERS = 4096
@@ -71,11 +72,11 @@ def parse_scopes(values: Iterable[str]) -> list[AccessEntry]:
     Raises:
         MalformedRequest: there are too many.
     """
-    scopes = [each for value in values for each in value.replace("+", " ").split()]
+    scopes = [scope for value in values for scope in value.replace("+", " ").split()]
     if len(scopes) > MAX_SCOPES or sum(map(len, scopes)) > MAX_SCOPE_CHARACTERS:
         raise MalformedRequest(f"too many scopes: the limits are {MAX_SCOPES} and {MAX_SCOPE_CHARACTERS} characters")
     matches = filter(None, map(_SCOPE.fullmatch, dict.fromkeys(scopes)))
-    return [AccessEntry(each["type"], each["name"], tuple(each["actions"].split(","))) for each in matches]
+    return [AccessEntry(match["type"], match["name"], tuple(match["actions"].split(","))) for match in matches]
 
 
 def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[AccessEntry, ...]:
@@ -87,8 +88,8 @@ def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[Acces
         elif entry.type == "repository":
             with suppress(InvalidName):
                 name = RepositoryName.parse(entry.name).value
-                wanted = (each for each in _REPOSITORY_ACTIONS if each in entry.actions or "*" in entry.actions)
-                if actions := tuple(each.value for each in wanted if principal.allows(each, name)):
+                wanted = (action for action in _REPOSITORY_ACTIONS if action in entry.actions or "*" in entry.actions)
+                if actions := tuple(action.value for action in wanted if principal.allows(action, name)):
                     granted.append(AccessEntry(entry.type, name, actions))
     return tuple(granted)
 
@@ -96,10 +97,20 @@ def grant(principal: Principal, requested: Iterable[AccessEntry]) -> tuple[Acces
 def encode(key_id: str, private_pem: str, audience: str, login: Login, access: tuple[AccessEntry, ...] = ()) -> str:
     """Return a token that expires together with `login`."""
     now = clock.cluster_ms() // 1000
-    expires = login.expires_ms // 1000
-    session = (login.credential, login.session, login.provider_token)
-    claims = msgspec.to_builtins(_Claims(ISSUER, audience, login.principal, expires, now, now, access, *session))
-    return jwt.encode({"alg": _ALGORITHM, "kid": key_id}, claims, _key(private_pem), algorithms=[_ALGORITHM])
+    claims = _Claims(
+        iss=ISSUER,
+        aud=audience,
+        sub=login.principal,
+        exp=login.expires_ms // 1000,
+        nbf=now,
+        iat=now,
+        access=access,
+        cid=login.credential,
+        sid=login.session,
+        ext=login.provider_token,
+    )
+    header = {"alg": _ALGORITHM, "kid": key_id}
+    return jwt.encode(header, msgspec.to_builtins(claims), _key(private_pem), algorithms=[_ALGORITHM])
 
 
 def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, TokenScope | None]:
@@ -118,6 +129,7 @@ def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, Toke
         claims = msgspec.convert(verified.claims, _Claims)
     except (JoseError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
         raise InvalidCredentials("the token is invalid, or its key has been revoked. Log in again.") from error
+
     if (claims.iss, claims.aud) != (ISSUER, audience):
         raise InvalidCredentials("the token was issued for another purpose")
     if not claims.nbf - MAX_CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < claims.exp:
@@ -129,9 +141,10 @@ def _scope(access: tuple[AccessEntry, ...]) -> TokenScope | None:
     if API in access:
         return None
     scope = {ALL_REPOSITORIES: frozenset({Action.LIST})} if CATALOG in access else {}
-    for entry in (each for each in access if each.type == "repository"):
-        actions = frozenset(each for each in _REPOSITORY_ACTIONS if each in entry.actions)
-        scope[entry.name] = scope.get(entry.name, actions) | actions
+    for entry in access:
+        if entry.type == "repository":
+            actions = frozenset(action for action in _REPOSITORY_ACTIONS if action in entry.actions)
+            scope[entry.name] = scope.get(entry.name, actions) | actions
     return scope
 
 

@@ -38,6 +38,7 @@ class CircuitBreaker:
             raise unavailable(provider, "a recent request timed out. Retry in a few seconds.")
         if self._calls[provider] >= MAX_CALLS:
             raise unavailable(provider, "too many logins are waiting for it. Retry in a few seconds.")
+
         self._calls[provider] += 1
         timed_out = False
         try:

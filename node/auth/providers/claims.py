@@ -39,11 +39,15 @@ class _RegisteredClaims(msgspec.Struct):
 def import_keys(key_set: Claims) -> PublicKeys:
     """Return the asymmetric signature keys of a JSON Web Key Set. Other and malformed entries are skipped."""
     entries = key_set.get("keys")
+    if not isinstance(entries, list):
+        return ()
+
     keys = []
-    for entry in entries[:_MAX_KEYS] if isinstance(entries, list) else ():
+    for entry in entries[:_MAX_KEYS]:
         with suppress(*_MALFORMED):
             is_weak = entry["kty"] == "RSA" and len(entry["n"]) < 342  # The length of 2,048 bits in base64.
-            if entry["kty"] != "oct" and entry.get("use", "sig") == "sig" and "d" not in entry and not is_weak:
+            is_public = entry["kty"] != "oct" and "d" not in entry
+            if is_public and entry.get("use", "sig") == "sig" and not is_weak:
                 keys.append(jwk.import_key(entry))
     return tuple(keys)
 
@@ -79,9 +83,11 @@ class ForeignToken:
             registered = msgspec.convert(claims, _RegisteredClaims)
         except (msgspec.DecodeError, ValueError, RecursionError):
             raise InvalidCredentials("the token lacks a valid iss, sub, aud or exp claim") from None
+
         if registered.iss != issuer:
             raise InvalidCredentials("the token is from another issuer")
-        if audience not in ([registered.aud] if isinstance(registered.aud, str) else registered.aud):
+        audiences = [registered.aud] if isinstance(registered.aud, str) else registered.aud
+        if audience not in audiences:
             raise InvalidCredentials("the token is for another audience")
         if not registered.nbf - _CLOCK_SKEW_SECONDS <= clock.cluster_ms() / 1000 < registered.exp:
             raise InvalidCredentials("the token has expired, or is not valid yet")
@@ -100,7 +106,8 @@ def find_claim(claims: Claims, name: str) -> object:
         return claims.get(name)
     value: object = claims
     for part in name[1:].split("/"):
-        value = value.get(part.replace("~1", "/").replace("~0", "~")) if isinstance(value, dict) else None
+        key = part.replace("~1", "/").replace("~0", "~")
+        value = value.get(key) if isinstance(value, dict) else None
     return value
 
 

@@ -126,16 +126,16 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
 
     def _check_claims(self) -> None:
         if owner_claims := _OWNER_CLAIMS.get(self.issuer):
-            if not any(all(map(_names_owner, self.claims.get(claim, ("*",)))) for claim in owner_claims):
+            if not any(self._restricts_owner(claim) for claim in owner_claims):
                 raise ValueError(
                     f"anyone can get a token from {self.issuer}, so claims must name the owner without wildcards in "
                     f"one of {', '.join(owner_claims)}"
                 )
-        elif not any(
-            claim.lstrip("/") not in ("iss", "aud") and all(glob.strip("*?/:") for glob in globs)
-            for claim, globs in self.claims.items()
-        ):
+        elif not any(_excludes_some_tokens(claim, globs) for claim, globs in self.claims.items()):
             raise ValueError("claims would admit every token of the issuer. Restrict a claim such as sub.")
+
+    def _restricts_owner(self, claim: str) -> bool:
+        return all(_names_owner(glob) for glob in self.claims.get(claim, ("*",)))
 
 
 def check_https(field: str, value: str) -> None:
@@ -152,6 +152,11 @@ def _is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def _excludes_some_tokens(claim: str, globs: tuple[str, ...]) -> bool:
+    is_same_in_all_tokens = claim.lstrip("/") in ("iss", "aud")
+    return not is_same_in_all_tokens and all(glob.strip("*?/:") for glob in globs)
 
 
 def _names_owner(glob: str) -> bool:

@@ -142,25 +142,27 @@ class _Directory:
         condition = f"(&{provider.user_filter}({provider.username_attribute}={escape_bytes(username.encode())}))"
         wanted = (provider.username_attribute, "memberOf", *_ID_ATTRIBUTES)
         entries = self._search(provider.user_base_dn, condition, wanted)
+
         # An unknown user takes the same round trips as a wrong password.
         unknown: dict[str, Any] = {"dn": f"cn=unknown-user,{provider.user_base_dn}", "raw_attributes": {}}
         entry = entries[0] if len(entries) == 1 else unknown
         attributes = entry["raw_attributes"]
         names = sorted(name.decode() for name in attributes.get(provider.username_attribute) or ())
         groups = self._groups(entry, names[0] if names else username)
+
         if password is not None:
             self._connection.rebind(entry["dn"], password if names else b"unknown")
             if not names or self._connection.result["description"] in _REFUSALS:
                 raise InvalidCredentials(_REFUSED)
             self._check("the bind as the user")
+
         # An entry with several names logs in only under the first, for which the search has shown that it is unique.
         if not names or (len(names) > 1 and names[0].casefold() != username.casefold()):
             raise InvalidCredentials(_REFUSED)
         for name in _ID_ATTRIBUTES:
             if values := attributes.get(name):
-                return ExternalIdentity(
-                    values[0].hex() if name == "objectGUID" else values[0].decode(), names[0], groups
-                )
+                subject = values[0].hex() if name == "objectGUID" else values[0].decode()
+                return ExternalIdentity(subject, names[0], groups)
         raise unavailable(provider.url, f"the user's entry has none of the attributes {', '.join(_ID_ATTRIBUTES)}")
 
     def _groups(self, entry: dict[str, Any], username: str) -> tuple[str, ...]:
@@ -173,6 +175,7 @@ class _Directory:
             member = username if attribute.lower() == "memberuid" else entry["dn"]
             condition = f"({attribute}={escape_bytes(member.encode())})"
             dns = [group["dn"] for group in self._search(base_dn, condition, (ldap3.NO_ATTRIBUTES,))]
+
         base = _split_dn(base_dn.casefold())
         below = (dn for dn in dns if not base or _split_dn(dn.casefold())[-len(base) :] == base)
         return tuple(sorted({_split_dn(dn)[0][1] for dn in below}))
@@ -183,13 +186,15 @@ class _Directory:
         return [entry for entry in self._connection.response if entry["type"] == "searchResEntry"]
 
     def _check(self, operation: str) -> None:
-        if (result := self._connection.result)["result"] != 0:
+        result = self._connection.result
+        if result["result"] != 0:
             raise unavailable(self._provider.url, f"{operation} failed with {result['description']}")
 
 
 def _connect(outbound: Outbound, host: str, port: int) -> Any:
     """Open a connection without TLS to the first address of the host that is allowed and reachable."""
-    addresses = [str(info[4][0]) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)][:4]
+    resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    addresses = [str(socket_address[0]) for *_, socket_address in resolved[:4]]
     failure: OSError = ConnectionError()
     for address in addresses:
         seconds = breaker.TIMEOUT_SECONDS / len(addresses)
@@ -217,7 +222,9 @@ def _split_dn(dn: str) -> list[tuple[str, str]]:
     def unescape(match: re.Match[bytes]) -> bytes:
         return bytes.fromhex(match[1].decode()) if len(match[1]) == 2 else match[1]
 
-    pairs = (component.partition(b"=") for component in re.findall(rb"(?:\\.|[^,\\])+", dn.encode()))
-    return [
-        (name.strip().decode(), re.sub(rb"\\([0-9a-fA-F]{2}|.)", unescape, value).decode()) for name, _, value in pairs
-    ]
+    pairs = []
+    for component in re.findall(rb"(?:\\.|[^,\\])+", dn.encode()):
+        name, _, escaped = component.partition(b"=")
+        value = re.sub(rb"\\([0-9a-fA-F]{2}|.)", unescape, escaped)
+        pairs.append((name.strip().decode(), value.decode()))
+    return pairs

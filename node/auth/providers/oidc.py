@@ -61,7 +61,9 @@ class OidcClient:
         issuer = self._issuer(provider)
         url = issuer.checked_url("authorization_endpoint", (await issuer.discover()).authorization_endpoint)
         query = {"response_type": "code", "redirect_uri": redirect_uri, "state": state, "nonce": _s256(code_challenge)}
-        return f"{url}{'&' if '?' in url else '?'}{_encode(query | _login_parameters(provider, code_challenge))}"
+        query |= _login_parameters(provider, code_challenge)
+        separator = "&" if "?" in url else "?"
+        return f"{url}{separator}{_encode(query)}"
 
     async def start_device(self, provider: OidcProvider, code_challenge: str) -> DeviceAuthorization:
         """Start a device login."""
@@ -131,13 +133,16 @@ class OidcClient:
             headers["Authorization"] = f"Basic {base64.b64encode(credentials.encode()).decode()}"
         else:
             form = {**form, "client_id": provider.client_id}
-            form |= {"client_secret": provider.client_secret} if provider.client_secret else {}
+            if provider.client_secret:
+                form["client_secret"] = provider.client_secret
+
         status, document = await issuer.send(endpoint, getattr(discovery, endpoint), headers, _encode(form).encode())
         error = document.get("error")
         if status == 200 and not error:
             return issuer.parse(endpoint, document, schema)
         if error in ("authorization_pending", "slow_down") and form.get("grant_type") == _DEVICE_GRANT:
             raise AuthorizationPending(error)
+
         code = f" ({error})" if error in (*_REFUSALS, *_PROVIDER_ERRORS) else ""  # Other text might contain a secret.
         if error and error not in _PROVIDER_ERRORS and status in (200, 400, 401, 403):
             raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
@@ -149,7 +154,8 @@ class OidcClient:
             raise unavailable(provider.issuer, "it returned no ID token")
         claims = await self._issuer(provider).verify(tokens.id_token, provider.client_id)
         is_only_audience = claims["aud"] in (provider.client_id, [provider.client_id])
-        if claims.get("azp", provider.client_id if is_only_audience else None) != provider.client_id:
+        authorized_party = claims.get("azp", provider.client_id if is_only_audience else None)
+        if authorized_party != provider.client_id:
             raise InvalidCredentials("the ID token was issued to another client")
         return claims
 
@@ -157,15 +163,15 @@ class OidcClient:
         """Build the identity from the ID token's claims, if any, and take missing ones from the userinfo endpoint."""
         issuer = self._issuer(provider)
         url = (await issuer.discover()).userinfo_endpoint
-        is_incomplete = any(
-            find_claim(claims, each) is None for each in (provider.username_claim, provider.groups_claim)
-        )
+        needed_claims = (provider.username_claim, provider.groups_claim)
+        is_incomplete = any(find_claim(claims, name) is None for name in needed_claims)
         if not claims or (url and is_incomplete):
             userinfo = await issuer.get("userinfo_endpoint", url, tokens.access_token)
             subject = userinfo.get("sub")
             if not (subject and isinstance(subject, str) and subject == claims.get("sub", subject)):
                 raise unavailable(issuer.url, "its userinfo_endpoint did not describe the user")
             claims = userinfo | claims
+
         username = _username(provider, claims)
         groups = _groups(provider, claims)
         return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "")
@@ -186,7 +192,10 @@ def _groups(provider: OidcProvider, claims: Claims) -> tuple[str, ...]:
     # Entra ID replaces a long list with a link. Without the groups, the bindings that deny access would not apply.
     if groups is None and find_claim(claims, f"/_claim_names/{provider.groups_claim}"):
         raise InvalidCredentials("the user has more groups than the identity provider puts in a token")
-    names = groups if isinstance(groups, list) else [] if groups is None else [groups]
+    if groups is None:
+        return ()
+
+    names = groups if isinstance(groups, list) else [groups]
     if not all(isinstance(name, str) for name in names):
         raise InvalidCredentials(f"the identity provider's claim {provider.groups_claim} is not a list of names")
     return tuple(names)
@@ -208,4 +217,5 @@ def _encode(form: dict[str, str]) -> str:
 
 
 def _s256(text: str) -> str:
-    return base64.urlsafe_b64encode(hashlib.sha256(text.encode(errors="replace")).digest()).rstrip(b"=").decode()
+    digest = hashlib.sha256(text.encode(errors="replace")).digest()
+    return base64.urlsafe_b64encode(digest).rstrip(b"=").decode()

@@ -82,11 +82,8 @@ class Health:
         gateway has reported the node as ready, the other gateways do not contradict it. With `fresh`, any status does.
         """
         async with self._status_lock:
-            cache_seconds = (
-                STATUS_CACHE_SECONDS
-                if self._cached_status and self._cached_status.caught_up and not fresh
-                else UNHEALTHY_CACHE_SECONDS
-            )
+            may_cache_longer = self._cached_status and self._cached_status.caught_up and not fresh
+            cache_seconds = STATUS_CACHE_SECONDS if may_cache_longer else UNHEALTHY_CACHE_SECONDS
             if clock.monotonic() - self._status_fetched_at > cache_seconds:
                 try:
                     self._cached_status = await self.metadata.status()
@@ -132,17 +129,21 @@ class Health:
             results["metadata"] = (
                 f"replaying the log: applied {metadata_status.applied} of {metadata_status.commit} entries"
             )
+
         with suppress(OSError):
             results["metadata"] = f"stopped: {self.launch.unsupported_file.read_text('utf-8')}"
         if alarm := read_alarm(self.launch.config.data):
             results["metadata"] = "halted"
             results["cluster"] = alarm.message
+
         informational = {"store": self._check_store()}
         if self.store_guard and (refusal := self.store_guard.explain()):
             results["store"] = informational["store"] = refusal
         if self.replicator:
             informational["replicator"] = OK if await self.replicator() else "not responding"
-        return all(result == OK for check, result in results.items() if check not in excluded), results | informational
+
+        is_ready = all(result == OK for check, result in results.items() if check not in excluded)
+        return is_ready, results | informational
 
     async def report(self) -> NodeStatus:
         """Build the status of the node."""

@@ -43,6 +43,7 @@ class HealthProbe:
             return self._health.registry
         if reason := self._refusal():
             return reason
+
         if self._read_task is None or self._read_task.done():
             self._read_task = asyncio.create_task(self._try_read(), context=Context())
         if not local:
@@ -50,9 +51,12 @@ class HealthProbe:
                 return await self._check_quorum() or self._state.read(self._check_maintenance)
             except (StateRejected, sqlite3.Error, OSError):
                 return _UNREADABLE
+
         # A read can wait for seconds during an election, as pulls do. The result of the previous one applies meanwhile.
         await asyncio.wait([self._read_task], timeout=READ_WAIT_SECONDS)
-        can_read = not await self._check_quorum() if self._can_read is None else self._can_read
+        can_read = self._can_read
+        if can_read is None:
+            can_read = not await self._check_quorum()
         return "" if can_read else _UNREADABLE
 
     async def _check_quorum(self) -> str:

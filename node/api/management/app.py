@@ -103,21 +103,26 @@ class ManagementApp:
         self._observer = observer
         self._local_only = not trusted and services.logins is None
         self._authenticator = NoAuthentication(SystemCaller("socket")) if trusted else services.authenticator
-        self._active = Counter[
-            tuple[str, str]
-        ]()  # The requests being served, by pool, and by sender or class of senders.
+        # The requests being served, by pool, and by sender or class of senders.
+        self._active = Counter[tuple[str, str]]()
+
         by_path: dict[str, dict[str, Operation[Any, Any]]] = {}
-        for each in operations:
-            by_path.setdefault(each.path.replace("{repository}", "{repository:path}"), {})[each.method] = each
-        document = cache(
-            lambda: msgspec.json.encode(openapi_document(operations, [*services.resources.kinds.values()]))
-        )
+        for operation in operations:
+            path = operation.path.replace("{repository}", "{repository:path}")
+            by_path.setdefault(path, {})[operation.method] = operation
+
+        @cache
+        def document() -> bytes:
+            kinds = list(services.resources.kinds.values())
+            return msgspec.json.encode(openapi_document(operations, kinds))
 
         async def get_openapi(request: Request) -> Response:
             request.scope[_REQUEST].route = "api_openapi"
             return Response(document(), media_type=JSON)
 
-        routes = [Route(path, partial(self._run, each), methods=[*each]) for path, each in by_path.items()]
+        routes = [
+            Route(path, partial(self._run, by_method), methods=[*by_method]) for path, by_method in by_path.items()
+        ]
         self._router = Router([*routes, Route(f"{PREFIX}/openapi.json", get_openapi)], redirect_slashes=False)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -181,22 +186,27 @@ class ManagementApp:
         await self._authorize(operation, record, request.path_params.get("repository"))
         if operation.method != "GET" and (refusal := self._services.store_refusal()):
             raise ClientsRefused(refusal)
-        parse = partial(_parse, operation, request, resume=request.headers.get("last-event-id") if is_stream else None)
-        if operation.permission is Action.PUBLIC:  # Anyone can hold back a body, so it must not occupy the pool.
+
+        is_public = operation.permission is Action.PUBLIC
+        resume = request.headers.get("last-event-id") if is_stream else None
+        parse = partial(_parse, operation, request, resume=resume)
+        if is_public:  # Anyone can hold back a body, so it must not occupy the pool.
             parsed = await parse(MAX_PUBLIC_BODY_BYTES)
             self._take_slot("logins", record, request.scope[_CLEANUP])
         else:
             self._take_slot("streams" if is_stream else "requests", record, request.scope[_CLEANUP])
             parsed = await parse(MAX_BODY_BYTES)
+
         reauthenticate = partial(self._reauthenticate, operation, record)
-        if operation.has_body and operation.permission is not Action.PUBLIC:
+        if operation.has_body and not is_public:
             record.caller = await reauthenticate()  # A client could hold back the body until it has been revoked.
         current_actor.set(record.actor)
         services = replace(self._services, caller=record.caller, address=record.address, reauthenticate=reauthenticate)
+
         if operation.stream and is_stream:
             return StreamingResponse(await operation.stream(services, parsed), media_type=EVENT_STREAM)
         result = await operation.handler(services, parsed)
-        if operation.method != "GET" and operation.permission is not Action.PUBLIC:
+        if operation.method != "GET" and not is_public:
             self._audit(AuditType.API_CALLED, record, "dry run" if getattr(parsed, "dry_run", False) else "done")
         return Response(msgspec.json.encode(result), operation.status, media_type=JSON)
 
@@ -227,11 +237,17 @@ class ManagementApp:
         limits = {(pool, ""): limit}
         if self._services.logins:
             sender = record.client if caller.name == ANONYMOUS else caller.name
-            limits = {(pool, "manage" if caller.allows(Action.MANAGE) else ""): limit, (pool, sender): limit // 2}
-        if any(self._active[key] >= each for key, each in limits.items()):
+            sender_class = "manage" if caller.allows(Action.MANAGE) else ""
+            limits = {(pool, sender_class): limit, (pool, sender): limit // 2}
+        if any(self._active[key] >= maximum for key, maximum in limits.items()):
             raise TooManyRequests(f"too many management {pool} are open; retry shortly")
-        self._active.update(limits.keys())
-        cleanup.callback(self._active.__isub__, Counter(limits.keys()))
+
+        slots = Counter(limits.keys())
+        self._active.update(slots)
+        cleanup.callback(self._release_slots, slots)
+
+    def _release_slots(self, slots: Counter[tuple[str, str]]) -> None:
+        self._active -= slots
 
     def _audit(self, type_: AuditType, record: http.Request, outcome: str) -> None:
         detail = f"{record.method} {record.scope['path']}: {outcome}"
@@ -247,7 +263,8 @@ def with_management(registry: ASGIApp, management: ASGIApp) -> ASGIApp:
     """Return an application that serves the management API under /api/ and the registry everywhere else."""
 
     def dispatch(scope: Scope, receive: Receive, send: Send) -> Any:
-        return (management if scope.get("path", "").startswith("/api/") else registry)(scope, receive, send)
+        app = management if scope.get("path", "").startswith("/api/") else registry
+        return app(scope, receive, send)
 
     return dispatch
 
@@ -264,11 +281,15 @@ async def _parse(operation: Operation[Any, Any], request: Request, max_bytes: in
             raise InvalidRequest(Problem("this operation takes no query parameters; use the JSON body", name[:80]))
         if fields.setdefault(name, value) != value:
             raise InvalidRequest(Problem("the parameter is repeated with different values", name[:80]))
-    fields |= {"after": resume} if resume else {}
-    fields = await _read_body(request, max_bytes) if operation.has_body else fields
+
+    if operation.has_body:
+        fields = await _read_body(request, max_bytes)
+    elif resume:
+        fields["after"] = resume
     for name, value in request.path_params.items():
         if fields.setdefault(name, value) != value:
             raise InvalidRequest(Problem("the value differs from the one in the path", name))
+
     try:
         return msgspec.convert(fields, operation.request_type, strict=operation.has_body)
     except msgspec.ValidationError as error:
@@ -280,6 +301,7 @@ async def _read_body(request: Request, max_bytes: int) -> dict[str, Any]:
     # JSON needs a CORS preflight request, which this server never approves.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
         raise UnsupportedBody(f"the Content-Type of the request must be {JSON}")
+
     body = bytearray()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_SECONDS):
@@ -346,6 +368,8 @@ def _error_response(error: Exception) -> Response:
             problems = (Problem("this node's storage failed; see its log for details"),)
         case _:
             raise error
+
     details = tuple(ErrorDetail(code=code, message=message, field=field) for message, field in problems)
-    headers = {"retry-after": "1", **headers} if status in (429, 503) else headers
+    if status in (429, 503):
+        headers = {"retry-after": "1", **headers}
     return Response(msgspec.json.encode(ErrorResponse(errors=details)), status, headers, JSON)

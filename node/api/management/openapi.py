@@ -38,7 +38,8 @@ _SECURITY_SCHEMES = {
 def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[ResourceKind[Any]]) -> _Json:
     """Return the OpenAPI document."""
     types = [ErrorResponse, ResourceDocument, *(kind.spec_type for kind in kinds)]
-    types += [each for operation in operations for each in (operation.request_type, operation.response_type)]
+    for operation in operations:
+        types += [operation.request_type, operation.response_type]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     references = dict(zip(types, schemas, strict=True))
     components[ResourceDocument.__name__]["oneOf"] = [
@@ -57,8 +58,11 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
             if parameter["name"] == "kind":
                 parameter["schema"] = {"type": "string", "examples": [kind.name for kind in kinds]}
         paths.setdefault(operation.path, {})[operation.method.lower()] = described
-    referenced = {each.request_type for each in operations if each.has_body and not each.path_parameters}
-    inlined = {each.request_type.__name__ for each in operations if each.request_type not in referenced}
+
+    referenced = {
+        operation.request_type for operation in operations if operation.has_body and not operation.path_parameters
+    }
+    inlined = {operation.request_type.__name__ for operation in operations if operation.request_type not in referenced}
     return {
         "openapi": "3.1.0",
         "info": {
@@ -80,14 +84,18 @@ def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[
 def _describe(operation: Operation[Any, Any], request: _Json, references: dict[Any, _Json]) -> _Json:
     summary, _, description = (inspect.getdoc(operation.handler) or "").partition("\n\n")
     in_path = operation.path_parameters
+
     errors: list[type[ManagementError]] = [InvalidRequest, NotLoopback, TooManyRequests, *operation.errors]
-    errors += [NotFound] if in_path else []
-    errors += [TooLarge, UnsupportedBody] if operation.has_body else []
-    statuses = (401, 503, *(each.status for each in errors))
+    if in_path:
+        errors.append(NotFound)
+    if operation.has_body:
+        errors += [TooLarge, UnsupportedBody]
+    statuses = (401, 503, *(error.status for error in errors))
     responses = {status: {JSON: {"schema": references[ErrorResponse]}} for status in statuses}
     responses[operation.status] = {JSON: {"schema": references[operation.response_type]}}
     if operation.stream:
         responses[operation.status][EVENT_STREAM] = {"schema": {"type": "string"}}
+
     described: _Json = {
         "operationId": operation.name,
         "summary": summary,
@@ -103,13 +111,15 @@ def _describe(operation: Operation[Any, Any], request: _Json, references: dict[A
             for status, content in sorted(responses.items())
         },
     }
+
     if operation.delegated:
         described["x-delegated-permission"] = operation.delegated.value
     if operation.has_body:
         body = references[operation.request_type]
         if in_path:
             properties = {name: schema for name, schema in request["properties"].items() if name not in in_path}
-            body = {**request, "properties": properties, "required": [*filter(properties.get, request["required"])]}
+            required = [name for name in request["required"] if properties.get(name)]
+            body = {**request, "properties": properties, "required": required}
         described["requestBody"] = {"required": True, "content": {JSON: {"schema": body}}}
     return described
 

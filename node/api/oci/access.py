@@ -79,7 +79,8 @@ def audit_refusal(audit: Auditor, request: Request, reference: str, error: Excep
     is_first_challenge = request.route == "base" and type(error) is Unauthenticated
     is_denial = status == 403 or isinstance(error, AccessDenied | RateLimited)
     if is_denial and not is_recorded(error) and not is_first_challenge and request.route != "token":
-        names = {"digest" if ":" in reference else "tag": reference} if request.route != "upload" else {}
+        reference_field = "digest" if ":" in reference else "tag"
+        names = {} if request.route == "upload" else {reference_field: reference}
         detail = f"{request.method} {request.route}: {error}"
         audit(
             AuditType.REQUEST_DENIED, request.caller.name, request.address, request.repository, **names, detail=detail

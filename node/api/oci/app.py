@@ -99,11 +99,16 @@ def create_app(
     `redirect_url` returns a URL from which clients can download a blob without going through this node. `peer_match`
     replaces the public routes with those of the peer API.
     """
-    control = access_control or AccessControl()
-    external_url = None if peer_match else config.http.external_url
-    has_cors = bool(config.http.cors_origins)
     context = Context(
-        registry, control, config.limits, upload_proxy, redirect_url, health, external_url, has_cors, config.node.region
+        registry=registry,
+        access=access_control or AccessControl(),
+        limits=config.limits,
+        upload_proxy=upload_proxy,
+        redirect_url=redirect_url,
+        health=health,
+        external_url=None if peer_match else config.http.external_url,
+        has_cors=bool(config.http.cors_origins),
+        region=config.node.region,
     )
     return OciApp(context, observe or NullObserver(), peer_match or routes.match)
 
@@ -129,6 +134,7 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
     logs.request_id.set(request.request_id)
     options = parse_read_options(request)
     read_options.set(options)
+
     try:
         response = await _respond(context, match, request)
         if request.route in (routes.UPLOADS.name, routes.UPLOAD.name) and context.external_url is not None:
@@ -167,6 +173,7 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     except (RouteUnknown, InvalidName) as error:
         redirect = _redirect_to_canonical_path(match, request) if match is routes.match else None  # Not for peers.
         return redirect or error_response(request, error)
+
     reference = matched.arguments[-1] if matched.arguments else ""
     failure = None
     try:
@@ -175,11 +182,14 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
     except ClientClosedRequest:
         raise
     except Exception as error:
-        response, failure = error_response(request, error), type(error)
+        response = error_response(request, error)
+        failure = type(error)
         access.audit_refusal(context.access.audit, request, reference, error, response.status)
+
     # Even a successful version check names the token endpoint, so that a client that has credentials can use them.
     if response.status == 401 or (matched.route is routes.BASE and context.access.issue_token):
-        action = endpoint.action if (endpoint := matched.route.endpoints.get(request.method)) else None
+        endpoint = matched.route.endpoints.get(request.method)
+        action = endpoint.action if endpoint else None
         if matched.route is routes.BLOB and request.method == "HEAD":
             action = Action.PUSH  # This usually starts a push, and the ORAS library for Python gets only one token.
         header = access.challenge(_base_url(context, request), action, request.repository, failure)
@@ -194,7 +204,8 @@ def _redirect_to_canonical_path(match: Matcher, request: Request) -> Response | 
         match(path)
     except (RouteUnknown, InvalidName):
         return None
-    return Response(307, ((b"location", path + b"?" + request.query if request.query else path),))
+    location = path + b"?" + request.query if request.query else path
+    return Response(307, ((b"location", location),))
 
 
 async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Response:
@@ -202,12 +213,14 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
     request.repository = match.repository.value if match.repository else ""
     request.allowed = match.route.endpoints
     check_consistency(request)
+
     endpoint = match.route.endpoints.get(request.method)
     arguments = match.arguments
     if request.method == "OPTIONS":
         return Response(200, ((b"allow", ", ".join((*request.allowed, "OPTIONS")).encode()),))
     if endpoint is None:
         raise MethodNotAllowed(request.method, request.allowed)
+
     if endpoint.action and endpoint.action is not Action.PUBLIC:
         if reason := context.access.refusal():
             raise ClientsRefused(reason)
@@ -215,8 +228,10 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
             raise StateUnconfirmed(reason)
         if endpoint.action is Action.PULL and match.repository:
             repository = await locate_repository(context, request, match.repository)
-            request.repository, arguments = repository.value, (repository, *arguments[1:])
+            request.repository = repository.value
+            arguments = (repository, *arguments[1:])
         await access.authorize(context.access.authenticator, request, endpoint.action)
+
     if request.method not in ("GET", "HEAD"):
         is_mirror = await authorize_mirror(context, request)
         current_actor.set(Actor(request.caller.name, request.address, is_mirror))

@@ -86,7 +86,10 @@ class BlobBody:
 
     def _stop_of_nearby(self, number: int, max_gap_bytes: int) -> int:
         """Return the end of the ranges that closely follow each other, beginning with the given one."""
-        while number + 1 < len(self._starts) and 0 <= self._starts[number + 1] - self._stops[number] <= max_gap_bytes:
+        while number + 1 < len(self._starts):
+            gap_bytes = self._starts[number + 1] - self._stops[number]
+            if not 0 <= gap_bytes <= max_gap_bytes:
+                break
             number += 1
         return self._stops[number]
 
@@ -103,10 +106,12 @@ class BlobBody:
                 if self._is_remote:
                     self._reader.close()
                     self._reader = await self._open_reader(offset, read_stop)
+
             if isinstance(self._reader, BucketReader):
                 self._reader.read_ahead_stop = read_stop
             while offset < start and not isinstance(self._reader, FileReader):
                 offset += len(await self._read(offset, start - offset))
+
             if self._boundary:
                 await asyncio.sleep(0)  # Many small ranges would otherwise block all other connections.
                 await request.send_body(self._part_head(number), more=True)

@@ -50,9 +50,11 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
         if isinstance(view, BlobView):
             await context.registry.require_available(repository, digest, view.size_bytes)
         return Response(200, headers, length=view.size_bytes)
+
     if isinstance(view, UnstoredBlob):
         ranges = _requested_ranges(request, digest, view.size_bytes)
         return await _blob_response(headers, view.open, ranges, view.size_bytes)
+
     # S3 sends the whole object if several ranges are requested.
     if context.redirect_url and b"," not in request.headers.get(b"range", b""):
         with suppress(BlobNotFound):  # Without a local copy, fall through and fetch from another node.
@@ -60,6 +62,7 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
             if _can_follow(request, url):
                 context.registry.record_pull(repository, digest)
                 return _redirect(digest, url)
+
     ranges = _requested_ranges(request, digest, view.size_bytes)
     open_reader = partial(context.registry.open_blob, grant, view.size_bytes)
     return await _blob_response(headers, open_reader, ranges, view.size_bytes)

@@ -238,6 +238,7 @@ def error_response(request: Request, error: Exception) -> Response:
         log.error("request_failed", exc_info=error, extra={"route": request.route, "repository": request.repository})
     if isinstance(error, errors.RuleViolated):
         metrics().rule_refusals.labels(error.violation.kind).inc()
+
     message = rule.message or str(error)
     if isinstance(error, errors.ManifestIncomplete):
         entries = [_error(rule, message, {"digest": str(digest)}) for digest in error.missing]
@@ -308,7 +309,8 @@ def _headers(request: Request, error: Exception, rule: ErrorRule) -> list[Header
         case http_errors.MethodNotAllowed():
             headers.append((b"allow", ", ".join(request.allowed).encode()))
         case errors.OperationDisabled() | errors.BlobInUse() | errors.ManifestInUse():
-            headers.append((b"allow", ", ".join(m for m in request.allowed if m != "DELETE").encode()))
+            allowed = ", ".join(method for method in request.allowed if method != "DELETE")
+            headers.append((b"allow", allowed.encode()))
         case http_errors.RangeUnsatisfiable():
             headers.append((b"content-range", b"bytes */%d" % error.size_bytes))
     return headers

@@ -70,6 +70,7 @@ class PullFastPath:
             or (method == b"HEAD" and skips_existing_images(headers))
         ):
             return False
+
         route, repository, reference = pull
         request_id = get_request_id(headers)
         head_suffix = b"%bx-request-id: %b\r\n%b\r\n\r\n" % (self._vary_line, request_id.encode(), date_line)
@@ -88,13 +89,15 @@ class PullFastPath:
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if sent is None:
             return False
+
+        status, body_bytes, digest = sent
         self._access.record_request(caller, client)
         seconds = clock.monotonic() - started_at
         span = tracing.sample(headers.get(b"traceparent"), may_start_trace=True)
         record = RequestRecord(
-            request_id, method.decode(), route.name, sent[0], seconds, 0, sent[1], repository.value, client, span
+            request_id, method.decode(), route.name, status, seconds, 0, body_bytes, repository.value, client, span
         )
-        self._records.add(partial(self._record, record, caller.name, (route, repository, reference), sent[2]))
+        self._records.add(partial(self._record, record, caller.name, (route, repository, reference), digest))
         return True
 
     def _record(self, record: RequestRecord, principal: str, pull: _Pull, digest: Digest) -> None:
@@ -137,18 +140,25 @@ class PullFastPath:
     def _blob(
         self, repository: RepositoryName, digest: Digest, ranges: bytes | None, head_suffix: bytes, writer: SocketWriter
     ) -> _Sent | None:
-        reader = None if ranges and b"," in ranges else self._pulls.open_blob(repository, digest)
+        if ranges and b"," in ranges:
+            return None
+        reader = self._pulls.open_blob(repository, digest)
         if reader is None:
             return None
+
         try:
             status = 200
             status_line = _OK
             offset = 0
             count = reader.size_bytes
-            for part in parse_ranges(ranges.decode("latin-1"), count) if ranges else ():
-                status, status_line = 206, _PARTIAL + b"%b: %b\r\n" % content_range(part, count)
+            parts = parse_ranges(ranges.decode("latin-1"), count) if ranges else ()
+            if parts:
+                part = parts[0]
+                status = 206
+                status_line = _PARTIAL + b"%b: %b\r\n" % content_range(part, count)
                 offset = part.start
                 count = part.stop - part.start
+
             header_lines = _blob_lines(repository, digest)
             lines = b"%b%bcontent-length: %d\r\n%b" % (status_line, header_lines, count, head_suffix)
             if not _send(writer, lines, reader, offset, count):

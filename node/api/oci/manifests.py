@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import NoReturn
@@ -58,7 +59,8 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
             raise ManifestUnknown(repository, reference) from None
         raise
     if unstored:
-        view, content, needs_check = *unstored, False
+        view, content = unstored
+        needs_check = False
     else:
         view, content, needs_check = await context.registry.manifest(
             repository, reference, with_content=request.method != "HEAD"
@@ -110,6 +112,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
     condition = parse_condition(request)
     if len(query_tags) > 1 and not condition.is_static:
         raise MalformedRequest("a conditional push of several tags needs If-Match with one digest, or If-None-Match: *")
+
     content_type = request.header(b"content-type")
     media_type = parse_media_type(content_type) if content_type else ""
     content = await _read_body(context, request)
@@ -131,6 +134,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
         pushed = await context.registry.push_manifest(repository, push)
     finally:
         context.manifest_buffer.release(request.client, len(content))
+
     headers = [
         (b"location", f"/v2/{repository}/manifests/{pushed.digest}".encode()),
         (b"docker-content-digest", str(pushed.digest).encode()),
@@ -197,7 +201,7 @@ def _parse_lookup_reference(text: str) -> Reference:
 
 def _tag_headers(tags: Sequence[Tag]) -> list[Header]:
     """Return one OCI-Tag header per tag, or group the tags if there are many: clients read about 100 headers."""
-    step = max(1, -(-len(tags) // _MAX_TAG_LINES))
+    step = max(1, math.ceil(len(tags) / _MAX_TAG_LINES))
     groups = (tags[first : first + step] for first in range(0, len(tags), step))
     return [(b"oci-tag", ", ".join(tag.value for tag in group).encode()) for group in groups]
 

@@ -18,7 +18,7 @@ from node.http.request import Request
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition, DigestSet
 
 MAX_ENTITY_TAGS = 32
-_ENTITY_TAG = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\xff]{0,512})"')
+_ENTITY_TAG = re.compile(r'(?P<weak>W/)?"(?P<value>[\x21\x23-\x7e\x80-\xff]{0,512})"')
 
 
 def entity_tag(digest: Digest) -> bytes:
@@ -56,8 +56,13 @@ def _header_matches(request: Request, header: bytes, digest: Digest, *, weak: bo
     text = ",".join(request.header_lines(header))
     if text.strip() == "*":
         return True
-    tags = filter(None, map(_ENTITY_TAG.fullmatch, map(str.strip, text.split(",", MAX_ENTITY_TAGS)[:MAX_ENTITY_TAGS])))
-    return any(tag[2] == str(digest) and (weak or not tag[1]) for tag in tags)
+
+    elements = text.split(",", MAX_ENTITY_TAGS)[:MAX_ENTITY_TAGS]
+    for element in elements:
+        tag = _ENTITY_TAG.fullmatch(element.strip())
+        if tag and tag["value"] == str(digest) and (weak or not tag["weak"]):
+            return True
+    return False
 
 
 def _parse_header(request: Request, header: bytes) -> DigestSet | None:
@@ -75,11 +80,11 @@ def _digests(header: str, elements: Sequence[str]) -> frozenset[Digest]:
     for element in elements:
         parsed = _ENTITY_TAG.fullmatch(element.strip())
         try:
-            digest = Digest.parse(parsed[2]) if parsed else None
+            digest = Digest.parse(parsed["value"]) if parsed else None
         except InvalidName:
             digest = None
         if parsed is None or digest is None:
             raise MalformedRequest(f'invalid {header} header: expected * or quoted digests, such as "sha256:..."')
-        if not parsed[1]:
+        if not parsed["weak"]:
             digests.add(digest)
     return frozenset(digests)

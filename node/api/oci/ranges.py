@@ -18,6 +18,7 @@ _CONTENT_RANGE = re.compile(
     r"(?:bytes[\s=]*)?(?:([0-9]{1,18})\s*-\s*(-1|[0-9]{0,18})|\*)(?:\s*/\s*(?:\*|[0-9]{1,18}))?",
     re.ASCII | re.IGNORECASE,
 )
+_INVALID_CONTENT_RANGE = "invalid Content-Range header: expected inclusive offsets <first>-<last>, such as 0-1023"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,7 @@ def parse_ranges(text: str, size_bytes: int) -> list[ByteRange]:
     matches = [_RANGE.fullmatch(item) for item in map(str.strip, items.split(",")) if item]
     if not matches or not all(matches):
         return []
+
     ranges = []
     for first, last, suffix in (match.groups() for match in matches if match):
         start = max(size_bytes - int(suffix), 0) if suffix else int(first)
@@ -51,8 +53,9 @@ def parse_ranges(text: str, size_bytes: int) -> list[ByteRange]:
             ranges.append(ByteRange(start, stop))
     if not ranges:
         raise RangeUnsatisfiable(size_bytes)
+
     backward = sum(second.start < first.stop for first, second in pairwise(ranges))
-    is_excessive = backward > MAX_BACKWARD_RANGES or sum(each.stop - each.start for each in ranges) > size_bytes
+    is_excessive = backward > MAX_BACKWARD_RANGES or sum(part.stop - part.start for part in ranges) > size_bytes
     return [] if is_excessive else ranges
 
 
@@ -66,15 +69,20 @@ def parse_content_range(text: str | None, content_length: int | None) -> ChunkRa
     if not text:
         return None
     match = _CONTENT_RANGE.fullmatch(text.strip())
-    if match and not match[2]:  # `<first>-` ends where the body ends, and `bytes */<total>` has no offsets.
-        return ChunkRange(int(match[1]), content_length) if match[1] and content_length is not None else None
-    span = ChunkRange(int(match[1]), int(match[2]) - int(match[1]) + 1) if match else ChunkRange(0, -1)
+    if match is None:
+        raise MalformedRange(_INVALID_CONTENT_RANGE)
+
+    first, last = match.groups()
+    if not last:  # `<first>-` ends where the body ends, and `bytes */<total>` has no offsets.
+        return ChunkRange(int(first), content_length) if first and content_length is not None else None
+
+    span = ChunkRange(int(first), int(last) - int(first) + 1)
     if not content_length and span.length == 0:  # An empty chunk, such as `0--1`.
         return span
-    if match and content_length == 0 and span == ChunkRange(0, 1):  # `0-0` also stands for zero bytes, as in Range.
+    if content_length == 0 and span == ChunkRange(0, 1):  # `0-0` also stands for zero bytes, as in Range.
         return None
     if span.length <= 0:
-        raise MalformedRange("invalid Content-Range header: expected inclusive offsets <first>-<last>, such as 0-1023")
+        raise MalformedRange(_INVALID_CONTENT_RANGE)
     if content_length is not None and content_length != span.length:
         raise LengthMismatch(f"Content-Range covers {span.length} bytes, but Content-Length is {content_length}")
     return span

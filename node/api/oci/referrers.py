@@ -37,8 +37,10 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     requested = parse_page(request)
     batch_size = context.limits.page_size
     await upstreams_for(context, request).attachments(repository, subject)
+
     listing = partial(context.registry.referrers, repository, subject, artifact_type)
-    page = _Page(listing, Digest.parse(requested.after) if requested.after else None, requested.limit)
+    after = Digest.parse(requested.after) if requested.after else None
+    page = _Page(listing, after, requested.limit)
     if context.long_lists.has_long_pages:  # In a flood of such requests, even their first batches are expensive.
         await context.long_lists.wait_for_turn()
     is_short = await page.fill_if_short(batch_size)
@@ -46,6 +48,7 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
         async with context.long_lists.build_lock:
             context.long_lists.check_memory(request.client)
             await page.fill(batch_size)
+
     headers: list[Header] = [(b"content-type", INDEX.encode())]
     parameters = {"artifactType": artifact_type} if artifact_type else {}
     if artifact_type:
@@ -53,6 +56,7 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     if page.has_more and requested.limit:
         path = f"/v2/{repository}/referrers/{subject}"
         headers.append(next_link(path, requested.limit, str(page.last), **parameters))
+
     body = b"".join((_INDEX_PREFIX, b",".join(page.descriptors), b"]}"))
     if is_short:
         return Response(200, headers, body)
@@ -75,7 +79,7 @@ class _Page:
     async def fill_if_short(self, batch_size: int) -> bool:
         """Fill the page and return True if it is one small batch, which is also one snapshot."""
         batch = await self._listing(self.last, min(self._limit, batch_size) + 1)
-        is_small = sum(len(each.packed_annotations) for each in batch) <= _SHORT_ANNOTATIONS_BYTES
+        is_small = sum(len(referrer.packed_annotations) for referrer in batch) <= _SHORT_ANNOTATIONS_BYTES
         if not is_small or min(len(batch), self._limit) > batch_size:
             return False
         await self._add(batch)
@@ -91,7 +95,8 @@ class _Page:
         for referrer in referrers:
             encoded = await _encode_descriptor(referrer)
             self._size_bytes += len(encoded) + 1
-            if len(self.descriptors) == self._limit or (self.descriptors and self._size_bytes > MAX_PAGE_BYTES):
+            is_too_large = bool(self.descriptors) and self._size_bytes > MAX_PAGE_BYTES
+            if len(self.descriptors) == self._limit or is_too_large:
                 self.has_more = True
                 return
             self.descriptors.append(encoded)

@@ -152,7 +152,8 @@ def canonical_path(path: bytes) -> bytes:
     Raises:
         InvalidName: the path cannot be decoded.
     """
-    return quote("/" + "/".join(filter(None, _decode(path).split("/"))), safe="/:").encode()
+    segments = [segment for segment in _decode(path).split("/") if segment]
+    return quote("/" + "/".join(segments), safe="/:").encode()
 
 
 def _find(segments: list[str]) -> tuple[Route | None, list[str], str]:

@@ -85,7 +85,8 @@ async def _list(
     page = parse_page(request)
     batch_size = context.limits.page_size
     # Request one extra name to find out whether more follow.
-    names = await listing(page.after, min(page.limit, batch_size) + 1 if page.limit else 0)
+    first_batch_size = min(page.limit, batch_size) + 1 if page.limit else 0
+    names = await listing(page.after, first_batch_size)
     if len(names) <= batch_size or page.limit <= batch_size:
         headers = [next_link(path, page.limit, names[page.limit - 1])] if len(names) > page.limit else []
         return json_response({**fields, key: names[: page.limit]}, headers)
@@ -110,7 +111,7 @@ async def _last_of_page(listing: Listing, page: PageRequest, batch_size: int) ->
         if len(names) > remaining:
             return names[remaining - 1] if remaining else after
         after = names[-1]
-        remaining = remaining - len(names)
+        remaining -= len(names)
         del names  # Many requests may be waiting for their next batch.
     return None
 
@@ -131,10 +132,13 @@ class _NameEncoder:
     async def next_piece(self) -> bytes:
         """Return about PIECE_BYTES of names or less. The result is empty at the end."""
         names = await self._listing(self._after, self._limit)
-        names = [name for name in names if name <= self._last] if self._last else names
+        if self._last:
+            names = [name for name in names if name <= self._last]
         if not names:
             return b""
-        self._limit = min(self._batch_size, PIECE_BYTES // (max(map(len, names)) + len('"",')))
+
+        longest_item_bytes = max(map(len, names)) + len('"",')
+        self._limit = min(self._batch_size, PIECE_BYTES // longest_item_bytes)
         del names[self._limit :]
         piece = self._separator + msgspec.json.encode(names)[1:-1]
         self._after = names[-1]

@@ -53,6 +53,7 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
     scopes = tokens.parse_scopes(form.get("scope", ()))
     address = request.address
     grant_type, fields = _grant(request, form)
+
     state = await auth.state()
     try:
         principal = await _log_in(auth, state, address, grant_type, fields)
@@ -63,13 +64,17 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
         raise
     request.caller = principal
     auth.count(principal, address)
-    is_offline = grant_type != "password" or "true" in form.get("offline_token", ())
+
+    wants_refresh_token = (
+        grant_type != "password" or "true" in form.get("offline_token", ()) or "offline" in form.get("access_type", ())
+    )
     issued = await auth.logins.issue(
         principal,
         [*await _default_upstream_scopes(registry, scopes), *scopes],
-        offline=is_offline or "offline" in form.get("access_type", ()),
+        offline=wants_refresh_token,
         secret=fields.get("password") or fields.get("refresh_token", ""),
     )
+
     body = {
         "token": issued.access,
         "access_token": issued.access,
@@ -77,8 +82,9 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
         "expires_in": issued.seconds,
         "issued_at": timestamp(clock.cluster_ms()),
         "scope": " ".join(map(str, issued.scopes)),
-        **({"refresh_token": issued.refresh} if issued.refresh else {}),
     }
+    if issued.refresh:
+        body["refresh_token"] = issued.refresh
     return Response(200, _HEADERS, msgspec.json.encode(body))
 
 
@@ -89,7 +95,8 @@ async def _default_upstream_scopes(registry: Registry, scopes: list[tokens.Acces
         with suppress(InvalidName, StateUnconfirmed):
             if scope.type == "repository" and "pull" in scope.actions:
                 name = await registry.default_repository(RepositoryName.parse(scope.name))
-                added += [tokens.AccessEntry(scope.type, name.value, ("pull",))] if name.value != scope.name else []
+                if name.value != scope.name:
+                    added.append(tokens.AccessEntry(scope.type, name.value, ("pull",)))
     return added
 
 
@@ -98,7 +105,9 @@ def _grant(request: Request, form: _Form) -> tuple[str, dict[str, str]]:
     if request.method != "POST":
         header = request.headers.get(b"authorization")
         username, password = parse_basic(header) if header else ("", "")
-        return "password" if username or password else "", {"username": username, "password": password}
+        grant_type = "password" if username or password else ""
+        return grant_type, {"username": username, "password": password}
+
     grant_type = form.get("grant_type", [""])[0]
     if grant_type not in _GRANT_FIELDS:
         raise MalformedRequest(f"grant_type must be one of {', '.join(_GRANT_FIELDS)}")

@@ -37,6 +37,7 @@ async def post_upload(context: Context, request: Request, repository: Repository
     """
     if mounted := await _mount(context, request, repository):
         return _created(repository, mounted)
+
     await _authorize_data(context, request, repository, context.region)
     text = request.parameter("digest")
     digest = Digest.parse(text) if text else None
@@ -49,9 +50,11 @@ async def post_upload(context: Context, request: Request, repository: Repository
                 raise
         else:
             return _created(repository, digest)
+
     with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
         digest = digest or Digest.parse(_first(request, "mount"))
-    return _accepted(await context.registry.uploads.begin(repository, _algorithm(request), request.client, digest))
+    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.client, digest)
+    return _accepted(progress)
 
 
 def route_to_owner(handle: Handler) -> Handler:
@@ -151,9 +154,10 @@ def _check_size(context: Context, request: Request) -> int:
         MalformedRequest: Content-Length is invalid.
     """
     limit = context.limits.blob_bytes
-    if (request.content_length or 0) > limit:
+    length = request.content_length or 0
+    if length > limit:
         raise ContentTooLarge("a blob", limit)
-    return request.content_length or 0
+    return length
 
 
 async def _mount(context: Context, request: Request, repository: RepositoryName) -> Digest | None:
@@ -163,9 +167,11 @@ async def _mount(context: Context, request: Request, repository: RepositoryName)
     if not text:
         return None
     try:
-        digest, source = Digest.parse(text), RepositoryName.parse(name) if name else None
+        digest = Digest.parse(text)
+        source = RepositoryName.parse(name) if name else None
     except InvalidName:
         return None
+
     requester = requester_of(context, request, Purpose.MOUNT)
     is_mounted = await context.registry.mount_blob(requester, repository, digest, source)
     return digest if is_mounted else None
@@ -179,7 +185,8 @@ def _first(request: Request, name: str) -> str:
 def _algorithm(request: Request) -> str:
     algorithm = request.parameter("digest-algorithm")
     if not algorithm:  # The store treats an unknown algorithm as SHA-256.
-        return (_first(request, "mount") or request.parameter("digest") or ALGORITHMS[0]).partition(":")[0]
+        digest_text = _first(request, "mount") or request.parameter("digest")
+        return digest_text.partition(":")[0] if digest_text else ALGORITHMS[0]
     if algorithm not in ALGORITHMS:
         raise InvalidName("digest", algorithm, f"digest-algorithm must be one of {', '.join(ALGORITHMS)}")
     return algorithm

@@ -82,7 +82,8 @@ def create_peer_app(
 
     async def get_inventory(context: Context, request: Request) -> Response:
         incarnation = request.parameter("incarnation") or ""
-        after, compacted = (_int_parameter(request, name) for name in ("after", "compacted"))
+        after = _int_parameter(request, "after")
+        compacted = _int_parameter(request, "compacted")
         try:
             page = await asyncio.to_thread(read_inventory_page, inventory, incarnation, after, compacted)
         except sqlite3.OperationalError as error:  # The replicator has not created the database yet.

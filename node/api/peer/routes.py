@@ -25,7 +25,8 @@ def peer_routes(calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[byte
 
 def _route(call: PeerCall[S, Q, R], service: S) -> Route:
     async def post(context: Context, request: Request) -> Response:
-        return json_response(await call.handler(service, await _read_body(request, call.request_type)))
+        body = await _read_body(request, call.request_type)
+        return json_response(await call.handler(service, body))
 
     return Route(call.handler.__name__, {"POST": Endpoint(None, post)})
 

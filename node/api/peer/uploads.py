@@ -29,7 +29,7 @@ from replication.peers.messages import REGION_HEADER, SIZE_HEADER, UPLOAD_PREFET
 
 WAIT_SECONDS = 8.0  # How long to wait for more data. The requesting peer waits twice as long.
 
-_RANGE = re.compile(r"bytes=([0-9]{1,18})-([0-9]{1,18})?", re.ASCII)
+_RANGE = re.compile(r"bytes=(?P<start>[0-9]{1,18})-(?P<last>[0-9]{1,18})?", re.ASCII)
 _STREAM = re.compile(f"[0-{UPLOAD_PREFETCH_STREAMS - 1}]", re.ASCII)
 
 
@@ -46,17 +46,20 @@ def upload_tail_route(uploads: UploadTails) -> Route:
         range_match = _RANGE.fullmatch(request.header(b"range") or "")
         if range_match is None:
             raise MalformedRequest("reading an upload requires a Range header of the form bytes=START-[END]")
+
         requester = requester_of(context, request, Purpose.REPLICATION)
         destination = ContentDestination(request.header(REGION_HEADER.encode()))
         check = partial(context.registry.checks.authorize_read, requester, repository, destination=destination)
         await check()
+
         upload_id = context.registry.uploads.verify_id(repository, signed_id)
-        start = int(range_match[1])
+        start = int(range_match["start"])
         stream_match = _STREAM.fullmatch(request.parameter("stream") or "0")
         if stream_match is None:
             raise MalformedRequest(f"query parameter stream must be a number from 0 to {UPLOAD_PREFETCH_STREAMS - 1}")
         first = start + int(stream_match[0]) * UPLOAD_PREFETCH_BLOCK_BYTES
-        spans = [(start, int(range_match[2]) + 1)] if range_match[2] else _stream_spans(first)
+        spans = [(start, int(range_match["last"]) + 1)] if range_match["last"] else _stream_spans(first)
+
         reader = await uploads.reader(upload_id, first, WAIT_SECONDS)
         if request.method == "HEAD" or reader.size_bytes <= first:
             with closing(reader):  # Use fstat, because the reader's own size is capped at what it reads at once.

@@ -35,16 +35,18 @@ def candidates(
         return "the region is pull-only, so its copies do not count" if region in policy.pull_only else ""
 
     yield QuorumCandidate(this_member.member, this_member.region, (0.0, 0.0)), exclusion_reason(this_member.region)
-    for name, each in sorted(known_members.items()):
-        if each.region:
-            # The replicator reached this member earlier, but has lost contact with it.
-            is_unreachable = bool(each.store) and each.round_trip_seconds is None
-            # Round the round-trip time, so that members at a similar distance do not swap places from blob to blob.
-            rank = (
-                1.0 + (each.region not in likely) + 2 * (each.region in drained),
-                round(each.round_trip_seconds or 0.0, 2),
-            )
-            yield QuorumCandidate(name, each.region, rank, is_unreachable), exclusion_reason(each.region)
+    for name, report in sorted(known_members.items()):
+        if not report.region:
+            continue
+
+        # The replicator reached this member earlier, but has lost contact with it.
+        is_unreachable = bool(report.store) and report.round_trip_seconds is None
+        group = 1.0 if report.region in likely else 2.0
+        if report.region in drained:
+            group += 2
+        # Round the round-trip time, so that members at a similar distance do not swap places from blob to blob.
+        distance = round(report.round_trip_seconds or 0.0, 2)
+        yield QuorumCandidate(name, report.region, (group, distance), is_unreachable), exclusion_reason(report.region)
 
 
 def recipients(
@@ -56,9 +58,12 @@ def recipients(
 ) -> tuple[str, ...]:
     """Return the other members that will probably have to store copies of a push to `repository`."""
     rule = durability_of(policy, repository)
-    chosen = dict[str, str]()
     ranked = candidates(this_member, known_members, policy, repository, drained)
-    for each, exclusion in sorted(ranked, key=lambda ranked: (ranked[0].is_unreachable, ranked[0].rank)):
-        if rule and not exclusion and len(chosen) < rule.copies:
-            chosen.setdefault(each.region, each.member)
+    eligible = [candidate for candidate, exclusion in ranked if not exclusion]
+    eligible.sort(key=lambda candidate: (candidate.is_unreachable, candidate.rank))
+
+    chosen = dict[str, str]()  # One member for each region.
+    for candidate in eligible:
+        if rule and len(chosen) < rule.copies:
+            chosen.setdefault(candidate.region, candidate.member)
     return tuple(member for member in chosen.values() if member != this_member.member)

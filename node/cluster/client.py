@@ -79,6 +79,7 @@ class ClusterClient:
             return UnreachableMember(member, self._region(member), f"no response within {seconds:.0f} s")
         except PeerError as error:
             return UnreachableMember(member, self._region(member), str(error).removeprefix(f"{member}: "))
+
         if member not in self._this_member.known_members:
             self._this_member.known_members[member] = MemberReport(member=member, region=reply.region, store="")
         return reply
@@ -106,14 +107,14 @@ class ClusterClient:
         own, others = await asyncio.gather(call.handler(self, request), self.call_others(call, request))
         # The local handler may have learned the region of a member after the call to that member failed.
         return [
-            replace(each, region=self._region(each.member)) if isinstance(each, UnreachableMember) else each
-            for each in (own, *others)
+            replace(reply, region=self._region(reply.member)) if isinstance(reply, UnreachableMember) else reply
+            for reply in (own, *others)
         ]
 
     @property
     def regions(self) -> set[str]:
         """The regions that are known to have a member."""
-        return {self._this_member.region, *(each.region for each in self._this_member.known_members.values())}
+        return {self._this_member.region, *(report.region for report in self._this_member.known_members.values())}
 
     async def presence(self, digests: Sequence[Digest]) -> list[PresenceReply]:
         """Query every member for which of the blobs it has.
@@ -121,10 +122,10 @@ class ClusterClient:
         Raises:
             StoreError: this member's own store failed.
         """
-        batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)] or [()]
-        local_result = self._record_presence(self._this_member.member, await self._this_member.presence(digests))
-        others = await asyncio.gather(*(self._query_presence(each, batches) for each in self.others))
-        return [local_result, *others]
+        batches = _in_batches(digests) or [()]
+        own = self._record_presence(self._this_member.member, await self._this_member.presence(digests))
+        others = await asyncio.gather(*(self._query_presence(member, batches) for member in self.others))
+        return [own, *others]
 
     async def request_fetch(
         self, digests: Sequence[Digest], members: Collection[str] | None
@@ -134,9 +135,9 @@ class ClusterClient:
         Raises:
             StoreError, StateRejected, sqlite3.Error: this member's own store or state failed.
         """
-        batches = [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)]
-        chosen = [each for each in (self._this_member.member, *self.others) if members is None or each in members]
-        return list(await asyncio.gather(*(self._request_member_fetch(each, batches) for each in chosen)))
+        batches = _in_batches(digests)
+        chosen = [member for member in (self._this_member.member, *self.others) if members is None or member in members]
+        return list(await asyncio.gather(*(self._request_member_fetch(member, batches) for member in chosen)))
 
     @property
     def others(self) -> Sequence[str]:
@@ -154,7 +155,7 @@ class ClusterClient:
             if isinstance(response, UnreachableMember):
                 return self._record_presence(member, None, response.reason)
             results.append(response)
-        present = tuple(digest for each in results for digest in each.present)
+        present = tuple(digest for result in results for digest in result.present)
         return self._record_presence(member, msgspec.structs.replace(results[0], present=present))
 
     async def _request_member_fetch(
@@ -172,10 +173,10 @@ class ClusterClient:
         return FetchBlobsResponse(
             member=member,
             region=results[0].region if results else self._region(member),
-            queued=sum(each.queued for each in results),
-            present=sum(each.present for each in results),
-            unknown=sum(each.unknown for each in results),
-            denied=sum(each.denied for each in results),
+            queued=sum(result.queued for result in results),
+            present=sum(result.present for result in results),
+            unknown=sum(result.unknown for result in results),
+            denied=sum(result.denied for result in results),
         )
 
     def _record_presence(self, member: str, presence: BlobPresence | None, reason: str = "") -> PresenceReply:
@@ -189,8 +190,14 @@ class ClusterClient:
 
     def _region(self, member: str) -> str:
         """Return the region of a member, or an empty string if it is unknown."""
+        if member == self._this_member.member:
+            return self._this_member.region
         known = self._this_member.known_members.get(member)
-        return self._this_member.region if member == self._this_member.member else known.region if known else ""
+        return known.region if known else ""
+
+
+def _in_batches(digests: Sequence[Digest]) -> list[Sequence[Digest]]:
+    return [digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests), MAX_DIGESTS)]
 
 
 def _digests_request(digests: Sequence[Digest], *, include_report: bool = False) -> DigestsRequest:

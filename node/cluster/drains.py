@@ -34,7 +34,9 @@ def stored_drains(txn: ReadTxn) -> dict[str, Drain]:
 
 def active_drains(txn: ReadTxn) -> dict[str, Drain]:
     """Return the drains that are in effect. Each member ends a drain by itself, even without a quorum."""
-    if not (drains := stored_drains(txn)) or (membership := get_membership(txn)) is None:
+    drains = stored_drains(txn)
+    membership = get_membership(txn) if drains else None
+    if membership is None:
         return {}
     return {
         region: drain

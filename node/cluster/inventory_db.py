@@ -78,11 +78,11 @@ class InventoryReader:
         """
         with _transaction(self._connection, "DEFERRED"):
             store, current, last, compacted, scanned = self._connection.execute("SELECT * FROM meta").fetchone()
-            can_resume = (
-                incarnation == current and after <= last and (after >= compacted or round_compacted == compacted)
-            )
+            has_needed_changes = after >= compacted or round_compacted == compacted
+            can_resume = incarnation == current and after <= last and has_needed_changes
             begin = after if can_resume else 0
             rows = self._connection.execute(_SELECT_CHANGES, (begin, PAGE_ENTRIES + 1)).fetchall()
+
         more = len(rows) > PAGE_ENTRIES
         rows = rows[:PAGE_ENTRIES]
         return InventoryPage(
@@ -100,7 +100,7 @@ class InventoryReader:
     def advertised(self, digests: Iterable[Digest]) -> set[Digest]:
         """Return those of the blobs that this node advertises."""
         query = "SELECT 1 FROM local_blobs WHERE digest = ? AND present"
-        return {each for each in digests if self._connection.execute(query, (each.packed,)).fetchone()}
+        return {digest for digest in digests if self._connection.execute(query, (digest.packed,)).fetchone()}
 
     def locations(self, digest: Digest) -> tuple[StoreId, ...]:
         """Return the stores whose nodes advertise a copy of the blob."""
@@ -185,7 +185,10 @@ class Inventory(InventoryReader):
         """Return how far this node has synchronized the member's inventory."""
         query = "SELECT incarnation, sequence, compacted, round, complete FROM members WHERE name = ?"
         row = self._connection.execute(query, (member,)).fetchone()
-        return InventoryCursor(row[0], row[1], row[2], row[3], bool(row[4])) if row else InventoryCursor()
+        if row is None:
+            return InventoryCursor()
+        incarnation, sequence, compacted, round_number, complete = row
+        return InventoryCursor(incarnation, sequence, compacted, round_number, bool(complete))
 
     def count(self, member: str) -> int:
         """Return the number of copies that the member is recorded as having."""
@@ -202,12 +205,15 @@ class Inventory(InventoryReader):
         cursor = previous.advance(page)
         if page.added and self.count(member) + len(page.added) > MAX_ADVERTISED_BLOBS:
             raise PeerProtocolError(f"{member} advertises more than {MAX_ADVERTISED_BLOBS} cached blobs")
+
         with _transaction(self._connection) as connection:
             member_id = self._upsert_member(member, page.store_id, cursor)
             connection.executemany(_UPSERT_COPY, [(digest, member_id, cursor.round) for digest in page.added])
             removed = [(digest, member_id) for digest in page.removed]
             connection.executemany("DELETE FROM copies WHERE digest = ? AND member = ?", removed)
-            if cursor.synced and not (previous.synced and previous.round == cursor.round):
+
+            was_round_complete = previous.synced and previous.round == cursor.round
+            if cursor.synced and not was_round_complete:
                 connection.execute("DELETE FROM copies WHERE member = ? AND round <> ?", (member_id, cursor.round))
 
     def remove_stale(self, store: StoreId, digest: Digest) -> None:

@@ -59,7 +59,7 @@ class MemberView(Mapping[str, str]):
         addresses = self._configured
         if membership := self.membership:
             addresses = {
-                each.name: reachable_address(each, each.peer_address, addresses) for each in membership.members
+                member.name: reachable_address(member, member.peer_address, addresses) for member in membership.members
             }
         return {name: address for name, address in addresses.items() if name != self._config.node.name}
 

@@ -30,8 +30,11 @@ def member_stores(txn: ReadTxn) -> tuple[MemberStore, ...]:
 def is_leaving(txn: ReadTxn, name: str) -> bool:
     """Return whether a member is being removed, in which case it must not take new blobs."""
     membership = get_membership(txn)
-    return membership is not None and any(each.leaving and each.name == name for each in membership.members)
+    return membership is not None and any(member.leaving and member.name == name for member in membership.members)
 
 
 def _decode(rows: ResourceRows) -> tuple[MemberStore, ...]:
-    return msgspec.json.decode(rows[0][2], type=tuple[MemberStore, ...]) if rows else ()
+    if not rows:
+        return ()
+    _, _, spec = rows[0]
+    return msgspec.json.decode(spec, type=tuple[MemberStore, ...])

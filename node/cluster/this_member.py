@@ -1,4 +1,4 @@
-"""The local member's side of the management API and the peer API: its own store, state and replicator.
+"""This member's side of the management API and the peer API: its own store, state and replicator.
 
 Nothing in this module contacts another node's gateways. Only `request_fetch`, `fetch`, `queue_copies`, `confirm` and
 `move_leader` have side effects.
@@ -104,7 +104,7 @@ class MetadataApi(Protocol):
 
 
 class ThisMember:
-    """The local member of the cluster. Without a replicator and a metadata client, it is a standalone node.
+    """This member of the cluster. Without a replicator and a metadata client, it is a standalone node.
 
     `others` has the names of the other members. If it is given, removed members are forgotten.
     """
@@ -207,6 +207,7 @@ class ThisMember:
         missing = [digest for digest in digests if digest not in present]
         records = await self.lookup_blobs(missing)
         allowed = self._allowed_requests(records)
+
         offset = int(entropy.fraction() * len(allowed))
         requests = [*allowed[offset:], *allowed[:offset]][:MAX_PREFETCH_QUEUE]
         accepted = self._replicator is not None and await self._replicator.prefetch(requests)
@@ -240,7 +241,7 @@ class ThisMember:
         """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
         requests = (await self.blob_requests(digests)).values()
         if self._replicator:
-            await self._replicator.prefetch([replace(each, priority=Priority.POLICY) for each in requests])
+            await self._replicator.prefetch([replace(request, priority=Priority.POLICY) for request in requests])
 
     async def pull_stats(self, repository: str) -> MemberPullStats:
         """Return the local pull statistics for a repository. They exist only if the policy prefetches it."""
@@ -264,23 +265,27 @@ class ThisMember:
         with suppress(TimeoutError):  # After a timeout, each blob is checked individually.
             async with asyncio.timeout(PLAN_SECONDS / 2):
                 await self._blobs.refresh_listing()
+
         while max_index and clock.monotonic() < deadline and len(sizes) < MAX_PLAN_BLOBS:
             started = clock.monotonic()
-            result, max_index = await self.read(partial(_scan_batch, scan, max_index))
-            for repository, fetch in result:
+            fetches, max_index = await self.read(partial(_scan_batch, scan, max_index))
+            for repository, fetch in fetches:
                 if fetch.digest not in sizes:
                     sizes[fetch.digest] = fetch.size_bytes
                     sizes_by_repository[repository].append(fetch.size_bytes)
             await asyncio.sleep(clock.monotonic() - started)
-        largest = sorted(sizes_by_repository.items(), key=lambda item: (-sum(item[1]), item[0]))[:MAX_LISTED]
+
+        repositories = [
+            RepositoryBlobs(repository=name, blobs=len(blob_sizes), size_bytes=sum(blob_sizes))
+            for name, blob_sizes in sizes_by_repository.items()
+        ]
+        repositories.sort(key=lambda total: (-total.size_bytes, total.repository))
         return MemberPlan(
             member=self.member,
             region=self.region,
             blobs=len(sizes),
             size_bytes=sum(sizes.values()),
-            repositories=tuple(
-                RepositoryBlobs(repository=name, blobs=len(item), size_bytes=sum(item)) for name, item in largest
-            ),
+            repositories=tuple(repositories[:MAX_LISTED]),
             complete=not max_index,
         )
 
@@ -290,13 +295,16 @@ class ThisMember:
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
-        return {each.digest: each for each in self._allowed_requests(await self.lookup_blobs(digests))}
+        records = await self.lookup_blobs(digests)
+        return {request.digest: request for request in self._allowed_requests(records)}
 
     async def received_bytes(self, digests: Collection[Digest]) -> int:
         """Return the number of bytes received so far for those of the blobs that are being fetched."""
         report = await self._report()
+        if report is None:
+            return 0
         names = set(map(str, digests))
-        return sum(each.received_bytes for each in report.transfers if each.digest in names) if report else 0
+        return sum(transfer.received_bytes for transfer in report.transfers if transfer.digest in names)
 
     async def other_members(self) -> dict[str, MemberReport]:
         """Return all other members that this node has ever reached, keyed by name."""
@@ -312,15 +320,13 @@ class ThisMember:
 
         def query(txn: ReadTxn) -> dict[Digest, BlobRecord]:
             regions = {region for rule in txn.policy().policy.residency for region in rule.regions}
-            facts = {digest: result for digest in digests if (result := txn.blob_metadata(digest))}
-            return {
-                digest: BlobRecord(
-                    result,
-                    tuple(txn.blob_locations(digest)),
-                    frozenset(region for region in regions if is_denied(txn, region, digest)),
-                )
-                for digest, result in facts.items()
-            }
+            records = {}
+            for digest in digests:
+                if facts := txn.blob_metadata(digest):
+                    locations = tuple(txn.blob_locations(digest))
+                    denied = frozenset(region for region in regions if is_denied(txn, region, digest))
+                    records[digest] = BlobRecord(facts, locations, denied)
+            return records
 
         return await self.read(query)
 
@@ -355,7 +361,8 @@ class ThisMember:
         with closing(await self._blobs.open(grant.digest)) as reader:
             offset = 0
             while remaining := reader.size_bytes - offset:
-                yield (chunk := await reader.read(offset, min(remaining, STREAM_CHUNK_BYTES)))
+                chunk = await reader.read(offset, min(remaining, STREAM_CHUNK_BYTES))
+                yield chunk
                 offset += len(chunk)
 
     async def fetch(self, digests: Sequence[Digest]) -> None:
@@ -366,10 +373,17 @@ class ThisMember:
         """
         progress = (-1, 0)
         deadline = 0.0
-        while missing := [*{*digests} - {*await self._present(digests)}]:
-            if (current := (len(missing), await self.received_bytes(missing))) != progress:
+        while True:
+            present = await self._present(digests)
+            missing = list(set(digests) - set(present))
+            if not missing:
+                return
+
+            current = (len(missing), await self.received_bytes(missing))
+            if current != progress:
                 progress = current
                 deadline = clock.monotonic() + FETCH_STALL_SECONDS
+
             reply = await self.request_fetch(missing)
             if clock.monotonic() > deadline or reply.unknown or reply.denied or not self._replicator:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
@@ -391,9 +405,12 @@ class ThisMember:
 
     async def _report(self) -> ReplicatorReport | None:
         report = await self._replicator.report() if self._replicator else None
-        self.known_members.update({each.member: each for each in report.members} if report else {})
-        for name in [name for name in self.known_members if self._others is not None and name not in self._others]:
-            del self.known_members[name]
+        if report:
+            self.known_members.update({peer.member: peer for peer in report.members})
+        if self._others is not None:
+            removed = [name for name in self.known_members if name not in self._others]
+            for name in removed:
+                del self.known_members[name]
         return report
 
     async def _present(self, digests: Sequence[Digest]) -> list[Digest]:
@@ -413,9 +430,9 @@ class ThisMember:
     def _allowed_requests(self, records: Mapping[Digest, BlobRecord]) -> list[BlobRequest]:
         """Return fetch requests for the blobs that residency rules allow in this region."""
         return [
-            self._blob_request(digest, result)
-            for digest, result in records.items()
-            if self.region not in result.denied_regions
+            self._blob_request(digest, record)
+            for digest, record in records.items()
+            if self.region not in record.denied_regions
         ]
 
     def _blob_request(self, digest: Digest, record: BlobRecord) -> BlobRequest:
@@ -429,7 +446,12 @@ def _scan_batch(scan: PolicyScan, max_index: int, txn: ReadTxn) -> tuple[list[tu
     Return the fetches that the region needs, each with its repository, and the `max_index` for the next batch (0 at the
     end).
     """
-    result = txn.pushed_manifests(0, max_index, PLAN_BATCH_SIZE, last=True)
+    manifests = txn.pushed_manifests(0, max_index, PLAN_BATCH_SIZE, last=True)
     # One log entry can have thousands of manifests that share their blobs, so duplicates are dropped at once.
-    fetches = dict.fromkeys((str(each.repository), fetch) for each in result for fetch in scan.fetches_for(txn, each))
-    return [*fetches], result[-1].entry - 1 if result else 0
+    fetches: dict[tuple[str, PlannedFetch], None] = {}
+    for manifest in manifests:
+        for fetch in scan.fetches_for(txn, manifest):
+            fetches[str(manifest.repository), fetch] = None
+
+    next_max_index = manifests[-1].entry - 1 if manifests else 0
+    return list(fetches), next_max_index

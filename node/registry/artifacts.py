@@ -78,6 +78,7 @@ class ArtifactWriter:
         config = descriptor(EMPTY_TYPE, await self.put_blob(repository, EMPTY_CONTENT), len(EMPTY_CONTENT))
         head = {"schemaVersion": 2, "mediaType": OCI_MANIFEST, "artifactType": artifact_type}
         content = msgspec.json.encode({**head, "config": config, "layers": layers, **fields})
+
         digest = _digest_of(content)
         facts = parse_manifest(content, OCI_MANIFEST).facts
         tags = (tag,) if tag else ()

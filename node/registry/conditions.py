@@ -38,9 +38,9 @@ class Condition:
 
     def holds(self, current: Digest | None) -> bool:
         """Return whether a tag that points to `current` (None if it does not exist) satisfies the condition."""
-        return (self.match is None or _contains(self.match, current)) and (
-            self.none_match is None or not _contains(self.none_match, current)
-        )
+        if self.match is not None and not _contains(self.match, current):
+            return False
+        return self.none_match is None or not _contains(self.none_match, current)
 
     def expected(self, current: Digest | None) -> TagPrecondition:
         """Return the tag value that the command must find when it is applied.

@@ -56,10 +56,11 @@ class FastPulls:
         found = self._consistency.try_fast_read(partial(self._manifests.find, repository, reference))
         if found is None:
             return None
-        if found[1] is not None and found[1] <= now_ms:
+        view, valid_until_ms = found
+        if valid_until_ms is not None and valid_until_ms <= now_ms:
             self._manifests.forget(repository, reference)  # The slow path is about to make the check.
             return None
-        return found[0]
+        return view
 
     def content(self, view: ManifestView) -> bytes | None:
         """Return the content of a manifest that was just resolved, if it is cached."""

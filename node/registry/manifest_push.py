@@ -178,24 +178,29 @@ class ManifestPusher:
             digest, parsed = _hash_and_parse(push)
         else:
             digest, parsed = await asyncio.to_thread(_hash_and_parse, push)
+
         tag = None if push.condition.is_static or not push.tags else push.tags[0]
         sparse = self._sparse or push.sparse
         is_small = len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH
-        lookup = await (self._look_up if is_small else self._look_up_in_batches)(repository, parsed, tag, sparse)
+        look_up = self._look_up if is_small else self._look_up_in_batches
+        lookup = await look_up(repository, parsed, tag, sparse)
+
         location_commands: Sequence[RecordBlobs] = ()
         previous_targets = list[Digest | None]()
         is_late = False
         if lookup.policy:
             previous_targets = await self._consistency.read(partial(_require_condition, repository, push, digest))
-            blobs = {each: parsed.sizes.get(each, 0) for each in lookup.facts.blobs[:_LOOKUP_BATCH]}
+            blobs = {blob: parsed.sizes.get(blob, 0) for blob in lookup.facts.blobs[:_LOOKUP_BATCH]}
             addition = Addition(repository, dict.fromkeys(push.tags, digest), {digest: len(push.content)}, blobs)
             # A push that the state machine would refuse must not wait for copies.
             await self._checks.authorize_add(CONTINUATION.exempt(Exemption.MOVES_NO_BLOB_DATA), addition)
+
             started_at = clock.monotonic()
             location_commands = await _cancel_on_disconnect(
                 push, self._ensure_copies(repository, push, lookup.facts, lookup.policy)
             )
             is_late = clock.monotonic() - started_at > _LATE_SECONDS
+
         command = PutManifest(
             repository=repository,
             digest=digest,
@@ -211,7 +216,11 @@ class ManifestPusher:
             put_operation = self._put_late(command, previous_targets)
         else:
             put_operation = self._propose(command.expecting(push.condition.expected(None)))
-        await (self._propose_with_locations(location_commands, put_operation) if location_commands else put_operation)
+
+        if location_commands:
+            await self._propose_with_locations(location_commands, put_operation)
+        else:
+            await put_operation
         return ManifestPushResult(digest, parsed.facts.subject)
 
     async def _look_up(
@@ -219,7 +228,8 @@ class ManifestPusher:
     ) -> _Lookup:
         """Check the manifest's references, and return the state that the push depends on."""
         find = partial(self._find, repository=repository, parsed=parsed, tag=tag, sparse=sparse)
-        lookup = None if parsed.ambiguous or parsed.optional or tag else self._views.read(find)
+        needs_fresh_state = parsed.ambiguous or parsed.optional or tag
+        lookup = None if needs_fresh_state else self._views.read(find)
         if lookup is None or lookup.missing:
             lookup = await self._consistency.read(find)
             if lookup.missing:
@@ -227,7 +237,9 @@ class ManifestPusher:
         elif self._durability:  # The policy may have been replaced through another node.
             (policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
             lookup = lookup._replace(policy=policy)
-        for digest, size_bytes in lookup.size_mismatches.items():  # Clients would reject the image when they pull it.
+
+        if lookup.size_mismatches:  # Clients would reject the image when they pull it.
+            digest, size_bytes = next(iter(lookup.size_mismatches.items()))
             raise InvalidManifest(
                 f"the manifest declares {parsed.sizes[digest]} bytes for {digest}, but its actual size is {size_bytes}"
             )
@@ -240,8 +252,9 @@ class ManifestPusher:
         for batch in _batches(parsed):
             lookups.append(await self._look_up(repository, batch, tag, sparse))
             await asyncio.sleep(0)
-        blobs = tuple(dict.fromkeys(chain.from_iterable(each.facts.blobs for each in lookups)))
-        manifests = tuple(chain.from_iterable(each.facts.manifests for each in lookups))
+
+        blobs = tuple(dict.fromkeys(chain.from_iterable(lookup.facts.blobs for lookup in lookups)))
+        manifests = tuple(chain.from_iterable(lookup.facts.manifests for lookup in lookups))
         return lookups[-1]._replace(facts=replace(parsed.facts, blobs=blobs, manifests=manifests))
 
     async def _ensure_copies(
@@ -258,6 +271,7 @@ class ManifestPusher:
                 rule.copies if rule else 0,
                 "the replication policy requires copies in other regions, but this node is not in a cluster",
             )
+
         location_commands: Sequence[RecordBlobs] = ()
         applied_policy: ReplicationPolicy | None = None
         active_policy: ReplicationPolicy | None = policy
@@ -289,9 +303,8 @@ class ManifestPusher:
             missing = [digest for digest in missing if digest not in children]
         size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
         view = txn.resolve(repository, tag) if tag else None
-        return _Lookup(
-            facts, missing, size_mismatches, view.digest if view else None, durability_policy(txn, repository)
-        )
+        current = view.digest if view else None
+        return _Lookup(facts, missing, size_mismatches, current, durability_policy(txn, repository))
 
     async def _put(self, command: PutManifest, condition: Condition, current: Digest | None) -> None:
         """Move a tag if its current target satisfies the condition.
@@ -318,13 +331,12 @@ class ManifestPusher:
         tag_moved_error = OutcomeUnknown("a tag was moved while the push was waiting for copies in other regions")
         if len({*previous_targets}) > 1:
             targets = await self._consistency.read(partial(_resolve_tags, command.repository, command.tags))
-            if any(
-                current not in (previous, command.digest)
-                for current, previous in zip(targets, previous_targets, strict=True)
-            ):
-                raise tag_moved_error
+            for current, previous in zip(targets, previous_targets, strict=True):
+                if current not in (previous, command.digest):
+                    raise tag_moved_error
         else:
             command = command.expecting(previous_targets[0] or ABSENT)
+
         try:
             await self._propose(command)
         except TagConflict as error:
@@ -335,6 +347,7 @@ class ManifestPusher:
         if not parts:
             await propose(self._proposer, last)
             return
+
         async with _slot(self._staging):
             for _ in range(_MAX_ATTEMPTS):
                 await self._stage(parts)
@@ -378,10 +391,13 @@ async def _cancel_on_disconnect(push: ManifestPush, operation: Coroutine[Any, An
     """Return the result of `operation`. If the client disconnects first, cancel it and raise the disconnect error."""
     if push.raise_on_disconnect is None:
         return await operation
-    tasks = (asyncio.ensure_future(operation), asyncio.ensure_future(push.raise_on_disconnect()))
+
+    work = asyncio.ensure_future(operation)
+    disconnect = asyncio.ensure_future(push.raise_on_disconnect())
+    tasks = (work, disconnect)
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        return await (tasks[0] if tasks[0] in done else tasks[1])
+        return await (work if work in done else disconnect)
     finally:
         for task in tasks:
             task.cancel()
@@ -419,15 +435,19 @@ def _classify_children(txn: ReadTxn, repository: RepositoryName, parsed: ParsedM
     facts = parsed.facts
     if not (parsed.ambiguous or parsed.optional):
         return facts
+
     missing = set(txn.missing(repository, parsed.optional, ()))
     optional = (digest for digest in parsed.optional if digest not in missing)
+
     absent = set(txn.missing(repository, (), facts.manifests)) & parsed.ambiguous
     blobs = absent - set(txn.missing(repository, tuple(absent), ()))
+    blob_children = [child for child in facts.manifests if child in blobs]
+
     mentioned = parsed.optional if is_opaque(facts.media_type) else ()
     not_manifests = blobs.union(txn.missing(repository, (), mentioned))
     return replace(
         facts,
-        blobs=tuple(dict.fromkeys((*facts.blobs, *optional, *(child for child in facts.manifests if child in blobs)))),
+        blobs=tuple(dict.fromkeys((*facts.blobs, *optional, *blob_children))),
         manifests=tuple(child for child in (*facts.manifests, *mentioned) if child not in not_manifests),
     )
 

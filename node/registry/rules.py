@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -14,14 +15,10 @@ from consensus.model.rules import TagChange, Violation
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn, StateReader
 from node.errors import RuleViolated, TooManyPendingBlobs
+from node.registry import queries
 
 PENDING_QUOTA_FACTOR = 2  # The layers that a refused push leaves behind must not block the next push.
 MAX_PENDING_BLOBS = 20_000  # Per quota. This bounds the time of a check.
-
-_NEXT_TAGS = (
-    "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
-    " AND content = (SELECT id FROM contents WHERE digest = ?) AND name > ? ORDER BY name LIMIT ?"
-)
 
 
 class ArrivingBlob(NamedTuple):
@@ -54,44 +51,65 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
     """Raise RuleViolated if a rule or a quota forbids making all of the additions together."""
     rules = txn.rules()
     new_tags = Counter[str]()
-    new_content = defaultdict[str, dict[tuple[object, Digest], int]](dict)  # By quota.
-    for repository, tags, manifests, blobs, _, copies in additions:
-        sources = {digest: source.value for source, digest in copies}
-        names = rules.quotas.of(repository.value).keys()
-        for tag, digest in tags.items():
-            current = txn.resolve(repository, tag)
-            new_tags.update(() if current else names)
-            change: TagChange = "move" if current else "create"
-            violation = txn.check_tag(repository.value, tag.value, change, digest, sources.get(digest, ""))
-            if violation and not (current and current.digest == digest):
-                raise RuleViolated(violation, rules)
-        for name in names:
-            for is_counted, sizes in ((quotas.is_manifest_counted, manifests), (quotas.is_counted, blobs)):
-                new_content[name] |= {
-                    (is_counted, digest): size_bytes
-                    for digest, size_bytes in sizes.items()
-                    if not txn.inspect(lambda db: is_counted(db, name, digest))  # noqa: B023
-                }
-    for name, content in sorted(new_content.items()):
+    new_manifests = defaultdict[str, dict[Digest, int]](dict)  # The sizes in bytes, by quota.
+    new_blobs = defaultdict[str, dict[Digest, int]](dict)
+    for addition in additions:
+        created_tags = _check_tags(txn, addition)
+        for name in rules.quotas.of(addition.repository.value):
+            new_tags[name] += created_tags
+            new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
+            new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
+
+    for name in sorted(new_blobs):
+        new_bytes = sum(new_manifests[name].values()) + sum(new_blobs[name].values())
         old = txn.inspect(partial(quotas.usage, name=name))
-        new = old._replace(size_bytes=old.size_bytes + sum(content.values()), tags=old.tags + new_tags[name])
+        new = old._replace(size_bytes=old.size_bytes + new_bytes, tags=old.tags + new_tags[name])
         if violation := quotas.excess(name, rules.quotas.all[name], old, new):
             raise RuleViolated(violation)
+
+
+def _check_tags(txn: ReadTxn, addition: Addition) -> int:
+    """Raise RuleViolated if a rule forbids setting one of the tags. Return the number of tags that are new."""
+    sources = {digest: source.value for source, digest in addition.copies}
+    created = 0
+    for tag, digest in addition.tags.items():
+        current = txn.resolve(addition.repository, tag)
+        if current is None:
+            created += 1
+
+        change: TagChange = "move" if current else "create"
+        violation = txn.check_tag(addition.repository.value, tag.value, change, digest, sources.get(digest, ""))
+        is_unchanged = current is not None and current.digest == digest
+        if violation and not is_unchanged:
+            raise RuleViolated(violation, txn.rules())
+    return created
+
+
+def _uncounted(
+    txn: ReadTxn, quota: str, sizes: Mapping[Digest, int], is_counted: Callable[[sqlite3.Connection, str, Digest], bool]
+) -> dict[Digest, int]:
+    """Return the entries of `sizes` that the quota does not count yet."""
+
+    def is_new(digest: Digest) -> bool:
+        return not txn.inspect(lambda connection: is_counted(connection, quota, digest))
+
+    return {digest: size_bytes for digest, size_bytes in sizes.items() if is_new(digest)}
 
 
 async def check_tags_deletable(views: StateReader, repository: RepositoryName, digest: Digest, batch: int) -> None:
     """Raise RuleViolated if a rule protects any tag of a manifest. The local state must be up to date."""
     rules = views.read(ReadTxn.rules)
+    if not rules.immutability.of(repository.value):
+        return
+
+    next_tags = partial(queries.tags_after, repository=repository, manifest=digest, limit=batch)
     after = ""
-    while rules.immutability.of(repository.value) and (
-        rows := views.read(lambda txn: txn.query(_NEXT_TAGS, repository.value, digest.packed, after, batch))  # noqa: B023
-    ):
-        for (tag,) in rows:
-            if violation := views.read(
-                partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete")
-            ):
+    while tags := views.read(partial(next_tags, after=after)):
+        for tag in tags:
+            violation = views.read(partial(ReadTxn.check_tag, repository=repository.value, tag=tag, change="delete"))
+            if violation:
                 raise RuleViolated(violation)
-        (after,) = rows[-1]
+        after = tags[-1]
         await asyncio.sleep(0)
 
 
@@ -104,16 +122,17 @@ def allowed_blob_bytes(
     times the quota's size. Without `expects_manifest`, they must fit in the quota's free space. The blobs in
     `reserved` count too, although the state may not have them yet.
     """
-    limits = [
-        _allowed_bytes(
-            txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest, reserved=reserved
-        )
-        for addition in additions
-        if addition.arriving
-        for name, quota in txn.rules().quotas.of(addition.repository.value).items()
-        if quota.max_bytes is not None
-    ]
-    return min(limits, default=math.inf)
+    allowed_bytes = math.inf
+    for addition in additions:
+        if addition.arriving is None:
+            continue
+        for name, quota in txn.rules().quotas.of(addition.repository.value).items():
+            if quota.max_bytes is not None:
+                limit_bytes = _allowed_bytes(
+                    txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest, reserved=reserved
+                )
+                allowed_bytes = min(allowed_bytes, limit_bytes)
+    return allowed_bytes
 
 
 def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
@@ -151,6 +170,7 @@ def _allowed_bytes(
     sizes = dict(pending)
     if blob.digest.packed in sizes:
         return allowed_bytes
+
     sizes = _reserved_sizes(txn, quota, reserved) | sizes
     sizes.pop(blob.digest.packed, None)  # Another request for the same blob may still be refused.
     pending_bytes = sum(sizes.values())

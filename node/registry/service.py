@@ -18,7 +18,7 @@ from typing import Protocol
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
-from consensus.state import queries, reachability
+from consensus.state import reachability
 from consensus.state.commands import (
     DeleteBlob,
     DeleteManifest,
@@ -52,6 +52,7 @@ from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
 from node.metadata.outcomes import propose
 from node.metadata.watch import StateWatch
+from node.registry import queries
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks, reader_of
@@ -159,6 +160,7 @@ class Registry:
         self._name = config.node.name
         self._region = config.node.region
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
+
         self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
         self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._is_available).mount
         self._pushes = ManifestPusher(
@@ -176,8 +178,8 @@ class Registry:
             self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )
         self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
-        configured = config.limits
-        limits = UploadLimits(configured.uploads, configured.uploads_per_client, configured.blob_bytes)
+
+        limits = UploadLimits(config.limits.uploads, config.limits.uploads_per_client, config.limits.blob_bytes)
         self.uploads = UploadService(
             uploads,
             blobs,
@@ -218,12 +220,15 @@ class Registry:
         """
 
         def read(txn: ReadTxn) -> tuple[ManifestView, bytes, bool] | None:
-            if (view := txn.resolve(repository, reference)) is None:
+            view = txn.resolve(repository, reference)
+            if view is None:
                 return None
             until_ms = self.checks.pullable_until(txn, repository, view.digest)
-            return view, self._content(txn, repository, view.digest) if with_content else b"", until_ms == 0
+            content = self._content(txn, repository, view.digest) if with_content else b""
+            return view, content, until_ms == 0
 
-        if (found := await self._consistency.read(read)) is None:
+        found = await self._consistency.read(read)
+        if found is None:
             raise ManifestUnknown(repository, reference)
         return found
 
@@ -284,7 +289,11 @@ class Registry:
         """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
         batch = MAX_TAGS_PER_DELETE
         await check_tags_deletable(self._views, repository, digest, batch)
-        while len(tags := self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) > batch:
+        while True:
+            tags = self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
+            if len(tags) <= batch:
+                return
+
             moves = tuple(TagMove(repository, Tag(name), digest, None) for name in tags[:batch])
             result = await self._proposer.propose(MoveTags(moves, "manifest deletion"))
             if result.violation:  # Any other failure means that a tag moved.
@@ -307,7 +316,8 @@ class Registry:
         try:
             view = await self._consistency.read(find)
         except StateUnconfirmed:
-            if (options := read_options.get()) is not None and options.never_stale:
+            options = read_options.get()
+            if options is not None and options.never_stale:
                 raise
             view = self._views.read(find)
             if view is None:
@@ -335,10 +345,9 @@ class Registry:
         """
         if self._remote_blobs is None:
             return
-        values = (repository.value, digest.packed, _MAX_CHECKED_BLOBS)
-        for packed, size_bytes in self._views.read(lambda txn: txn.rows(queries.OWN_BLOBS, *values)):
+        for blob in self._views.read(lambda txn: queries.own_blobs(txn, repository, digest, _MAX_CHECKED_BLOBS)):
             with suppress(StoreUnavailable):
-                if not await self._is_available(Digest.from_bytes(packed), size_bytes):
+                if not await self._is_available(blob.digest, blob.size_bytes):
                     raise ManifestUnknown(repository, digest)
 
     async def open_blob(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
@@ -370,7 +379,7 @@ class Registry:
         try:
             return await self._remote_blobs.open(request, start, stop)
         except SourcesUnreachable as error:
-            names = {each.member for each in self._views.read(member_stores) if each.store in request.sources}
+            names = {record.member for record in self._views.read(member_stores) if record.store in request.sources}
             if not names:
                 raise
             raise HoldersUnreachable(
@@ -454,9 +463,9 @@ class Registry:
     def _valid_until(
         self, txn: ReadTxn, repository: RepositoryName, reference: Reference, digest: Digest
     ) -> int | None:
-        admitted = self.checks.pullable_until(txn, repository, digest)
-        fresh = self.upstreams.fresh_until(txn, repository, reference)
-        return min((each for each in (admitted, fresh) if each is not None), default=None)
+        admitted_until = self.checks.pullable_until(txn, repository, digest)
+        fresh_until = self.upstreams.fresh_until(txn, repository, reference)
+        return min((time_ms for time_ms in (admitted_until, fresh_until) if time_ms is not None), default=None)
 
     def _upload_listener(self, repository: RepositoryName) -> UploadListener | None:
         if self._remote is None:
@@ -469,7 +478,7 @@ class Registry:
         if content is None:
             found = txn.manifest(repository, digest)
             assert found is not None
-            content = found[1]
+            _, content = found
             self._manifest_cache.put(digest, content)
         return content
 
@@ -484,12 +493,10 @@ class Registry:
 
         def locate(txn: ReadTxn) -> list[BlobRequest]:
             view = txn.blob(repository, digest)
-            blobs = (
-                [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
-                if view
-                else []
-            )
-            return [build_blob_request(txn, *blob, local_store) for blob in blobs]
+            if view is None:
+                return []
+            blobs = [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
+            return [build_blob_request(txn, blob, size_bytes, local_store) for blob, size_bytes in blobs]
 
         try:
             await self._blobs.stat(digest)
@@ -509,10 +516,12 @@ class Registry:
             raise
         except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
             pass
+
         recorded = self._views.read(lambda txn: txn.blob_locations(digest))
         if self._remote_blobs is None:
             return any(store != self._blobs.store_id for store in recorded)
-        traces = options.traces if (options := read_options.get()) else ()
+        options = read_options.get()
+        traces = options.traces if options else ()
         is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
         return await self._remote_blobs.can_fetch(digest, recorded, probe=not is_partitioned)
 

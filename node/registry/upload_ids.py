@@ -59,7 +59,8 @@ class UploadIds:
         Raises:
             UploadUnknown: this node did not issue the ID for this repository.
         """
-        payload, _, mac = split_offset(signed_id)[0].rpartition(".")
+        without_offset, _ = split_offset(signed_id)
+        payload, _, mac = without_offset.rpartition(".")
         upload_id, _, node_id = payload.partition(".")
         if len(signed_id) > _MAX_CHARACTERS or not signed_id.isascii() or node_id != self._node_id:
             raise UploadUnknown

@@ -80,7 +80,8 @@ class BodyWriter:
             ContentTooLarge: the upload would exceed `max_bytes`.
             ResentBytesDiffer: see the class.
         """
-        await self._append(await self._skip_resent(chunk) if self._offsets else chunk)
+        new_bytes = await self._skip_resent(chunk) if self._offsets else chunk
+        await self._append(new_bytes)
         self.size_bytes += len(chunk)
 
     def record(self, *, acknowledged: bool) -> None:
@@ -102,12 +103,14 @@ class BodyWriter:
                     self._start = offset
                     self._offsets = ()
                     return chunk[len(stored) :]
+
         if matching:
             self._start = matching[0]
             self._offsets = matching
             return b""
         if self._is_placed:
             raise ResentBytesDiffer
+
         skipped = range(self._start, self.stop)  # The body is new, although it began like the stored bytes.
         self._start = self._stored_bytes
         self._offsets = ()
@@ -131,9 +134,9 @@ def _merge_oldest(bodies: list[ReceivedBody]) -> None:
 
 async def read_ranges(upload: Upload, ranges: Sequence[range]) -> Chunks:
     """Yield the given ranges of the upload's bytes, in blocks."""
-    for each in ranges:
-        for offset in range(each.start, each.stop, _BLOCK_BYTES):
-            yield await upload.read(offset, min(_BLOCK_BYTES, each.stop - offset))
+    for span in ranges:
+        for offset in range(span.start, span.stop, _BLOCK_BYTES):
+            yield await upload.read(offset, min(_BLOCK_BYTES, span.stop - offset))
 
 
 async def find_intended_ranges(upload: Upload, digest: Digest) -> list[range] | None:
@@ -141,21 +144,23 @@ async def find_intended_ranges(upload: Upload, digest: Digest) -> list[range] | 
     bodies = [range(body.start, body.stop) for body in upload.bodies]
     unrecorded = range(max(body.stop for body in bodies), upload.offset)
     failed = [number for number, body in enumerate(upload.bodies[:-1]) if not body.acknowledged]
-    repeats = await _find_repeats(upload, bodies, sorted({*range(len(bodies))} - {*failed}))
-    duplicates = await _find_duplicates(upload, bodies, failed)
+    succeeded = sorted(set(range(len(bodies))) - set(failed))
+    repeats = await _find_repeats(upload, bodies, succeeded)
+    duplicates = await _find_duplicates(upload, bodies, succeeded)
+
     remaining_bytes = SEARCH_FACTOR * sum(map(len, [*bodies, unrecorded])) + _MIN_SEARCH_BYTES
     tried: set[tuple[range, ...]] = {(range(upload.offset),)}  # The caller has tried the stored bytes.
     for omitted in islice(_guess_omitted(bodies, failed, repeats, duplicates), MAX_GUESSES):
-        ranges = (
-            *_join_adjacent([*(body for number, body in enumerate(bodies) if number not in omitted), unrecorded]),
-        )
+        kept = [body for number, body in enumerate(bodies) if number not in omitted]
+        ranges = tuple(_join_adjacent([*kept, unrecorded]))
         if ranges in tried:
             await asyncio.sleep(0)  # A guess takes up to a millisecond to build.
             continue
         tried.add(ranges)
-        remaining_bytes -= sum(max(len(each), _MIN_READ_COST_BYTES) for each in ranges)
+        remaining_bytes -= sum(max(len(span), _MIN_READ_COST_BYTES) for span in ranges)
         if remaining_bytes < 0:
             break
+
         hasher = hashlib.new(digest.algorithm)
         async for block in read_ranges(upload, ranges):
             hasher.update(block)
@@ -177,11 +182,16 @@ def _guess_omitted(
     yield set()
     yield {*failed, *duplicates}  # Some requests arrived again after later ones.
     yield {*range(len(bodies) - 1)}  # The last request sent the whole blob.
-    yield {*range(max(number for number, body in enumerate(bodies) if body.start == 0))}  # The client started again.
+    last_restart = max(number for number, body in enumerate(bodies) if body.start == 0)
+    yield set(range(last_restart))  # The client started again.
+
     groups = [*repeats, *([number] for number in failed)]
     for count in range(1, sum(map(len, groups)) + 1):
-        for chosen in map(Counter, combinations_with_replacement(range(len(groups)), count)):
-            yield {*failed} ^ {number for group, times in chosen.items() for number in groups[group][:times]}
+        for chosen in combinations_with_replacement(range(len(groups)), count):
+            toggled = set[int]()
+            for group, times in Counter(chosen).items():
+                toggled.update(groups[group][:times])
+            yield set(failed) ^ toggled
 
 
 async def _find_repeats(upload: Upload, bodies: list[range], numbers: list[int]) -> list[list[int]]:
@@ -201,13 +211,14 @@ async def _find_repeats(upload: Upload, bodies: list[range], numbers: list[int])
     return groups
 
 
-async def _find_duplicates(upload: Upload, bodies: list[range], failed: list[int]) -> list[int]:
-    """Return the numbers of the bodies that have the same length and beginning as an earlier one that did not fail."""
+async def _find_duplicates(upload: Upload, bodies: list[range], numbers: list[int]) -> list[int]:
+    """Return those of the numbered bodies that have the same length and beginning as an earlier one of them."""
     duplicates = []
     seen = set[tuple[int, int]]()
-    for number in sorted({*range(len(bodies))} - {*failed}):
+    for number in numbers:
         body = bodies[number]
-        key = len(body), hash(await upload.read(body.start, min(len(body), _MIN_READ_COST_BYTES)))
+        beginning = await upload.read(body.start, min(len(body), _MIN_READ_COST_BYTES))
+        key = len(body), hash(beginning)
         if key in seen:
             duplicates.append(number)
         seen.add(key)
@@ -228,11 +239,11 @@ async def _begin_alike(upload: Upload, first: range, second: range) -> bool:
 
 def _join_adjacent(ranges: Sequence[range]) -> Iterator[range]:
     joined = range(0)
-    for each in filter(None, ranges):
-        if joined and joined.stop != each.start:
+    for span in filter(None, ranges):
+        if joined and joined.stop != span.start:
             yield joined
             joined = range(0)
-        joined = range(joined.start if joined else each.start, each.stop)
+        joined = range(joined.start if joined else span.start, span.stop)
     yield joined
 
 

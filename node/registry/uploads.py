@@ -163,6 +163,7 @@ class UploadService:
         async with self._locked(repository, signed_id) as upload:
             if upload.is_committed:
                 raise UploadUnknown
+
             body = self._body_writer(repository, upload, signed_id, span)
             is_received = False
             chunks = self._within_quotas(repository, None, chunks, _start(upload, signed_id, span), declared_bytes)
@@ -172,7 +173,9 @@ class UploadService:
             finally:
                 body.record(acknowledged=is_received)
             await upload.suspend()
-        return replace(self._progress(repository, upload), next_offset=body.stop if body.size_bytes else upload.offset)
+
+        next_offset = body.stop if body.size_bytes else upload.offset
+        return replace(self._progress(repository, upload), next_offset=next_offset)
 
     async def finish(
         self,
@@ -196,10 +199,10 @@ class UploadService:
                         await _discard(watched_chunks)
                     await self._commit(repository, upload, digest)
                     return
+
                 body = self._body_writer(repository, upload, signed_id, span)
-                chunks = self._within_quotas(
-                    repository, digest, chunks, _start(upload, signed_id, span), declared_bytes
-                )
+                start = _start(upload, signed_id, span)
+                chunks = self._within_quotas(repository, digest, chunks, start, declared_bytes)
                 try:
                     await self._receive(repository, upload, chunks, span, body=body)
                 finally:
@@ -250,7 +253,8 @@ class UploadService:
         async with self._locked(repository, signed_id) as upload:
             progress = self._progress(repository, upload)
         if progress.offset == 1:  # `Range: 0-0` also stands for an empty upload, so the client stays at its own offset.
-            return replace(progress, next_offset=min(1, split_offset(signed_id)[1]))
+            _, url_offset = split_offset(signed_id)
+            return replace(progress, next_offset=min(1, url_offset))
         return progress
 
     def verify_id(self, repository: RepositoryName, signed_id: str) -> str:
@@ -281,6 +285,7 @@ class UploadService:
             raise TooManyUploads(self._limits.uploads)
         if count[owner] >= self._limits.uploads_per_client:
             raise TooManyUploads(self._limits.uploads_per_client, "a single client")
+
         upload = await self._sessions.begin(algorithm, owner)
         try:
             await self._checks.authorize_add(CONTINUATION, Addition(repository), linearizable=True)
@@ -326,12 +331,14 @@ class UploadService:
         self, repository: RepositoryName, upload: Upload, signed_id: str, span: ChunkRange | None
     ) -> BodyWriter:
         """Decide where the body of a request may belong, and return its writer."""
-        start = span.start if span else split_offset(signed_id)[1]
+        _, url_offset = split_offset(signed_id)
+        start = span.start if span else url_offset
         failed_starts = [body.start for body in upload.bodies[-1:] if not body.acknowledged]
         if start > upload.offset or (span and start not in (upload.offset, *failed_starts)):
             raise UploadOutOfOrder(self._progress(repository, upload))
         if span and start + span.length > self._limits.blob_bytes:
             raise ContentTooLarge("a blob", self._limits.blob_bytes)
+
         offsets = [start] if span and start < upload.offset else resend_offsets(upload, start)
         return BodyWriter(upload, offsets, is_placed=span is not None, max_bytes=self._limits.blob_bytes)
 
@@ -382,6 +389,7 @@ class UploadService:
         if ranges is None:
             await self._commit(repository, upload, digest)
             return
+
         corrected = await self._sessions.begin(digest.algorithm, owner_of(upload.upload_id))
         await self._fill_and_commit(repository, corrected, read_ranges(upload, ranges), digest)
         with suppress(StoreError):
@@ -400,6 +408,7 @@ class UploadService:
             if listener := self._listener_for(repository):
                 listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
             await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
+
         await require_not_erased(self._blobs, digest, fact.size_bytes, started)
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.
         with suppress(StoreError):  # The blob is recorded. Upload expiry removes any leftovers.
@@ -414,7 +423,8 @@ def _start(upload: Upload, signed_id: str, span: ChunkRange | None) -> int:
     """Return the offset of a request's data in the blob, or 0 if the request may be sending earlier data again."""
     if span:
         return span.start
-    is_in_order = split_offset(signed_id)[1] == upload.offset and all(body.acknowledged for body in upload.bodies)
+    _, url_offset = split_offset(signed_id)
+    is_in_order = url_offset == upload.offset and all(body.acknowledged for body in upload.bodies)
     return upload.offset if is_in_order else 0
 
 

@@ -89,6 +89,7 @@ class UploadAnnouncer:
                 self._recipients[signed_id] = chosen
             while len(self._recipients) > MAX_TRACKED_UPLOADS:
                 self._recipients.popitem(last=False)
+
         announcement = UploadPrefetchRequest(
             member=self._this_member.member,
             store_id=self._this_member.store_id,

@@ -59,7 +59,7 @@ log = logging.getLogger(__name__)
 
 
 class _Capacity:
-    """A resource for waiting pushes, with a total limit and a per-client limit."""
+    """The capacity for waiting pushes, with a total limit and a per-client limit."""
 
     def __init__(self, limit: int, client_limit: int) -> None:
         self._limit = limit
@@ -68,7 +68,7 @@ class _Capacity:
         self.used = 0
 
     @contextmanager
-    def reserve(self, client: str, count: int, resource: str) -> Iterator[None]:
+    def reserve(self, client: str, count: int, unit: str) -> Iterator[None]:
         """Reserve `count` units for the duration of the block.
 
         Raises:
@@ -76,10 +76,10 @@ class _Capacity:
             ClientLimitExceeded: the per-client limit would be exceeded.
         """
         if self.used + count > self._limit:
-            raise Overloaded(f"too many {resource} are waiting for copies in other regions. Retry shortly.")
+            raise Overloaded(f"too many {unit} are waiting for copies in other regions. Retry shortly.")
         if self._usage.get(client) + count > self._client_limit:
             raise ClientLimitExceeded(
-                f"too many {resource} from this client are waiting for copies in other regions. Retry shortly."
+                f"too many {unit} from this client are waiting for copies in other regions. Retry shortly."
             )
         self.used += count
         self._usage.add(client, count)
@@ -180,26 +180,31 @@ class _Push:
         """Wait for the write quorum, and return commands for the blob locations that are not in the log yet."""
         deadline = clock.monotonic() + self._rule.deadline_seconds
         peers = await self._this_member.other_members()
-        stores = {peer.store: name for name, peer in peers.items()} | {
-            self._this_member.store_id: self._this_member.member
-        }
-        logged = {digest: {stores.get(store, "") for store in known.locations} for digest, known in self._blobs.items()}
+        members_by_store = {peer.store: name for name, peer in peers.items()}
+        members_by_store[self._this_member.store_id] = self._this_member.member
+        logged = {}
+        for digest, blob in self._blobs.items():
+            logged[digest] = {members_by_store.get(store, "") for store in blob.locations}
+
         quorum = WriteQuorum(self._rule.copies, logged, response_seconds=self._wait_seconds + RESPONSE_MARGIN_SECONDS)
-        for candidate, exclusion_reason in candidates(
-            self._this_member, peers, policy, self._repository.value, drained
-        ):
+        ranked = candidates(self._this_member, peers, policy, self._repository.value, drained)
+        for candidate, exclusion_reason in ranked:
             quorum.add_candidate(candidate, exclusion_reason)
+
         unknown_members = [name for name in self._cluster.others if not (name in peers and peers[name].region)]
         tasks = {asyncio.create_task(self._identify(quorum, name, policy)) for name in unknown_members}
         self._unidentified = len(tasks)
         try:
-            while not quorum.is_complete(now := clock.monotonic()):
+            while True:
+                now = clock.monotonic()
+                if quorum.is_complete(now):
+                    break
                 self._check_feasible(quorum, now, deadline)
+
                 for member, digests in quorum.next(now).items():
-                    parts = (
-                        digests[offset : offset + MAX_DIGESTS] for offset in range(0, len(digests) or 1, MAX_DIGESTS)
-                    )
-                    tasks.update(asyncio.create_task(self._request_copies(quorum, member, part)) for part in parts)
+                    for offset in range(0, len(digests) or 1, MAX_DIGESTS):  # A request without blobs is sent too.
+                        batch = digests[offset : offset + MAX_DIGESTS]
+                        tasks.add(asyncio.create_task(self._request_copies(quorum, member, batch)))
                 wake_at = min(deadline, quorum.next_wakeup(now))
                 tasks = await _wait_for_any(tasks, wake_at - now)
         finally:
@@ -231,12 +236,17 @@ class _Push:
         deadline = clock.monotonic() + UNRESPONSIVE_SECONDS
         try:
             request = StoreCopiesRequest(repository=self._repository.value, blobs=(), wait_seconds=0.0)
-            while isinstance(reply := await self._cluster.call(member, replica.copies, request), UnreachableMember):
+            while True:
+                reply = await self._cluster.call(member, replica.copies, request)
+                if not isinstance(reply, UnreachableMember):
+                    break
                 if clock.monotonic() >= deadline:
                     quorum.add_candidate(QuorumCandidate(member, reply.region), reply.reason)
                     return
                 await asyncio.sleep(MIN_BACKOFF_SECONDS)
-            peers = {member: (await self._this_member.other_members())[member]}
+
+            known_members = await self._this_member.other_members()
+            peers = {member: known_members[member]}
             for candidate, exclusion_reason in candidates(self._this_member, peers, policy, self._repository.value):
                 quorum.add_candidate(candidate, exclusion_reason)
         finally:
@@ -260,6 +270,7 @@ class _Push:
             blobs = tuple((str(digest), size_bytes) for digest, size_bytes in sizes.items())
             request = StoreCopiesRequest(repository=self._repository.value, blobs=blobs, wait_seconds=wait_seconds)
             reply = await self._cluster.call(member, replica.copies, request)
+
         now = clock.monotonic()
         if isinstance(reply, UnreachableMember) or reply.denied:
             quorum.on_failure(member, digests, now, reply.reason, excluded=isinstance(reply, StoreCopiesResponse))
@@ -268,6 +279,7 @@ class _Push:
             reason = f"shares its store with region {self._store_regions[reply.store_id]}, so both count as one copy"
             quorum.on_failure(member, digests, now, reason, excluded=True)
             return
+
         stored_names = {*reply.stored}
         stored = [digest for digest in digests if str(digest) in stored_names]
         self._stored[reply.store_id].update(stored)
@@ -278,15 +290,14 @@ class _Push:
     def _location_commands(self) -> list[RecordBlobs]:
         commands = list[RecordBlobs]()
         for store, digests in self._stored.items():
-            known = ((digest, self._blobs[digest]) for digest in digests)
-            facts = [
-                BlobDescriptor(digest, item.facts.size_bytes) for digest, item in known if store not in item.locations
+            unrecorded = [
+                BlobDescriptor(digest, self._blobs[digest].facts.size_bytes)
+                for digest in digests
+                if store not in self._blobs[digest].locations
             ]
-            batches = (
-                tuple(facts[offset : offset + MAX_BLOBS_PER_COMMAND])
-                for offset in range(0, len(facts), MAX_BLOBS_PER_COMMAND)
-            )
-            commands += [RecordBlobs(self._repository, StoreId(store), item, create_links=False) for item in batches]
+            for offset in range(0, len(unrecorded), MAX_BLOBS_PER_COMMAND):
+                batch = tuple(unrecorded[offset : offset + MAX_BLOBS_PER_COMMAND])
+                commands.append(RecordBlobs(self._repository, StoreId(store), batch, create_links=False))
         return commands
 
 
@@ -315,7 +326,9 @@ def _referenced_blobs(repository: RepositoryName, facts: ManifestFacts, txn: Rea
                 f"the manifest references more than {MAX_IMAGE_BLOBS} blobs, "
                 "the limit for a push that must be stored in several regions"
             )
-    known = ((digest, txn.blob_metadata(digest)) for digest in digests)
-    return {
-        digest: BlobRecord(blob_facts, tuple(txn.blob_locations(digest))) for digest, blob_facts in known if blob_facts
-    }
+
+    records = {}
+    for digest in digests:
+        if blob_facts := txn.blob_metadata(digest):
+            records[digest] = BlobRecord(blob_facts, tuple(txn.blob_locations(digest)))
+    return records

@@ -89,7 +89,6 @@ class CopyHolder:
             StateRejected, sqlite3.Error: the state database cannot be read.
         """
         this_member = self._this_member
-        reasons = list[str]()
         started_at = clock.monotonic()
         make_reply = partial(
             StoreCopiesResponse, member=this_member.member, region=this_member.region, store_id=this_member.store_id
@@ -98,14 +97,18 @@ class CopyHolder:
             return make_reply(denied=True, reason="the replication policy does not count copies in this region")
         if await this_member.read(lambda txn: is_leaving(txn, this_member.member)):
             return make_reply(denied=True, reason="the member is being removed")
+
         missing = {*blobs}
+        reasons = list[str]()
         unchecked = iter(blobs.items())
         with suppress(TimeoutError):
             async with asyncio.timeout(max(wait_seconds, CONFIRM_SECONDS)):
                 while batch := await self._confirm_next(unchecked, missing):
-                    if (remaining_seconds := started_at + wait_seconds - clock.monotonic()) > 0:
+                    remaining_seconds = started_at + wait_seconds - clock.monotonic()
+                    if remaining_seconds > 0:
                         async with asyncio.timeout(remaining_seconds):
                             await self._fetch_all(batch, missing, reasons)
+
         stored = tuple(str(digest) for digest in blobs if digest not in missing)
         downloaded = await this_member.received_bytes(missing) if missing else 0
         return make_reply(stored=stored, received_bytes=downloaded, reason=reasons[0] if reasons else "")
@@ -115,8 +118,8 @@ class CopyHolder:
 
         `blob` is set once the upload has been committed.
         """
-        is_prefetching = not await self._is_excluded(RepositoryName.parse(upload.repository))
-        is_prefetching = is_prefetching and await self._replicator.prefetch_upload(upload, blob)
+        is_excluded = await self._is_excluded(RepositoryName.parse(upload.repository))
+        is_prefetching = not is_excluded and await self._replicator.prefetch_upload(upload, blob)
         return UploadPrefetchResponse(
             member=self._this_member.member, region=self._this_member.region, mirroring=is_prefetching
         )
@@ -134,10 +137,11 @@ class CopyHolder:
 
         async def worker() -> None:
             while len(batch) < FETCH_BATCH_SIZE and (blob := next(unchecked, None)):
-                if await self._confirm(*blob):
-                    missing.discard(blob[0])
+                digest, size_bytes = blob
+                if await self._confirm(digest, size_bytes):
+                    missing.discard(digest)
                 else:
-                    batch.append(blob[0])
+                    batch.append(digest)
 
         async with task_group() as group:
             for _ in range(MAX_CONCURRENT_CONFIRMS):

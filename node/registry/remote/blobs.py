@@ -56,8 +56,8 @@ class PullReporter:
         while self._pending:
             batch = [*self._pending]
             if await self._report([(repository.value, digest) for repository, digest in batch]):
-                for item in batch:
-                    del self._pending[item]
+                for pull in batch:
+                    del self._pending[pull]
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
         self._report_task = None
 
@@ -131,7 +131,7 @@ class RemoteBlobs:
             task = asyncio.get_running_loop().create_task(self._replicator.prefetch(requests))
             self._prefetch_tasks.add(task)
             task.add_done_callback(self._prefetch_tasks.discard)
-            digests = {item.digest for item in requests}
+            digests = {request.digest for request in requests}
             self._recent_prefetches |= digests
             asyncio.get_running_loop().call_later(
                 PREFETCH_DEDUP_SECONDS, self._recent_prefetches.difference_update, digests

@@ -29,6 +29,7 @@ class StoreReachability:
         known = {store: result for store, (result, until) in self._results.items() if store in stores and until > now}
         if any(known.values()):
             return True
+
         for store in {*stores} - known.keys() - self._probes.keys():
             self._probes[store] = asyncio.create_task(self._probe(store))
         pending = {self._probes[store] for store in stores if store not in known}
@@ -59,7 +60,9 @@ class StoreReachability:
             directory.invalidate(member or "")
         finally:
             del self._probes[store]
+
         now = clock.monotonic()
         if is_reachable or now - started_at > REACHABLE_SECONDS:
-            self._results[store] = is_reachable, now + (REACHABLE_SECONDS if is_reachable else SILENT_SECONDS)
+            trusted_seconds = REACHABLE_SECONDS if is_reachable else SILENT_SECONDS
+            self._results[store] = is_reachable, now + trusted_seconds
         return is_reachable

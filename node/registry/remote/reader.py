@@ -116,7 +116,8 @@ class DownloadReader:
                             return
             except ReplicatorUnavailable:
                 now = clock.monotonic()
-                unreachable_since = now if unreachable_since is None else unreachable_since
+                if unreachable_since is None:
+                    unreachable_since = now
                 if now - unreachable_since > CONNECT_TIMEOUT_SECONDS:
                     raise
                 await asyncio.sleep(RETRY_SECONDS)

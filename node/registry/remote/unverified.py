@@ -51,6 +51,7 @@ class UnverifiedReader:
             if upload and offset < self._stop - 1 and await upload.wait_for_more(offset, 0) and not upload.has_ended:
                 return await upload.read(offset, min(length, self._stop - 1 - offset))
             await asyncio.wait([self._stored], timeout=POLL_SECONDS)
+
         self._stored.result()
         self._blob = self._blob or await self._open_stored(offset)
         return await self._blob.read(offset, length)

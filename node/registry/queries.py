@@ -1,0 +1,32 @@
+"""The queries of the registry's operations. Those of the image graph are in `node.registry.images.queries`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.queries import OWN_BLOBS
+from consensus.state.view import ReadTxn
+
+
+class OwnBlob(NamedTuple):
+    """A blob that a manifest references directly."""
+
+    digest: Digest
+    size_bytes: int
+
+
+def own_blobs(txn: ReadTxn, repository: RepositoryName, manifest: Digest, limit: int) -> list[OwnBlob]:
+    """Return up to `limit` blobs of a manifest, without those of its children. Use it only in a local read."""
+    rows = txn.rows(OWN_BLOBS, repository.value, manifest.packed, limit)
+    return [OwnBlob(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
+
+
+def tags_after(txn: ReadTxn, repository: RepositoryName, manifest: Digest, after: str, limit: int) -> list[str]:
+    """Return up to `limit` tags of a manifest that follow `after`, in ASCII order."""
+    query = (
+        "SELECT name FROM tags INDEXED BY tags_by_content"
+        " WHERE repository = (SELECT id FROM repositories WHERE name = ?)"
+        " AND content = (SELECT id FROM contents WHERE digest = ?) AND name > ? ORDER BY name LIMIT ?"
+    )
+    return [name for (name,) in txn.query(query, repository.value, manifest.packed, after, limit)]

@@ -112,7 +112,9 @@ class Caller:
         if self.name == ANONYMOUS:
             purpose = "" if action is Action.CONNECT else f" to {action}{target}"
             return Unauthenticated(f"authentication is required{purpose}. Log in and retry.")
-        return Forbidden(f"access denied: {self.name} lacks the permission {action}{target and ' on'}{target}")
+
+        on_target = f" on{target}" if target else ""
+        return Forbidden(f"access denied: {self.name} lacks the permission {action}{on_target}")
 
 
 UNRESTRICTED = Caller()

@@ -282,6 +282,7 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
             f"{tag} is immutable: ImmutabilityRule {name} forbids deleting it or its image. "
             "Ask an administrator to change the rule."
         )
+
     rule = rules.naming.all.get(name) if rules else None
     reason = describe_naming_rule(rule) if rule else "refuses it"
     advice = "Use another tag."
@@ -292,14 +293,23 @@ def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
 
 def describe_naming_rule(rule: TagNamingRule) -> str:
     """Return the patterns of a rule as a phrase that follows its name."""
-    allowed, denied = ([f'"{each}"' for each in patterns] for patterns in (rule.allow, rule.deny))
-    lists = {"allows only": allowed + ["semantic versions such as v1.2.3"] * rule.allow_versions, "denies": denied}
-    return ", and ".join(f"{verb} {' or '.join(items)}" for verb, items in lists.items() if items)
+    allowed = [f'"{pattern}"' for pattern in rule.allow]
+    if rule.allow_versions:
+        allowed.append("semantic versions such as v1.2.3")
+    denied = [f'"{pattern}"' for pattern in rule.deny]
+
+    phrases = []
+    if allowed:
+        phrases.append(f"allows only {' or '.join(allowed)}")
+    if denied:
+        phrases.append(f"denies {' or '.join(denied)}")
+    return ", and ".join(phrases)
 
 
 def _describe_quota(violation: Violation) -> str:
     def show(amount: int) -> str:
-        exact = f"{amount} {violation.kind[:-1] if amount == 1 else violation.kind}"
+        unit = violation.kind.removesuffix("s") if amount == 1 else violation.kind
+        exact = f"{amount} {unit}"
         return f"{format_size(amount)} ({exact})" if violation.kind == "bytes" and amount >= 1024 else exact
 
     advice = (
@@ -388,7 +398,7 @@ class ManagementError(RegistryError):
     code: ClassVar[str]
 
     def __init__(self, *problems: Problem | str) -> None:
-        self.problems = tuple(Problem(each) if isinstance(each, str) else each for each in problems)
+        self.problems = tuple(Problem(problem) if isinstance(problem, str) else problem for problem in problems)
         super().__init__("; ".join(problem.message for problem in self.problems))
 
 
@@ -405,7 +415,7 @@ class MemberUnknown(InvalidRequest):
     code = "UNKNOWN"
 
     def __init__(self, members: Collection[str]) -> None:
-        super().__init__(f"not a member of this cluster: {', '.join(each[:63] for each in members)}")
+        super().__init__(f"not a member of this cluster: {', '.join(name[:63] for name in members)}")
 
 
 class NotLoopback(ManagementError):

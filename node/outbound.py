@@ -26,10 +26,14 @@ from node.config.schema import Config
 if TYPE_CHECKING:
     import aiohttp
 
-MAX_DISCARDED_BYTES, MAX_DISCARD_SECONDS = 64 * 1024, 0.1  # The effort that keeping a connection open is worth.
+# The effort that keeping a connection open is worth.
+MAX_DISCARDED_BYTES = 64 * 1024
+MAX_DISCARD_SECONDS = 0.1
+
 MAX_OVERHEAD_BYTES = 128 * 1024  # What a host may send for one request besides the expected body.
 MAX_FIRST_READ_BYTES = 8 * 1024 * 1024  # The part of a body that can be received together with the headers.
-MAX_REDIRECTS, MAX_SILENCE_SECONDS = 5, 60.0  # Of a download.
+MAX_REDIRECTS = 5  # Of a download.
+MAX_SILENCE_SECONDS = 60.0  # Of a download.
 
 _CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
 _NAT64 = IPv6Network("64:ff9b::/96")
@@ -137,10 +141,12 @@ class Outbound:
                         return None
                     if response.status != 200:
                         raise OutboundError(f"the host returned status {response.status}")
+
                     async for chunk in response.content.iter_any():
                         if file.tell() + len(chunk) > max_bytes:
                             raise OutboundError(f"the response is larger than {max_bytes} bytes")
                         await asyncio.to_thread(file.write, chunk)
+
                     values = {name: response.headers.get(source, "") for name, source in _CONDITIONS.items()}
                     return {name: value for name, value in values.items() if value and value.isascii()}
             raise OutboundError(f"the host redirects more than {MAX_REDIRECTS} times")
@@ -185,6 +191,7 @@ class OutboundSession:
             self._client = self._client or self._open_client()
             async with asyncio.timeout(seconds):
                 response = await self._client.post(url, headers=headers, data=body, allow_redirects=False)
+
         with suppress(OutboundError, OSError), translated_errors():
             async with response, asyncio.timeout(MAX_DISCARD_SECONDS):  # An unfinished response closes the connection.
                 while await response.content.readany() and response.content.total_bytes < MAX_DISCARDED_BYTES:
@@ -223,7 +230,7 @@ def _limited_protocol(body_bytes: int | None) -> Any:
             if body_bytes is None and self._payload is not None and not self._payload.is_eof():
                 self._received_bytes -= len(data)
             remaining = max_bytes - self._received_bytes
-            self._received_bytes = self._received_bytes + len(data)
+            self._received_bytes += len(data)
             super().data_received(data[: max(remaining, 0)])
             if len(data) > remaining and self.transport:
                 self.transport.abort()

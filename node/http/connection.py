@@ -106,9 +106,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._lingering_until = 0.0
         self._discarded_bytes = 0
         self.opened_at = self._last_activity_at = loop.time()
-        self._body_progress_at = (
-            self._last_activity_at
-        )  # When a body sent at the minimum rate would have reached this point.
+        # The time at which a body that is sent at the minimum rate would have reached this point.
+        self._body_progress_at = self._last_activity_at
         self._head: RequestHead | None = None
         self._upgrade = False
         self._parser_progressed = False
@@ -127,10 +126,13 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.writer = SocketWriter(self.transport, self._socket, self.server.writes)
         self._client = self.peer
         self.certificate = transport.get_extra_info("peercert") or {}
-        if (app := self.server.app_for(self)) is None:
+
+        app = self.server.app_for(self)
+        if app is None:
             self._discarding_input = True
             self.abort()
             return
+
         self.app = app
         self.server.connections.add(self)
         if self.is_over_limit or len(self.server.connections) > self.server.limits.connections:
@@ -169,11 +171,13 @@ class HttpConnection(asyncio.BufferedProtocol):
             if self._discarded_bytes > LINGER_BYTES:
                 self.abort()
             return
+
         self._last_activity_at = self.loop.time()
         if self._cycles:
             self._body_progress_at = min(
                 self._last_activity_at, self._body_progress_at + len(data) / MIN_BODY_BYTES_PER_SECOND
             )
+
         self._parser_progressed = self._used_fast_path = False
         self._parse(data)
         if self._parser_progressed:
@@ -283,11 +287,13 @@ class HttpConnection(asyncio.BufferedProtocol):
                 raise RejectionError(CONNECT_UNSUPPORTED)
             self._upgrade = True
             return
+
         version = parser.get_http_version()
         keep_alive = version == "1.1" and parser.should_keep_alive()
         forwarded = self._identify_client(head) if self.is_via_proxy else None
         if keep_alive and self._try_fast_path(method, head):
             return
+
         scope = head.close(method, version)
         server = self.server
         scope.update(server=server.address, client=self._client, scheme=server.scheme, extensions=server.extensions)
@@ -382,7 +388,10 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._cycles[0].start()
         elif self._discarding_input or not keep_alive:
             self._cycles.clear()
-            self._linger() if self._in_head else self._close()
+            if self._in_head:
+                self._linger()
+            else:
+                self._close()
         else:
             self._last_activity_at = self.loop.time()
             if self.is_proxy:
@@ -415,6 +424,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._backlog_bytes = buffered
         if self.server.backlog.update(self.client_key, before, buffered) or self._discarding_input:
             return True
+
         if self._in_head:
             self._reject(CLIENT_LIMIT_EXCEEDED)
         elif len(self._cycles) > 1:
@@ -453,7 +463,9 @@ class HttpConnection(asyncio.BufferedProtocol):
 
         Closing a socket with unread data resets the connection, and the client might never see the response.
         """
-        self._discarding_input, self._head, self._parser = True, None, None  # Free their buffers, which may be large.
+        self._discarding_input = True
+        self._head = None  # Free the buffers of the head and the parser, which may be large.
+        self._parser = None
         if not self.transport.can_write_eof():
             self._close()
             return

@@ -215,6 +215,7 @@ class RequestCycle:
         if self.in_use_bytes and not self._chunks:
             self.in_use_bytes = 0
             self._connection.maybe_resume_reading()
+
         while not (
             self._chunks
             or self.aborted
@@ -225,6 +226,7 @@ class RequestCycle:
             await self._waiter
         if self.aborted or self.response_complete:
             return _DISCONNECT
+
         body = self._take()
         if not self._chunks:  # Wait until the buffer is empty: one read can add far more than was just consumed.
             self._connection.maybe_resume_reading()
@@ -234,7 +236,12 @@ class RequestCycle:
     def _take(self) -> bytes:
         """Remove and return buffered body data. Small chunks are joined; a large one is returned without a copy."""
         chunks = self._chunks
-        count = next((max(1, index) for index, chunk in enumerate(chunks) if len(chunk) > _JOIN_BYTES), len(chunks))
+        count = len(chunks)
+        for index, chunk in enumerate(chunks):
+            if len(chunk) > _JOIN_BYTES:
+                count = max(1, index)
+                break
+
         body = b"".join(chunks[:count])
         del chunks[:count]
         self.in_use_bytes = len(body) + count * _CHUNK_OVERHEAD_BYTES
@@ -258,6 +265,7 @@ class RequestCycle:
             return
         if kind != "http.response.body" or not (self._head or self.response_started) or self.response_complete:
             raise RuntimeError(f"unexpected ASGI message {kind} at this stage of the response")
+
         body = message.get("body", b"")
         more = message.get("more_body", False)
         self._write_body(body, more=more)
@@ -266,6 +274,7 @@ class RequestCycle:
             self._drop_body()
             self._connection.on_response_complete(self)
             return
+
         if self._connection.writer.is_full:
             await self._connection.writer.wait_drained()
         elif len(body) > _JOIN_BYTES:
@@ -315,6 +324,7 @@ class RequestCycle:
             self.keep_alive = self.keep_alive and self._chunked
             if self._chunked:
                 lines.append(b"transfer-encoding: chunked")
+
         if not self._can_keep_alive():
             self.keep_alive = False
             lines.append(b"connection: close")
@@ -338,13 +348,16 @@ class RequestCycle:
         head = self._head
         self._head = b""
         if self._chunked:
-            body = (b"%x\r\n%b\r\n" % (len(body), body) if body else b"") + (b"" if more else b"0\r\n\r\n")
+            body = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
+            if not more:
+                body += b"0\r\n\r\n"
         elif self.scope["method"] == "HEAD":
             body = b""
         elif self._remaining >= 0:
             self._remaining -= len(body)
             if self._remaining < 0 or (self._remaining and not more):
                 raise RuntimeError("the response body length does not match Content-Length")
+
         self.response_started = True
         transport = self._connection.transport
         if head and len(body) <= _JOIN_BYTES:

@@ -21,7 +21,7 @@ MAX_HOPS = 16
 
 _NODE = re.compile(r"\[([^\]]+)\](?::.*)?|([0-9.]+):[^:]*")  # An address in brackets or with a port.
 # An item of a list whose text has been reversed, by separator. In a quoted string, an escaped quote then reads `"\`.
-_REVERSED_ITEM = {each: re.compile(rf'(?:[^"{each}]++|"(?:[^"]++|"\\)*+"?)++') for each in ",;"}
+_REVERSED_ITEM = {separator: re.compile(rf'(?:[^"{separator}]++|"(?:[^"]++|"\\)*+"?)++') for separator in ",;"}
 _PORT = re.compile(r"[0-9]{1,5}")
 _DEFAULT_PORTS = ("80", "443")
 
@@ -98,7 +98,8 @@ def _last_items(text: str, separator: str) -> list[str]:
     A proxy may quote text that the client chose, such as the host. The list is scanned from its end, so that a quote
     that the client left open cannot hide the items that proxies appended.
     """
-    return [item[0][::-1].strip() for item in islice(_REVERSED_ITEM[separator].finditer(text[::-1]), MAX_HOPS)]
+    reversed_matches = _REVERSED_ITEM[separator].finditer(text[::-1])
+    return [match[0][::-1].strip() for match in islice(reversed_matches, MAX_HOPS)]
 
 
 def _hop(fields: Mapping[str, str]) -> Forwarded:
@@ -115,4 +116,6 @@ def _hop(fields: Mapping[str, str]) -> Forwarded:
 def _address(text: str) -> str:
     """Return the IP address in a node identifier, or "" if it has none, such as `unknown`."""
     match = _NODE.fullmatch(text)
-    return str(parse_ip((match[1] or match[2]) if match else text) or "")
+    if match:
+        text = match[1] or match[2]
+    return str(parse_ip(text) or "")

@@ -135,10 +135,12 @@ class RequestHead:
             raise RejectionError(MALFORMED)
         if self._host_count != 1 and (self._host_count or version == "1.1"):
             raise RejectionError(INVALID_HOST)
+
         url = httptools.parse_url(self.url)
         raw_path = url.path or b"/"
         if (raw_path[0] != _SLASH and (method, raw_path) != (b"OPTIONS", b"*")) or url.fragment is not None:
             raise RejectionError(MALFORMED)
+
         self.is_open = False
         self.expects_continue = self.expects_continue and version == "1.1" and self.body_bytes != 0
         path = raw_path.decode("ascii", "replace")

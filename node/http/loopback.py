@@ -31,6 +31,7 @@ def require_local(request: Request) -> None:
         raise NotLoopback(
             f"the management API does not serve proxies, including those in http.trusted_proxies. {_HINT}"
         )
+
     hosts = [host.lower() for host in request.headers.getlist("host")]
     match = _HOST.fullmatch(hosts[0]) if len(hosts) == 1 else None
     if not match or not (match["name"] == "localhost" or _is_loopback(match["ipv6"] or match["name"])):

@@ -21,7 +21,9 @@ _POLL_SECONDS = 0.02
 _V1_SIGNATURE = b"PROXY "
 _V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 _V1_MAX_BYTES = 107
-_V1_LINE = re.compile(rb"PROXY (?:UNKNOWN.*|TCP[46] ([0-9a-fA-F:.]+) [0-9a-fA-F:.]+ ([0-9]{1,5}) [0-9]{1,5})")
+_V1_LINE = re.compile(
+    rb"PROXY (?:UNKNOWN.*|TCP[46] (?P<source>[0-9a-fA-F:.]+) [0-9a-fA-F:.]+ (?P<port>[0-9]{1,5}) [0-9]{1,5})"
+)
 _V2_FIXED = struct.Struct("!12xBBH")  # The version and command, the address family, and the length of the rest.
 _V2_LOCAL = 0x20
 _V2_PROXY = 0x21
@@ -62,6 +64,7 @@ async def read_proxy_header(connection: socket) -> ProxyHeader:
         await is_readable.wait()
     finally:
         loop.remove_reader(connection.fileno())
+
     while data := connection.recv(MAX_HEADER_BYTES, MSG_PEEK):
         if header := parse_proxy_header(data):
             connection.recv(header.size_bytes)
@@ -74,12 +77,17 @@ def _parse_v1(data: bytes) -> ProxyHeader | None:
     line, ending, _ = data[:_V1_MAX_BYTES].partition(b"\r\n")
     if not ending and len(data) < _V1_MAX_BYTES:
         return None
+
     match = _V1_LINE.fullmatch(line) if ending else None
-    if match and not match[1]:
-        return ProxyHeader(len(line) + 2)
-    if not match or (address := parse_ip(match[1].decode())) is None:
-        raise ValueError("malformed PROXY protocol header (version 1)")
-    return ProxyHeader(len(line) + 2, (str(address), int(match[2])))
+    if match:
+        size_bytes = len(line) + 2
+        source = match["source"]
+        if not source:
+            return ProxyHeader(size_bytes)
+        address = parse_ip(source.decode())
+        if address is not None:
+            return ProxyHeader(size_bytes, (str(address), int(match["port"])))
+    raise ValueError("malformed PROXY protocol header (version 1)")
 
 
 def _parse_v2(data: bytes) -> ProxyHeader | None:

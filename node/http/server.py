@@ -125,10 +125,12 @@ class HttpServer:
         self.stop_accepting()
         if self._timer:
             self._timer.cancel()
+
         while (self.connections or self.cycles or self._opening) and loop.time() - self.draining_since < seconds:
             self._check_connections()
             await asyncio.sleep(DRAIN_SWEEP_SECONDS)
         clean = not (self.connections or self.cycles or self._opening)
+
         for task in list(self._opening):
             task.cancel()
         for cycle in list(self.cycles):
@@ -147,7 +149,7 @@ class HttpServer:
     def app_for(self, connection: HttpConnection) -> AsgiApp | None:
         """Return the application that serves a new connection, or None if the connection must be closed."""
         if self.anonymous_app and not connection.certificate:
-            clients = [each.client_key for each in self.connections if not each.certificate]
+            clients = [other.client_key for other in self.connections if not other.certificate]
             has_room = clients.count(connection.client_key) < MAX_ANONYMOUS_CONNECTIONS_PER_CLIENT
             return self.anonymous_app if has_room and len(clients) < MAX_ANONYMOUS_CONNECTIONS else None
         return self.app if not self.verify_peer or self.verify_peer(connection.certificate) else None
@@ -189,11 +191,11 @@ class HttpServer:
             asyncio.get_running_loop().remove_reader(self._listener)
 
     def _accept_batch(self, listener: socket) -> None:
-        queued = (
-            _ACCEPT_QUEUE_LENGTH.unpack(listener.getsockopt(IPPROTO_TCP, TCP_INFO, _ACCEPT_QUEUE_LENGTH.size))[0]
-            if self.address
-            else 0
-        )
+        queued = 0
+        if self.address:
+            tcp_info = listener.getsockopt(IPPROTO_TCP, TCP_INFO, _ACCEPT_QUEUE_LENGTH.size)
+            (queued,) = _ACCEPT_QUEUE_LENGTH.unpack(tcp_info)
+
         for _ in range(max(1, queued // ACCEPT_BATCH_DIVISOR)):
             if self._accepting:
                 self._accept(listener)
@@ -207,11 +209,13 @@ class HttpServer:
             log.warning("accept_failed", extra={"reason": str(error)})
             self._stop_accepting()  # The next sweep resumes accepting.
             return
+
         accepted.setblocking(False)
         connection = HttpConnection(self, asyncio.get_running_loop(), accepted)
         if isinstance(peer, tuple) and not self._take_slot(connection, (peer[0], peer[1])):
             accepted.close()
             return
+
         task = connection.loop.create_task(self._open(accepted, connection))
         self._opening.add(task)
         task.add_done_callback(self._opening.discard)
@@ -225,10 +229,12 @@ class HttpServer:
         With TLS they are closed immediately, because sending the error would cost a handshake. A trusted proxy has no
         limit, because each of its requests counts against the client that sent it.
         """
-        connection.peer, connection.is_proxy = peer, self.proxies.includes(peer[0])
+        connection.peer = peer
+        connection.is_proxy = self.proxies.includes(peer[0])
         if connection.is_proxy:
             connection.is_via_proxy = True
             return True
+
         excess = self.reserve(connection, peer[0])
         connection.is_over_limit = excess > 0
         if excess > (0 if self._tls else SPARE_CONNECTIONS_PER_CLIENT):
@@ -263,7 +269,8 @@ class HttpServer:
             async with asyncio.timeout(self.limits.header_seconds):
                 header = await read_proxy_header(accepted)
         except ValueError as error:
-            log.info("request_refused", extra={"reason": str(error), "client": (connection.peer or ("",))[0]})
+            client = connection.peer[0] if connection.peer else ""
+            log.info("request_refused", extra={"reason": str(error), "client": client})
             raise ConnectionError(error) from error
         if header.size_bytes:
             connection.is_proxy = False  # The proxy relays the HTTP headers as an unknown client may have sent them.

@@ -99,13 +99,16 @@ class SocketWriter:
         stop = offset + count
         if not self._has_tls:
             with suppress(OSError):  # The transport detects a broken connection on the write below.
-                head = head[self._socket.send(head, MSG_MORE) :]
-                offset += 0 if head else os.sendfile(self._socket.fileno(), file, offset, count)
+                sent_bytes = self._socket.send(head, MSG_MORE)
+                head = head[sent_bytes:]
+                if not head:
+                    offset += os.sendfile(self._socket.fileno(), file, offset, count)
+
         while offset < stop and not self._transport.is_closing():
             piece = read_file(file, min(TLS_PIECE_BYTES, stop - offset), offset)
             self._transport.writelines((head, piece) if head else (piece,))
             head = b""
-            offset = offset + len(piece)
+            offset += len(piece)
 
     def close(self) -> None:
         """Close the connection after sending all buffered data, or leave that to a later call of `is_stalled`.
@@ -140,7 +143,8 @@ class SocketWriter:
         if self._is_close_deferred:
             self.close()
         # A TLS transport does not report the data that it has already passed to the transport below it.
-        self.unsent_bytes = self._transport.get_write_buffer_size() or self._is_close_deferred * TLS_PIECE_BYTES
+        hidden_bytes = TLS_PIECE_BYTES if self._is_close_deferred else 0
+        self.unsent_bytes = self._transport.get_write_buffer_size() or hidden_bytes
         acknowledged = self._sample_progress() if self.unsent_bytes else self._acknowledged
         if not self.unsent_bytes or acknowledged != self._acknowledged:
             self._acknowledged = acknowledged

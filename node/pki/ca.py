@@ -118,9 +118,11 @@ class CertificateAuthority:
     def parse(cls, certificate_pem: bytes, key_pem: bytes, directory: Path = Path()) -> Self:
         """Parse the contents of a CA's `files`. Raises the same errors as `load`, which name `directory`."""
         try:
-            certificate, key = x509.load_pem_x509_certificate(certificate_pem), load_pem_private_key(key_pem, None)
+            certificate = x509.load_pem_x509_certificate(certificate_pem)
+            key = load_pem_private_key(key_pem, None)
         except (ValueError, TypeError) as error:
             raise CertificateAuthorityError(f"cannot read the CA in {directory}: {error}") from error
+
         cluster_id = cluster_id_of(certificate)
         if not _CLUSTER_ID.fullmatch(cluster_id):
             raise CertificateAuthorityError(
@@ -164,6 +166,7 @@ class CertificateAuthority:
         """
         if self.expires <= utc_now():
             raise CertificateAuthorityError(f"the CA certificate expired on {self.expires:%Y-%m-%d}: create a new CA")
+
         purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
         name = dns_name(check_member_name(member), self.cluster_id)
         subject = _name(member, self.cluster_id)
@@ -242,6 +245,7 @@ def create_directory_atomically(directory: Path, files: Mapping[str, bytes]) -> 
         with contextlib.suppress(PermissionError):
             disk.sync_directory(directory.parent)  # The process that created it may have been killed before syncing it.
         raise CertificateAuthorityError(f"{directory} already exists and will not be overwritten")
+
     make_directory(directory.parent)
     temporary = directory.parent / f".{directory.name}.{entropy.token_bytes(4).hex()}.new"
     temporary.mkdir(mode=0o700)

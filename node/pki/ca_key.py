@@ -31,6 +31,7 @@ def load_authorities(config: Config) -> list[CertificateAuthority]:
         raise TlsConfigError(f"cannot read cluster.ca_key {path}: {error.strerror}") from error
     except (ValueError, TypeError, UnsupportedAlgorithm):
         keys = []
+
     usable = [key for key in keys if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES)]
     if not keys or usable != keys:
         raise TlsConfigError(

@@ -69,25 +69,23 @@ class MemberCertificate:
     @property
     def expires(self) -> datetime:
         """The earliest expiry time of the chain and its CA."""
-        return min(each.not_valid_after_utc for each in (*self.chain, self.issuer) if each)
+        return min(certificate.not_valid_after_utc for certificate in (*self.chain, self.issuer) if certificate)
 
     def problem(self, member: str, cluster_id: str) -> str:
         """Return the reason why other members would reject the certificate, or "" if they would accept it."""
         leaf = self.chain[0]
         expected = dns_name(member, cluster_id)
-        names = [
-            name
-            for extension in leaf.extensions
-            if isinstance(extension.value, x509.SubjectAlternativeName)
-            for name in extension.value.get_values_for_type(x509.DNSName)
-            if name.endswith(SUFFIX)
-        ]
-        common_names = [each.value for each in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+        names: list[str] = []
+        for extension in leaf.extensions:
+            if isinstance(extension.value, x509.SubjectAlternativeName):
+                names += [name for name in extension.value.get_values_for_type(x509.DNSName) if name.endswith(SUFFIX)]
+        common_names = [attribute.value for attribute in leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
         if (names, common_names, cluster_id_of(leaf)) != ([expected], [member], cluster_id):
             return (
                 f"the certificate is for {leaf.subject.rfc4514_string()} and the DNS names {names}, but this node "
                 f"needs CN={member},O={cluster_id} and {expected}"
             )
+
         if self.issuer is None:
             return "the certificate is not signed by a CA that this node trusts"
         if self.expires <= utc_now():

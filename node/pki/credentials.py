@@ -72,7 +72,8 @@ def read_certificate(config: Config, contents: Sequence[bytes] = ()) -> MemberCe
     from node.pki.certificates import MemberCertificate  # The supervisor does not need to load the X.509 library.
 
     try:
-        return MemberCertificate.parse(*contents or read_files(config))
+        ca, certificate, key = contents or read_files(config)
+        return MemberCertificate.parse(ca, certificate, key)
     except ValueError as error:
         files = ", ".join(map(str, dict.fromkeys(credential_paths(config))))
         raise TlsConfigError(f"{files}: {error}. Install this member's own files. {_RUNBOOK}") from error

@@ -54,12 +54,13 @@ class Reloading(Generic[T]):
                     log.warning("certificate_not_reloaded", extra={"reason": str(error)})
                 self._retry_at = clock.monotonic() + RETRY_SECONDS
             else:
-                self._value, self._retry_at = value, float("inf")
+                self._value = value
+                self._retry_at = float("inf")
             self._version = version
         return self._value
 
     def _read_version(self) -> list[tuple[int, int, int]]:
         try:
-            return [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(Path.stat, self._paths())]
+            return [(stat.st_ino, stat.st_size, stat.st_ctime_ns) for stat in map(Path.stat, self._paths())]
         except OSError:
             return []

@@ -41,13 +41,15 @@ def update_certificate(config: Config) -> None:
         own = read_certificate(config)
     if own and _is_current(own, authorities) and not own.problem(config.node.name, config.cluster.id):
         return
+
     # The removal of a member revokes the certificates that became valid before it. A renewal must not undo that. A
     # first certificate is not backdated, so that a node with an empty disk can reuse a removed member's name at once.
     not_before = renewed_from(own.chain[0], _revoked_before(config)) if own else _wait_for_next_second()
     if not_before > utc_now() + RENEW_BEFORE:
         return  # This machine's clock is far behind, and the new certificate could end before it starts.
+
     issued = authorities[0].issue(config.node.name, RENEWED_VALIDITY_DAYS, not_before)
-    store_file(config.data, TRUSTED_FILE, b"".join(each.files[CA_CERTIFICATE] for each in authorities))
+    store_file(config.data, TRUSTED_FILE, b"".join(authority.files[CA_CERTIFICATE] for authority in authorities))
     store_file(config.data, MEMBER_FILE, issued.certificate + issued.key)
     log.info("certificate_issued", extra={"expires": issued.expires.isoformat(), "ca_keys": len(authorities)})
 
@@ -59,7 +61,8 @@ def _wait_for_next_second() -> datetime:
 
 
 def _is_current(own: MemberCertificate, authorities: list[CertificateAuthority]) -> bool:
-    has_same_keys = [each.public_key() for each in own.trusted] == [each.key.public_key() for each in authorities]
+    trusted_keys = [certificate.public_key() for certificate in own.trusted]
+    has_same_keys = trusted_keys == [authority.key.public_key() for authority in authorities]
     return has_same_keys and own.issuer == own.trusted[0] and own.expires > utc_now() + RENEW_BEFORE
 
 

@@ -98,9 +98,8 @@ class NodeStore(ABC):
     stores_locally = True  # A committed file stays on the local disk, so it must be synced before the commit.
     # Safety margin: a blob counts as old only if it predates the caller's cutoff by this much.
     age_margin_seconds = 0.0
-    scan_interval_factor = (
-        1.0  # Multiplies the pause between full scans, because requests to a remote service cost money.
-    )
+    # Multiplies the pause between full scans, because requests to a remote service cost money.
+    scan_interval_factor = 1.0
 
     def __init__(self, directory: Path, min_free_bytes: int, threads: int = THREADS) -> None:
         self.directory = directory

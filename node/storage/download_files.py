@@ -123,6 +123,7 @@ class LockedDownload:
             or not _count_matching_parts(upload_state, part_digests)
         ):
             return None
+
         with suppress(StoreError):
             lock = lock_directory(upload)
             try:
@@ -157,12 +158,13 @@ class LockedDownload:
         if self._unchecked_bytes >= _SPACE_CHECK_INTERVAL_BYTES:
             self._unchecked_bytes = 0
             self._store.require_free_space()
+
         with disk_errors("writing a download"):
             view = memoryview(chunk)
             while view:
                 count = os.pwrite(self._data, view, offset)
                 view = view[count:]
-                offset = offset + count
+                offset += count
 
     def append(self, piece: int, reached: int, chunk: bytes, position: int) -> tuple[int, int, bool]:
         """Write `chunk` at `reached`, the end of the piece's received bytes, and verify the new bytes.
@@ -180,6 +182,7 @@ class LockedDownload:
         verified = self.pieces.verified_end(piece)
         with disk_errors("reading a download"):
             verifier = self._verifier_at(piece, reached)
+
         self.write_at(reached, chunk)
         with disk_errors("writing a download"):
             if verifier:
@@ -187,6 +190,7 @@ class LockedDownload:
                 position = verifier.position
                 verified = verifier.verified_end
             write_entry(self._state, piece, position - start)
+
         if position == self.pieces.stop(piece):
             self._verifiers.pop(piece, None)
             if self._store.stores_locally:
@@ -234,6 +238,7 @@ class LockedDownload:
         actual = Digest(digest.algorithm, self._hash.hexdigest())
         if actual != digest:
             raise DigestMismatch(digest, actual)
+
         if not self._store.confirm(digest, size_bytes):
             if self._store.stores_locally:
                 with disk_errors("syncing a download"):
@@ -308,22 +313,25 @@ class LockedDownload:
             and upload_state.offset <= header.size_bytes
         )
         reached = upload_state.offset if all_parts_match else part_start(matching_parts)
+
         pieces = Pieces(header.size_bytes, header.piece_bytes)
         last = pieces.index_at(reached)
         received = [pieces.stop(piece) - pieces.start(piece) for piece in range(min(last, pieces.count))]
         verified = [*received]
         if last < pieces.count:
             start = pieces.start(last)
-            verified.append(self._verify_prefix(start, reached - start))
-            received.append(reached - start if start + verified[-1] == part_digests.start(reached) else verified[-1])
+            verified_bytes = self._verify_prefix(start, reached - start)
+            are_whole_parts_valid = start + verified_bytes == part_digests.start(reached)
+            verified.append(verified_bytes)
+            received.append(reached - start if are_whole_parts_valid else verified_bytes)
+
         for piece, count in enumerate(received):
             write_entry(self._state, piece, count)
         self.pieces = Pieces(header.size_bytes, header.piece_bytes, received, verified, verifiable=True)
-        restored_hash = (
-            restore_hash(upload_state.algorithm, upload_state.hash_state, reached)
-            if sum(verified) == upload_state.offset
-            else None
-        )
+
+        if sum(verified) != upload_state.offset:
+            return
+        restored_hash = restore_hash(upload_state.algorithm, upload_state.hash_state, reached)
         if restored_hash and restored_hash.algorithm == header.digest.algorithm:
             self._hash = restored_hash
             self._hashed_bytes = reached
@@ -335,19 +343,21 @@ class LockedDownload:
         stored_header = DownloadStateHeader.decode(os.pread(self._state, HEADER_BYTES, 0))
         if stored_header is None or os.fstat(self._data).st_size != header.size_bytes:
             raise StoreFailed("the state file of a download changed while it was being opened")
+
         pieces = Pieces(header.size_bytes, header.piece_bytes)
         piece_sizes = [pieces.stop(piece) - pieces.start(piece) for piece in range(pieces.count)]
         received = [
             min(entry, piece_size)
             for entry, piece_size in zip(read_entries(self._state, pieces.count), piece_sizes, strict=True)
         ]
-        if stored_header.incarnation != header.incarnation or (
-            self._part_digests and stored_header.parts_checksum != header.parts_checksum
-        ):
+
+        has_other_part_digests = self._part_digests and stored_header.parts_checksum != header.parts_checksum
+        if stored_header.incarnation != header.incarnation or has_other_part_digests:
             # After a power loss a file may have the right length but not the right content.
             received = [self._verify_prefix(pieces.start(piece), count) for piece, count in enumerate(received)]
             for piece, count in enumerate(received):
                 write_entry(self._state, piece, count)
+
         # Also when the part digests are gone: bytes received from now on must not count as verified later.
         if stored_header != header:
             self._write_header()
@@ -361,7 +371,9 @@ class LockedDownload:
         if self._part_digests is None:
             return 0
         verifier = Verifier(self._part_digests, start)
-        all(verifier.add(part) for part in self._read(start, start + count))
+        for chunk in self._read(start, start + count):
+            if not verifier.add(chunk):
+                break
         return verifier.verified_end - start
 
     def _recorded_verified_bytes(self, start: int, count: int) -> int:
@@ -398,10 +410,11 @@ def _count_matching_parts(upload_state: UploadState, part_digests: PartDigests) 
     parts = upload_state.parts or b""
     expected = part_digests.parts
     count = min(len(parts), len(expected)) // PART_DIGEST_BYTES
-    digests = (slice(index * PART_DIGEST_BYTES, (index + 1) * PART_DIGEST_BYTES) for index in range(count))
-    return next(
-        (index for index, digest_slice in enumerate(digests) if parts[digest_slice] != expected[digest_slice]), count
-    )
+    for index in range(count):
+        span = slice(index * PART_DIGEST_BYTES, (index + 1) * PART_DIGEST_BYTES)
+        if parts[span] != expected[span]:
+            return index
+    return count
 
 
 def _state_matches(state: Path, header: DownloadStateHeader) -> bool:

@@ -7,6 +7,7 @@ trust it only as far as the part digests confirm the data.
 
 from __future__ import annotations
 
+import errno
 import os
 import struct
 import zlib
@@ -75,7 +76,7 @@ def write_entry(descriptor: int, piece: int, received: int) -> None:
     """
     entry = _ENTRY.pack(received)
     if os.pwrite(descriptor, entry, HEADER_BYTES + piece * _ENTRY.size) != _ENTRY.size:
-        raise OSError(28, os.strerror(28))
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 def read_entries(descriptor: int, count: int) -> list[int]:

@@ -65,12 +65,13 @@ class FilesystemDownload:
         After a failed verification the piece's unverified bytes are dropped.
         """
         begin = self.spans.received_end(span)
-        stop = self.spans.received_end(span) + len(chunk)
+        stop = begin + len(chunk)
         piece = self.pieces.index_at(begin)
         if begin > self.pieces.received_end(piece):
             await self._run(partial(self._locked.write_at, begin, chunk))
             self.spans.add(span, len(chunk))
             return True
+
         if stop == self.spans.stop(span):
             stop = min(self.spans.received_extent(stop), self.pieces.stop(piece))
         reached, verified, is_valid = await self._run(partial(self._locked.append, piece, begin, chunk, stop))
@@ -215,6 +216,7 @@ class FilesystemDownloads:
             for candidate in _list_subdirectories(self._directory)
         )
         locked = next(filter(None, resumable), None) or self._begin_from_upload(header, part_digests)
+
         with self._space_lock:
             try:
                 self._require_free_space(locked.missing_bytes if locked else header.size_bytes)

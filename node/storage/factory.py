@@ -43,6 +43,7 @@ async def open_store(config: Config, identity: NodeIdentity, stack: AsyncExitSta
     """
     if config.s3.bucket:
         return await _open_bucket(config, identity, stack)
+
     directory = config.data / "blobs"
     await asyncio.to_thread(_check_blobs_not_missing, config, directory, identity.store_id)
     blobs = await asyncio.to_thread(
@@ -84,11 +85,9 @@ def url_presigner(config: Config, blobs: NodeStore) -> Callable[[Digest], Awaita
 
 def is_initialized(config: Config) -> bool:
     """Return whether a gateway of this node has opened the store before. Blocks."""
-    return (
-        (config.data / BUCKET_RECORD_FILE).exists()
-        if config.s3.bucket
-        else FilesystemStore.is_initialized(config.data / "blobs")
-    )
+    if config.s3.bucket:
+        return (config.data / BUCKET_RECORD_FILE).exists()
+    return FilesystemStore.is_initialized(config.data / "blobs")
 
 
 async def wait_until_initialized(config: Config, stopping: asyncio.Event) -> bool:
@@ -121,6 +120,7 @@ async def _open_bucket(config: Config, identity: NodeIdentity, stack: AsyncExitS
             f"this node stores its blobs in {config.data / 'blobs'}, and setting s3.bucket would hide them: remove "
             f"the setting, or give the node an empty data directory"
         )
+
     # The S3 client takes half a second to import, so only nodes that use it import it.
     from node.storage.s3.client import S3Connection
     from node.storage.s3.identity import resolve_store_id
@@ -128,11 +128,12 @@ async def _open_bucket(config: Config, identity: NodeIdentity, stack: AsyncExitS
 
     s3 = await asyncio.to_thread(S3Connection.open, config.s3)
     try:
-        owner = (identity.cluster_id, config.node.region)
-        store_id = await asyncio.to_thread(resolve_store_id, s3, config.data / BUCKET_RECORD_FILE, *owner)
+        record_file = config.data / BUCKET_RECORD_FILE
+        store_id = await asyncio.to_thread(resolve_store_id, s3, record_file, identity.cluster_id, config.node.region)
     except BaseException:
         s3.close()
         raise
+
     blobs = S3Store(
         config.data, s3, store_id=store_id, node_id=identity.node_id, min_free_bytes=config.storage.min_free_bytes
     )

@@ -221,6 +221,7 @@ class FilesystemStore(NodeStore):
         directory = f"{self._root}/{algorithm}/{prefix}"
         with disk_errors(f"listing {directory}"):
             names = self._with_directory(directory, os.listdir)
+
         found = []
         for name in names:
             with suppress(InvalidName):
@@ -346,9 +347,10 @@ class FilesystemStore(NodeStore):
         try:
             return action(directory)
         except FileNotFoundError:
-            if not self.is_initialized(self.directory) and not (
+            may_recreate = self.is_initialized(self.directory) or (
                 self._recreate_if_deleted and self.was_deleted(self.directory)
-            ):
+            )
+            if not may_recreate:
                 raise
             log.warning("blobs_removed", extra={"directory": directory})
             _initialize(self.directory, self._store_id)
@@ -486,6 +488,7 @@ def _initialize(directory: Path, store_id: StoreId) -> None:
             )
         if all(os.path.isdir(f"{directory}/{algorithm}/{shard}") for algorithm, shard in _SHARDS):
             return  # Otherwise an operator wrote the marker file, or some shard directories were deleted.
+
     directory.mkdir(parents=True, exist_ok=True)
     for algorithm, shard in _SHARDS:
         (directory / algorithm / shard).mkdir(parents=True, exist_ok=True)

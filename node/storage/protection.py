@@ -66,7 +66,8 @@ async def protected_before_ms(blobs: NodeStore, data_dir: Path) -> int:
 
 async def _read_checkpoint(blobs: NodeStore) -> tuple[int, int]:
     with suppress(ValueError):
-        saved_index, restored_ms = map(int, (await blobs.read_gc_checkpoint()).split())
+        checkpoint = await blobs.read_gc_checkpoint()
+        saved_index, restored_ms = map(int, checkpoint.split())
         return saved_index, restored_ms
     return 0, 0
 

@@ -62,6 +62,7 @@ class FileReader:
         cached = self.read_cached(offset, length)
         if len(cached) == length:
             return cached
+
         # Duplicate the descriptor, because `close` may be called while a cancelled caller's thread is still reading.
         descriptor = os.dup(self._descriptor)
         job = partial(_read_and_close, descriptor, offset + len(cached), length - len(cached))

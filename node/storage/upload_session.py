@@ -139,9 +139,8 @@ class LockedUpload:
         self._hash: RunningHash = new_hash("sha256")
         self._parts = PartHasher()
         self._committed: BlobDescriptor | None = None
-        self._space_checked_offset = (
-            -_SPACE_CHECK_INTERVAL_BYTES
-        )  # Offset of the last free-space check. The first write checks.
+        # The offset of the last check of the free space. The first write makes a check.
+        self._space_checked_offset = -_SPACE_CHECK_INTERVAL_BYTES
         self._write_back_offset = 0  # The offset up to which writeback has been started.
         self.failure: StoreError | None = None
         self.offset = 0
@@ -243,6 +242,7 @@ class LockedUpload:
         get_hash: Callable[[], RunningHash] = partial(_hash_chunks, self._hash.copy(), tuple(chunks))
         if size >= _PARALLEL_HASH_MIN_BYTES:
             get_hash = self._store.hashers.submit(get_hash).result
+
         try:
             if self.offset + size - self._space_checked_offset >= _SPACE_CHECK_INTERVAL_BYTES:
                 self._store.require_free_space()
@@ -254,6 +254,7 @@ class LockedUpload:
             with suppress(OSError):
                 os.ftruncate(self._data, self.offset)
             raise
+
         self.offset += size
         if not last or part_count(self.offset):
             for chunk in chunks:
@@ -314,6 +315,7 @@ class LockedUpload:
             self._restore_hashes(state)
             if self._hash.hexdigest() != state.hexdigest:
                 self._discard_as_lost()
+
         self.offset = self._write_back_offset = state.offset
         self.bodies = [  # A request whose bytes could not all be stored has failed.
             ReceivedBody(start, min(stop, self.offset), acknowledged and stop <= self.offset)
@@ -329,8 +331,11 @@ class LockedUpload:
         saved_state = state.hash_state if state.incarnation == self._incarnation else None
         restored_hash = restore_hash(state.algorithm, saved_state, state.offset)
         parts = PartHasher.resume(state.parts, state.offset) if restored_hash and state.parts is not None else None
-        self._hash, self._parts = restored_hash or new_hash(state.algorithm), parts or PartHasher()
-        for chunk in self._read_chunks(state.offset if self._parts.full else self._parts.offset, state.offset):
+        self._hash = restored_hash or new_hash(state.algorithm)
+        self._parts = parts or PartHasher()
+
+        reread_from = state.offset if self._parts.full else self._parts.offset
+        for chunk in self._read_chunks(reread_from, state.offset):
             if not restored_hash:
                 self._hash.update(chunk)
             self._parts.update(chunk)
@@ -354,11 +359,13 @@ class LockedUpload:
             # Save the digest before moving the data. If this process dies, the state shows where the data went.
             self._save_state(fact)
         self._raise_if_failed()
+
         actual = Digest(digest.algorithm, self._hash_with(digest.algorithm).hexdigest())
         if actual != digest:
             with suppress(StoreError):
                 _remove(self._directory)
             raise DigestMismatch(digest, actual)
+
         if self._store.confirm(digest, self.offset):
             with disk_errors("removing the upload of an already stored blob"):
                 self._data_path.unlink()

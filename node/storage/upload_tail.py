@@ -79,9 +79,8 @@ class UploadTails:
         if not _UPLOAD_ID.fullmatch(upload_id):
             raise UploadNotFound(upload_id[:64])
         path = self._directory / upload_id / "data"
-        reader = UploadTailReader(
-            self._store, await threads.acquire(self._store.readers, partial(_open, path), os.close), path
-        )
+        descriptor = await threads.acquire(self._store.readers, partial(_open, path), os.close)
+        reader = UploadTailReader(self._store, descriptor, path)
         try:
             has_more = await reader.wait_for_more(start, wait_seconds)
         except BaseException:

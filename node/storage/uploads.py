@@ -114,10 +114,12 @@ class FilesystemUpload:
         if self._locked.failure:
             self._failure_reported = True
             raise self._locked.failure
+
         self._buffer.append(chunk)
         self._buffered_bytes += len(chunk)
         self._uploads.buffered_bytes += len(chunk)
         self._offset += len(chunk)
+
         is_small = self._buffered_bytes < BATCH_BYTES and len(self._buffer) < BATCH_CHUNKS
         is_memory_low = self._uploads.is_memory_low
         if is_small and not is_memory_low:
@@ -290,7 +292,8 @@ class FilesystemUploads:
             raise UploadNotFound(upload_id[:64])
         directory = self._directory / upload_id
         job = partial(LockedUpload.resume, self.store, self._incarnation, directory)
-        return FilesystemUpload(self, directory, await threads.acquire(self.store.writers, job, LockedUpload.suspend))
+        locked = await threads.acquire(self.store.writers, job, LockedUpload.suspend)
+        return FilesystemUpload(self, directory, locked)
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Delete idle uploads, optionally only those of `owner`, and return their number."""

@@ -115,6 +115,7 @@ class Supervised:
             self.died.set()
             if self._stopping.is_set():
                 return
+
             delay = self._backoff.next_delay(clock.monotonic() - started_at)
             extra = {"child": self.name, "status": status, "reason": self._reason, "restart_in_seconds": delay}
             log.warning("process_died", extra=extra)
@@ -153,7 +154,8 @@ class Supervised:
         loop = asyncio.get_running_loop()
         self._reason = ""
         try:
-            child = self.child = ChildProcess(await self._fork_server.start(self._make_program(writer)))
+            pid = await self._fork_server.start(self._make_program(writer))
+            child = self.child = ChildProcess(pid)
         except OSError as error:
             self._reason = str(error)
             if not self._stopping.is_set():
@@ -162,6 +164,7 @@ class Supervised:
             return None
         finally:
             os.close(writer)
+
         log.info("process_started", extra={"child": self.name, "pid": child.pid})
         if self._stopping.is_set():  # `stop` was called before there was a process to signal.
             child.signal(signal.SIGKILL)
@@ -187,6 +190,7 @@ class Supervised:
             return
         if not content:
             asyncio.get_running_loop().remove_reader(reader)
+
         progress, _, reason = content.partition(FAILED)
         self._reason = reason.decode(errors="replace") or self._reason
         if progress:

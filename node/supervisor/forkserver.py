@@ -110,6 +110,7 @@ class ForkServer:
             self._open()
         assert self._socket
         assert self._process
+
         fields = tuple(
             name
             for name in ProcessSpec.__struct_fields__
@@ -117,6 +118,7 @@ class ForkServer:
         )
         request = msgspec.json.encode(_ForkRequest(program.module, program.spec, fields))
         socket.send_fds(self._socket, [request], [getattr(program.spec, name) for name in fields])
+
         try:
             async with asyncio.timeout(START_TIMEOUT_SECONDS):
                 reply = await asyncio.get_running_loop().sock_recv(self._socket, MAX_REPORT_BYTES)
@@ -124,6 +126,7 @@ class ForkServer:
             raise TimeoutError(f"the fork server did not respond within {START_TIMEOUT_SECONDS:g} s") from None
         except ConnectionResetError:  # The fork server exited before it had read the request.
             reply = b""
+
         if not reply:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 raise ConnectionError(f"the fork server {describe_exit(self._process.wait(CLOSE_SECONDS))}")
@@ -254,12 +257,14 @@ def _double_fork(supervisor_pid: int) -> bool:
         if status:
             sys.exit("meridian: the fork server failed to fork a new process")
         return False
+
     intermediate_pid = os.getpid()
     try:
         if os.fork():
             os._exit(0)
     except OSError:
         os._exit(1)
+
     while os.getppid() == intermediate_pid:
         time.sleep(0.0005)
     _die_with_parent(supervisor_pid)

@@ -95,16 +95,19 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         identity = NodeIdentity.from_config(config)
         upgrade_empty_state(config.data / "state", config.data / "wal", identity.cluster_id)
         has_data = _state_has_data(config.data / "state")
+
         runtime = runtime_directory(config)
         _prepare_runtime(runtime)
         stack.callback(shutil.rmtree, runtime / METRICS_DIRECTORY, ignore_errors=True)
+
         registry = stack.enter_context(_listening(config.listen.address))
         admin = stack.enter_context(_listening(config.listen.admin))
-        api = stack.enter_context(_listening_locally(runtime / API_SOCKET))
+        api = stack.enter_context(_listening_on_path(runtime / API_SOCKET))
         standalone = not config.cluster.members
         peer_api = None if standalone else stack.enter_context(_listening(config.listen.peer_api))
         if peer_api and config.cluster.congestion_control:
             _set_congestion_control(peer_api, config.cluster.congestion_control)
+
         lease_status_descriptor = -1 if standalone else stack.enter_context(_shared_memory("leases"))
         commit_counter_descriptor = stack.enter_context(_shared_memory("commit-counter"))
         yield NodeHandles(
@@ -152,7 +155,7 @@ def _state_has_data(directory: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _listening_locally(path: Path) -> Iterator[socket.socket]:
+def _listening_on_path(path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(os.fsencode(path))
         listener.listen(BACKLOG)
@@ -240,9 +243,9 @@ def _is_valid_socket_directory(directory: Path) -> bool:
 def _listening(address: str) -> Iterator[socket.socket]:
     """Listen on `address`, retrying while the processes of a killed supervisor still hold the port."""
     host, port = split_address(address)
-    family, kind, protocol, _, socket_address = socket.getaddrinfo(
-        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV
-    )[0]
+    resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV)
+    family, kind, protocol, _, socket_address = resolved[0]
+
     deadline = clock.monotonic() + WAIT_SECONDS
     with socket.socket(family, kind, protocol) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

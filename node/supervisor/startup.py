@@ -46,10 +46,15 @@ def start_failure(metadata: StartHistory, gateways: Sequence[StartHistory], *, h
         return f"{metadata.name} failed to start {metadata.failures} times: {metadata.reason}"
     if all(gateway.cannot_start for gateway in gateways):
         return f"{gateways[0].name} failed to start {gateways[0].failures} times: {gateways[0].reason}"
-    late = [] if has_data or metadata.was_started else [metadata]
-    late += [] if any(gateway.was_ready for gateway in gateways) else gateways
+
+    late = []
+    if not has_data and not metadata.was_started:
+        late.append(metadata)
+    if not any(gateway.was_ready for gateway in gateways):
+        late.extend(gateways)
     if not (timed_out and late):
         return ""
+
     reason = next((f"; {process.name} last failed with: {process.reason}" for process in late if process.reason), "")
     names = ", ".join(process.name for process in late)
     return f"{names} did not start within supervisor.start_timeout_seconds{reason}"

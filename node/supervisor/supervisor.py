@@ -113,9 +113,14 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
 
     They must include everything that a process imports lazily, and may depend only on keys that a reload cannot change.
     """
-    uses_s3 = config.s3.bucket or any(each.startswith("s3://") for each in config.storage.backup_destinations)
-    modules = MODULES + (MEMBER_MODULES if config.cluster.members else ()) + (S3_MODULES if uses_s3 else ())
-    return modules + (AUTH_MODULES if config.auth.mode != "none" else ())
+    modules = list[str](MODULES)
+    if config.cluster.members:
+        modules += MEMBER_MODULES
+    if config.s3.bucket or any(destination.startswith("s3://") for destination in config.storage.backup_destinations):
+        modules += S3_MODULES
+    if config.auth.mode != "none":
+        modules += AUTH_MODULES
+    return tuple(modules)
 
 
 class NodeSupervisor:
@@ -146,21 +151,25 @@ class NodeSupervisor:
         loop = asyncio.get_running_loop()
         handles = self._handles
         listeners = filter(None, (handles.registry, handles.admin, handles.api, handles.peer_api))
-        self._refusers = {each: Refuser(each, is_tls=each is handles.peer_api) for each in listeners}
+        self._refusers = {listener: Refuser(listener, is_tls=listener is handles.peer_api) for listener in listeners}
         self._update_refusers()
+
         loop.add_signal_handler(signal.SIGTERM, self._stopping.set)
         loop.add_signal_handler(signal.SIGINT, self._stopping.set)
         loop.add_signal_handler(signal.SIGHUP, self._reload.set)
+
         async with self._tasks:
             self._metadata = self._start_metadata(self._config)
             self._gateways = self._start_gateways(self._config)
             names = ("maintenance", "replicator") if self._config.cluster.members else ("maintenance",)
             self._auxiliary = {name: self._start_auxiliary(self._config, name) for name in names}
+
             processes = [self._metadata, *self._auxiliary.values(), *self._gateways]
             announce_task = self._tasks.create_task(self._log_when_ready(processes))
             start_task = self._tasks.create_task(self._stop_if_start_fails())
             while await self._wait_for_reload():
                 await self._reload_once()
+
             announce_task.cancel()
             start_task.cancel()
             await self._drain()
@@ -189,7 +198,8 @@ class NodeSupervisor:
         for listener, refuser in self._refusers.items():
             if listener is self._handles.registry:
                 refuser.is_tls = bool(self._config.listen.tls_certificate)
-            if is_started if listener is self._handles.admin else is_ready:
+            is_served = is_started if listener is self._handles.admin else is_ready
+            if is_served:
                 refuser.stop()
             else:
                 refuser.start()
@@ -269,6 +279,7 @@ class NodeSupervisor:
             listener, refuser = self._refusers.popitem()
             refuser.close()
             listener.close()
+
         await self._stop_gateways(self._gateways)
         seconds = ABORT_SECONDS if self._start_failure else PROCESS_STOP_SECONDS
         await asyncio.gather(*(process.stop(seconds) for process in (self._metadata, *self._auxiliary.values())))
@@ -277,8 +288,8 @@ class NodeSupervisor:
     async def _stop_gateways(
         self, gateways: Sequence[Supervised], stop_signal: signal.Signals = signal.SIGTERM
     ) -> None:
-        seconds = min(self._config.supervisor.drain_seconds, MAX_DRAIN_SECONDS) + DRAIN_MARGIN_SECONDS
-        seconds = ABORT_SECONDS if self._start_failure else seconds
+        drain_seconds = min(self._config.supervisor.drain_seconds, MAX_DRAIN_SECONDS) + DRAIN_MARGIN_SECONDS
+        seconds = ABORT_SECONDS if self._start_failure else drain_seconds
         await asyncio.gather(*(gateway.stop(seconds, stop_signal) for gateway in gateways))
 
     async def _reload_once(self) -> None:
@@ -289,6 +300,7 @@ class NodeSupervisor:
             reason = f"{error}; the old gateways keep serving"
             log.error("reload_failed", extra={"reason": reason})  # noqa: TRY400
             return
+
         plan = plan_reload(self._config, new_config)
         if plan.needs_node_restart:
             log.warning("reload_needs_restart", extra={"keys": ", ".join(plan.needs_node_restart)})
@@ -297,12 +309,14 @@ class NodeSupervisor:
             log.error("reload_failed", extra={"reason": "the new gateways did not start; the old ones keep serving"})
             await self._stop_gateways(gateways)
             return
+
         self._config = plan.config
         configure_logging("supervisor", self._config.telemetry)
         old = self._gateways
         self._gateways = gateways
         self._update_refusers()
         self._tasks.create_task(self._stop_gateways(old, SUPERSEDED_SIGNAL))
+
         for process in (self._metadata, *self._auxiliary.values()):
             process.set_backoff(self._config.supervisor)
         if "metadata" in plan.restarts:

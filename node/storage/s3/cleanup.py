@@ -84,15 +84,15 @@ class BucketCleanup:
                 upload_id = upload["UploadId"]
                 if not key.startswith(prefix):
                     continue
-                started_at = (
-                    upload["Initiated"].timestamp()
-                    if "Initiated" in upload
-                    else self._upload_start_times.get(upload_id, now)
-                )
+                if "Initiated" in upload:
+                    started_at = upload["Initiated"].timestamp()
+                else:
+                    started_at = self._upload_start_times.get(upload_id, now)
                 if now - started_at > self._min_age_seconds:
                     aborted += await self._abort_one(key, upload_id)
                 elif len(start_times) < MAX_TRACKED:
                     start_times[upload_id] = started_at
+
             markers = {name: response[f"Next{name}"] for name in MARKERS if response.get(f"Next{name}")}
             more = bool(response.get("IsTruncated") and markers)
         self._upload_start_times = start_times
@@ -136,6 +136,7 @@ class BucketCleanup:
             for link in older:
                 names.add(link.name)
             return 0
+
         await objects.unlink(self._s3, [link for link in older if link.name != newest.name])
         await delete_objects(self._s3, [link.key for link in older if link.name == newest.name])
         return len(older)

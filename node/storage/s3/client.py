@@ -44,10 +44,8 @@ DATA_OPERATIONS = ("PutObject", "UploadPart")
 CREATE_OPERATIONS = ("put_object", "create_multipart_upload")
 # Credential sources other than a profile.
 OTHER_CREDENTIAL_PROVIDERS = ("env", "ec2-credentials-file", "boto-config", "container-role", "iam-role")
-CONFLICT_STATUSES = {
-    409,
-    412,
-}  # HTTP statuses of a conditional create whose object exists or is being created concurrently.
+# HTTP statuses of a conditional create whose object exists or is being created concurrently.
+CONFLICT_STATUSES = {409, 412}
 
 T = TypeVar("T")
 
@@ -220,6 +218,7 @@ class S3Connection:
             # Hashing the payload again to sign it would cost more than everything else. Uploads carry a checksum.
             s3={"payload_signing_enabled": False, "addressing_style": "path" if settings.path_style else "auto"},
         )
+
         client_context = aioboto3.Session(botocore_session=session).client(
             "s3", endpoint_url=endpoint or None, region_name=settings.region, config=config
         )

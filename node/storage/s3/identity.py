@@ -64,9 +64,9 @@ def resolve_store_id(s3: S3Connection, record_file: Path, cluster_id: str, regio
     location = f"bucket {bucket} at {s3.settings.endpoint or 'AWS'}"
     recorded_id, recorded_bucket = _read_record(record_file)
     try:
-        marker = _read_marker(s3, location) or (
-            None if recorded_id else _create_marker(s3, location, cluster_id, region)
-        )
+        marker = _read_marker(s3, location)
+        if marker is None and not recorded_id:
+            marker = _create_marker(s3, location, cluster_id, region)
         if marker and not recorded_id:
             _require_conditional_writes(s3, location, marker)
     except StoreUnavailable as error:
@@ -76,9 +76,9 @@ def resolve_store_id(s3: S3Connection, record_file: Path, cluster_id: str, regio
             return StoreId(recorded_id)
         if not isinstance(error, S3ErrorResponse):
             raise
-        raise InvalidStore(
-            f"{location}: {_ERROR_HINTS.get(error.code, 'the bucket cannot be used')} ({error})"
-        ) from error
+        hint = _ERROR_HINTS.get(error.code, "the bucket cannot be used")
+        raise InvalidStore(f"{location}: {hint} ({error})") from error
+
     if marker and marker.cluster_id != cluster_id:
         raise InvalidStore(
             f"{location} holds the blobs of cluster {marker.cluster_id}, not of {cluster_id}, and each cluster would "
@@ -95,6 +95,7 @@ def resolve_store_id(s3: S3Connection, record_file: Path, cluster_id: str, regio
             f"blobs are lost, create an object {MARKER_KEY} there with the content {marker_json}. Blobs that other "
             "regions have are then fetched again"
         )
+
     assert marker
     if recorded_bucket != bucket:
         # Another process may write the same content concurrently and finish first.
@@ -119,15 +120,19 @@ def _read_marker(s3: S3Connection, location: str) -> _StoreMarker | None:
         InvalidStore: the marker is invalid, or the clocks differ too much.
         StoreFailed: the request failed.
     """
-    response = s3.wait(s3.call("list_objects_v2", Prefix=s3.settings.prefix + MARKER_KEY, MaxKeys=1))
-    if abs(skew := response_time(response) - clock.wall_ms() / 1000) > MAX_CLOCK_SKEW_SECONDS:
+    key = s3.settings.prefix + MARKER_KEY
+    response = s3.wait(s3.call("list_objects_v2", Prefix=key, MaxKeys=1))
+    skew = response_time(response) - clock.wall_ms() / 1000
+    if abs(skew) > MAX_CLOCK_SKEW_SECONDS:
         raise InvalidStore(
             f"{location}: the clock of this machine differs from the service's clock by {skew:+.0f} s: correct it"
         )
-    sizes = [entry["Size"] for entry in response.get("Contents", ()) if entry["Key"] == s3.settings.prefix + MARKER_KEY]
+
+    sizes = [entry["Size"] for entry in response.get("Contents", ()) if entry["Key"] == key]
     if not sizes:
         return None
-    content = s3.wait(s3.read(s3.settings.prefix + MARKER_KEY, 0, min(sizes[0], _MAX_MARKER_BYTES)))
+
+    content = s3.wait(s3.read(key, 0, min(sizes[0], _MAX_MARKER_BYTES)))
     try:
         marker = msgspec.json.decode(content, type=_StoreMarker)
     except DECODE_ERRORS as error:

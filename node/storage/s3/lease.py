@@ -56,6 +56,7 @@ class MaintenanceLease:
             if response_time(response) - entry["LastModified"].timestamp() < self._ttl_seconds:
                 return False
             await self._s3.call("delete_object", Key=key)
+
         try:
             await self._s3.call("put_object", Key=key, Body=self._node_id.encode(), IfNoneMatch="*")
         except S3ErrorResponse as error:
@@ -65,4 +66,7 @@ class MaintenanceLease:
         return True
 
     async def _read_holder(self, key: str, size_bytes: int) -> str:
-        return (await self._s3.read(key, 0, min(size_bytes, 64))).decode("ascii", "replace") if size_bytes else ""
+        if not size_bytes:
+            return ""
+        content = await self._s3.read(key, 0, min(size_bytes, 64))
+        return content.decode("ascii", "replace")

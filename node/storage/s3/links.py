@@ -103,7 +103,9 @@ async def delete_objects(s3: S3Connection, keys: Iterable[str]) -> None:
     objects = [{"Key": s3.settings.prefix + key} for key in keys]
     for start in range(0, len(objects), PAGE_SIZE):
         batch = {"Objects": objects[start : start + PAGE_SIZE], "Quiet": True}
-        for error in (await s3.call("delete_objects", Delete=batch)).get("Errors", ()):
+        response = await s3.call("delete_objects", Delete=batch)
+        if errors := response.get("Errors"):
+            error = errors[0]
             raise StoreFailed(f"removing {error.get('Key')}: {error.get('Code')}: {error.get('Message')}")
 
 
@@ -115,8 +117,11 @@ def _parse_links(s3: S3Connection, response: dict[str, Any]) -> list[Link]:
         key = entry["Key"].removeprefix(s3.settings.prefix)
         created_at = entry["LastModified"].timestamp()
         match = _LINK_KEY.fullmatch(key)
+        if match is None:
+            continue
+
+        algorithm, hex_digits, name, size_bytes, _ = match.groups()
         with suppress(InvalidName):
-            if match:
-                digest = Digest.parse(f"{match[1]}:{match[2]}")
-                links.append(Link(digest, match[3], int(match[4]), key, created_at, now - created_at))
+            digest = Digest.parse(f"{algorithm}:{hex_digits}")
+            links.append(Link(digest, name, int(size_bytes), key, created_at, now - created_at))
     return links

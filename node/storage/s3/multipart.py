@@ -26,11 +26,8 @@ from node.storage.s3.client import TRANSFER_SECONDS, S3Connection, S3ErrorRespon
 from node.storage.s3.links import data_key
 from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
-_PARTS_LOST_STATUSES = {
-    400,
-    404,
-    412,
-}  # HTTP statuses which mean that the service lost the parts, or that they were cleaned up.
+# HTTP statuses which mean that the service lost the parts, or that they were cleaned up.
+_PARTS_LOST_STATUSES = {400, 404, 412}
 MAX_CONCURRENT_PARTS = 4  # Concurrent part uploads per file.
 MAX_IN_FLIGHT_BYTES = 64 * 1024 * 1024  # Total size of the parts in memory, over all files of a process.
 BACKOFF_SECONDS = 10.0
@@ -140,6 +137,7 @@ class MultipartUpload:
                 log.info("multipart_retried", extra={"reason": str(error)})
                 await self.abort()
                 await self._finish(size_bytes)
+
         name = self._name
         self._upload_id = ""
         await self.abort()
@@ -208,11 +206,13 @@ class MultipartUpload:
                     ChecksumCRC32=checksum,
                 )
             return
+
         self._backoff_until = 0.0
         starts = range(0, size_bytes, self._part_bytes)
         for number, start in enumerate(starts, 1):
             self._start_part(number, start, min(start + self._part_bytes, size_bytes))
         await self._wait_for_parts()
+
         self._save_progress()  # If the response is lost, the next attempt uses the saved name to find the object.
         parts = [{"PartNumber": number, **self._tags[number]} for number in range(1, len(starts) + 1)]
         await self._s3.call(

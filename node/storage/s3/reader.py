@@ -94,7 +94,7 @@ class BucketReader:
             raise
         if stop >= piece.stop and self._pieces and self._pieces[0] is piece:
             self._drop_first_piece()
-        is_whole_piece = (offset, piece.stop) == (piece.start, min(stop, piece.stop))
+        is_whole_piece = offset == piece.start and stop >= piece.stop
         return content if is_whole_piece else content[offset - piece.start : stop - piece.start]
 
     def _read_ahead(self) -> None:

@@ -72,9 +72,8 @@ class S3Store(NodeStore):
     ) -> None:
         super().__init__(directory, min_free_bytes, THREADS)
         self.committers = ThreadPoolExecutor(THREADS, thread_name_prefix="blob-commit")
-        self.multipart_uploads: dict[
-            Path, MultipartUpload
-        ] = {}  # By directory, for the uploads that this process has locked.
+        # By directory, for the uploads that this process has locked.
+        self.multipart_uploads: dict[Path, MultipartUpload] = {}
         self.s3 = s3
         self.lease = MaintenanceLease(s3, node_id)
         self._store_id = store_id
@@ -185,7 +184,8 @@ class S3Store(NodeStore):
         The deletion markers come first, so that later pushes store a new copy, and a crash at any point loses nothing.
         Release 0.10 ignores the markers, so the links are restored if a push has relied on them all the same.
         """
-        links = [link for blob_links in await self._run(self._links_of_each(digests)) for link in blob_links]
+        links_by_blob = await self._run(self._links_of_each(digests))
+        links = [link for blob_links in links_by_blob for link in blob_links]
         copies = {link.name: link.digest for link in links}
         if sizes:
             copies |= await self._run(objects.unlinked_copies(self.s3, sizes))
@@ -196,6 +196,7 @@ class S3Store(NodeStore):
         await asyncio.sleep(ERASE_DELAY_SECONDS)
         candidates = {*await still_unused()}
         links = [link for link in links if link.digest in candidates]
+
         unused: set[Digest] = set()
         try:
             await self._run(delete_objects(self.s3, [link.key for link in links]))
@@ -204,6 +205,7 @@ class S3Store(NodeStore):
         finally:
             await self._run(self._restore_links([link for link in links if link.digest not in unused]))
             self._record_changed(*digests)
+
         await self._run(objects.delete_data(self.s3, [name for name, digest in copies.items() if digest in unused]))
         return unused.intersection(copies.values())
 
@@ -245,11 +247,8 @@ class S3Store(NodeStore):
 
     async def write_gc_checkpoint(self, text: str) -> None:
         """Save this node's garbage collection checkpoint in the bucket."""
-        await self._run(
-            self.s3.call(
-                "put_object", Key=self._gc_checkpoint_key, Body=text.ljust(GC_CHECKPOINT_BYTES).encode("ascii")
-            )
-        )
+        content = text.ljust(GC_CHECKPOINT_BYTES).encode("ascii")
+        await self._run(self.s3.call("put_object", Key=self._gc_checkpoint_key, Body=content))
 
     async def presign_url(self, digest: Digest) -> str:
         """Return a presigned URL that allows reading the blob without credentials for a limited time.
@@ -258,7 +257,8 @@ class S3Store(NodeStore):
             BlobNotFound: the blob is not in the store.
             StoreFailed: the service failed.
         """
-        key = self.s3.settings.prefix + data_key((await self._cached_link(digest)).name)
+        link = await self._cached_link(digest)
+        key = self.s3.settings.prefix + data_key(link.name)
         return await self._run(self.s3.presign_url(key, PRESIGNED_URL_SECONDS))
 
     def contains(self, digest: Digest) -> bool:
@@ -294,6 +294,7 @@ class S3Store(NodeStore):
             except OSError:
                 source.unlink()
                 raise
+
         key = self.s3.settings.prefix + link_key(digest, name, size_bytes)
         self.s3.wait(self.s3.call("put_object", Key=key, Body=b""))
         self._record_changed(digest)
@@ -350,7 +351,9 @@ class S3Store(NodeStore):
         Returns None if there is no recent listing, or this process has changed the blob since.
         """
         listing = self._listing
-        return digest.hex in listing if listing and self._has_recent_listing and digest not in self._changed else None
+        if listing and self._has_recent_listing and digest not in self._changed:
+            return digest.hex in listing
+        return None
 
     def _record_changed(self, *digests: Digest) -> None:
         if self._active_listings or self._has_recent_listing:
@@ -397,12 +400,15 @@ class S3Store(NodeStore):
         links = await links_of(self.s3, digest)
         if not links or links[0].size_bytes != size_bytes:
             return False
+        newest = links[0]
+
         # The marker is checked first, because it is deleted after the data object.
-        if await objects.is_being_deleted(self.s3, links[0]) or not await objects.has_data(self.s3, links[0]):
+        if await objects.is_being_deleted(self.s3, newest) or not await objects.has_data(self.s3, newest):
             return False
-        if links[0].age_seconds < self.age_margin_seconds:
+        if newest.age_seconds < self.age_margin_seconds:
             return True
-        key = f"{link_key(digest, links[0].name, size_bytes)}-{entropy.token_bytes(4).hex()}"
+
+        key = f"{link_key(digest, newest.name, size_bytes)}-{entropy.token_bytes(4).hex()}"
         await objects.create_empty_objects(self.s3, [key])
         return True
 

@@ -24,7 +24,7 @@ repos:
         require_serial: true
       - id: tidy
         name: project rules
-        entry: .venv/bin/python -m pytest -q tests/test_tidy.py tests/test_layers.py
+        entry: .venv/bin/python -m pytest -q tests/test_tidy.py tests/test_readability.py tests/test_layers.py
         language: unsupported
         pass_filenames: false
         require_serial: true

@@ -7,24 +7,28 @@ Each check is a function that takes one source file and yields findings of the f
 from __future__ import annotations
 
 import ast
-import gc
 import json
 import re
 import subprocess
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from functools import cache, cached_property
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
 import pytest
 
 from node.supervisor.supervisor import MEMBER_MODULES, MODULES, S3_MODULES
-
-ROOT = Path(__file__).parent.parent
-PRODUCT = ("consensus", "replication", "node")
-
+from tests.support.project.sources import (
+    PRODUCT,
+    ROOT,
+    Check,
+    Source,
+    project_files,
+    python_files,
+    short_lived_syntax_trees,
+    text_files,
+)
 
 MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 60
@@ -48,9 +52,6 @@ DELAY_NAME = re.compile(r"backoff|delay|pause|interval|retry|wait|seconds", re.I
 LOG_LEVELS = {"debug", "info", "warning", "error", "critical", "exception"}
 EVENT_NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)+")
 PRIVATE_PATH = re.compile(r"(?<![\w.])/(home|root|Users|work)/[\w.]+")
-TEXT_SUFFIXES = {".py", ".toml", ".md", ".sh", ".yaml", ".yml", ".sql", ".txt", ".cfg", ".tf", ".c", ".go", ".svg", ""}
-HIDDEN_SOURCES = {".ci", ".gitignore", ".pre-commit-config.yaml"}  # Tools create all other hidden files.
-GENERATED_DIRECTORIES = {"__pycache__", "build", "dist"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,80 +87,10 @@ OPTIONAL_CALL = re.compile(
 BANNED = frozenset({"pickle", "marshal", "shelve", "eval", "exec", "os.system", "os.popen", "subprocess.getoutput"})
 
 
-@dataclass(frozen=True)
-class Source:
-    """One file, by its path relative to the repository root."""
-
-    name: str
-    text: str
-
-    @cached_property
-    def tree(self) -> ast.Module:
-        return ast.parse(self.text, self.name)
-
-    @cached_property
-    def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(self.tree))
-
-    @property
-    def package(self) -> str:
-        return PurePosixPath(self.name).parts[0]
-
-    def finding(self, node: ast.AST, problem: str) -> str:
-        return f"{self.name}:{getattr(node, 'lineno', 1)}: {problem}"
-
-    @cached_property
-    def imports(self) -> list[tuple[ast.stmt, str, str]]:
-        """Every import as (statement, dotted name of the imported object, local name)."""
-        found: list[tuple[ast.stmt, str, str]] = []
-        for node in self.nodes:
-            if isinstance(node, ast.Import):
-                found += [(node, alias.name, alias.asname or alias.name.partition(".")[0]) for alias in node.names]
-            elif isinstance(node, ast.ImportFrom):
-                module = "." * node.level + (node.module or "")
-                found += [(node, f"{module}.{alias.name}", alias.asname or alias.name) for alias in node.names]
-        return found
-
-    @cached_property
-    def uses(self) -> list[tuple[ast.AST, str]]:
-        """Every name and attribute that the file uses, as a dotted name with import aliases resolved."""
-        origins = {local: full if local != full.partition(".")[0] else local for _, full, local in self.imports}
-        reads = [(node, full) for node, full, _ in self.imports]
-        chains = [node for node in self.nodes if isinstance(node, ast.Attribute | ast.Name)]
-        return [*reads, *((node, _dotted(node, origins)) for node in chains)]
-
-
-def _dotted(node: ast.expr, origins: dict[str, str]) -> str:
-    if isinstance(node, ast.Attribute):
-        return f"{_dotted(node.value, origins)}.{node.attr}"
-    return origins.get(node.id, node.id) if isinstance(node, ast.Name) else "?"
-
-
-@cache
-def _project_files() -> list[Path]:
-    """List the project's own files, without walking virtual environments, caches or cluster data."""
-    tops = [top for top in ROOT.iterdir() if top.name in HIDDEN_SOURCES or not top.name.startswith(".")]
-    files = [file for top in tops if top.name not in GENERATED_DIRECTORIES for file in (top, *top.rglob("*"))]
-    return sorted(file for file in files if file.is_file() and "__pycache__" not in file.parts)
-
-
-@cache
-def _text_files() -> list[Source]:
-    files = [file for file in _project_files() if file.suffix in TEXT_SUFFIXES]
-    return [Source(file.relative_to(ROOT).as_posix(), file.read_text("utf-8", "replace")) for file in files]
-
-
-def _python_files() -> list[Source]:
-    return [source for source in _text_files() if source.name.endswith(".py")]
-
-
 @pytest.fixture(scope="module", autouse=True)
-def short_lived_syntax_trees() -> Iterator[None]:
-    """Keep millions of nodes from slowing down the garbage collector, here and in all later tests of this process."""
-    gc.disable()
-    yield
-    _text_files.cache_clear()
-    gc.enable()
+def syntax_trees() -> Iterator[None]:
+    with short_lived_syntax_trees():
+        yield
 
 
 def check_boundaries(source: Source) -> Iterator[str]:
@@ -292,7 +223,6 @@ def check_vocabulary(source: Source) -> Iterator[str]:
                 yield f"{source.name}:{number}: {word.lower()!r} is a retired word"
 
 
-Check = Callable[[Source], Iterator[str]]
 PYTHON_CHECKS = (
     check_boundaries,
     check_banned_calls,
@@ -308,20 +238,20 @@ TEXT_CHECKS = (check_leftovers, check_vocabulary)
 
 @pytest.mark.parametrize("check", [*PYTHON_CHECKS, *TEXT_CHECKS], ids=lambda check: check.__name__)
 def test_sources(check: Check) -> None:
-    sources = _text_files() if check in TEXT_CHECKS else _python_files()
+    sources = text_files() if check in TEXT_CHECKS else python_files()
     findings = [finding for source in sources for finding in check(source)]
     assert not findings, "\n" + "\n".join(findings)
 
 
 def test_no_package_has_too_many_modules() -> None:
-    paths = [PurePosixPath(source.name) for source in _python_files()]
+    paths = [PurePosixPath(source.name) for source in python_files()]
     counts = Counter(str(path.parent) for path in paths if path.name != "__init__.py")
     assert not {package: count for package, count in counts.items() if count > MAX_MODULES_PER_PACKAGE}
 
 
 def test_public_class_names_are_unique_in_the_product() -> None:
     files = defaultdict(list)
-    for source in _python_files():
+    for source in python_files():
         for node in source.tree.body if source.package in PRODUCT else ():
             if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
                 files[node.name].append(source.name)
@@ -330,7 +260,7 @@ def test_public_class_names_are_unique_in_the_product() -> None:
 
 def test_no_file_is_large() -> None:
     """A large file stays in the history of every clone forever."""
-    assert not [file.name for file in _project_files() if file.stat().st_size > 1_000_000]
+    assert not [file.name for file in project_files() if file.stat().st_size > 1_000_000]
 
 
 BAD_EXAMPLES = {

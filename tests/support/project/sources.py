@@ -1,0 +1,99 @@
+"""The project's own files, for the tests that check rules about the source code."""
+
+from __future__ import annotations
+
+import ast
+import gc
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache, cached_property
+from pathlib import Path, PurePosixPath
+
+ROOT = Path(__file__).parents[3]
+PRODUCT = ("consensus", "replication", "node")
+
+TEXT_SUFFIXES = {".py", ".toml", ".md", ".sh", ".yaml", ".yml", ".sql", ".txt", ".cfg", ".tf", ".c", ".go", ".svg", ""}
+HIDDEN_SOURCES = {".ci", ".gitignore", ".pre-commit-config.yaml"}  # Tools create all other hidden files.
+GENERATED_DIRECTORIES = {"__pycache__", "build", "dist"}
+
+
+@dataclass(frozen=True)
+class Source:
+    """One file, by its path relative to the repository root."""
+
+    name: str
+    text: str
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        return ast.parse(self.text, self.name)
+
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        return list(ast.walk(self.tree))
+
+    @property
+    def package(self) -> str:
+        return PurePosixPath(self.name).parts[0]
+
+    def finding(self, node: ast.AST, problem: str) -> str:
+        return f"{self.name}:{getattr(node, 'lineno', 1)}: {problem}"
+
+    @cached_property
+    def imports(self) -> list[tuple[ast.stmt, str, str]]:
+        """Every import as (statement, dotted name of the imported object, local name)."""
+        found: list[tuple[ast.stmt, str, str]] = []
+        for node in self.nodes:
+            if isinstance(node, ast.Import):
+                found += [(node, alias.name, alias.asname or alias.name.partition(".")[0]) for alias in node.names]
+            elif isinstance(node, ast.ImportFrom):
+                module = "." * node.level + (node.module or "")
+                found += [(node, f"{module}.{alias.name}", alias.asname or alias.name) for alias in node.names]
+        return found
+
+    @cached_property
+    def uses(self) -> list[tuple[ast.AST, str]]:
+        """Every name and attribute that the file uses, as a dotted name with import aliases resolved."""
+        origins = {local: full if local != full.partition(".")[0] else local for _, full, local in self.imports}
+        reads = [(node, full) for node, full, _ in self.imports]
+        chains = [node for node in self.nodes if isinstance(node, ast.Attribute | ast.Name)]
+        return [*reads, *((node, _dotted(node, origins)) for node in chains)]
+
+
+Check = Callable[[Source], Iterator[str]]
+
+
+def _dotted(node: ast.expr, origins: dict[str, str]) -> str:
+    if isinstance(node, ast.Attribute):
+        return f"{_dotted(node.value, origins)}.{node.attr}"
+    return origins.get(node.id, node.id) if isinstance(node, ast.Name) else "?"
+
+
+@cache
+def project_files() -> list[Path]:
+    """List the project's own files, without walking virtual environments, caches or cluster data."""
+    tops = [top for top in ROOT.iterdir() if top.name in HIDDEN_SOURCES or not top.name.startswith(".")]
+    files = [file for top in tops if top.name not in GENERATED_DIRECTORIES for file in (top, *top.rglob("*"))]
+    return sorted(file for file in files if file.is_file() and "__pycache__" not in file.parts)
+
+
+@cache
+def text_files() -> list[Source]:
+    files = [file for file in project_files() if file.suffix in TEXT_SUFFIXES]
+    return [Source(file.relative_to(ROOT).as_posix(), file.read_text("utf-8", "replace")) for file in files]
+
+
+def python_files() -> list[Source]:
+    return [source for source in text_files() if source.name.endswith(".py")]
+
+
+@contextmanager
+def short_lived_syntax_trees() -> Iterator[None]:
+    """Keep millions of nodes from slowing down the garbage collector, in the block and in all later tests."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        text_files.cache_clear()
+        gc.enable()

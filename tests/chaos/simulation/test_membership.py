@@ -1,12 +1,22 @@
 """Tests membership changes in the Raft simulator: the invariants hold, and disabling any guard violates one."""
 
 import os
+from dataclasses import replace
 from itertools import chain
+from unittest.mock import Mock
 
 import pytest
 
 from chaos.simulation.campaign import run, run_seeds
+from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS, disable_membership_guard
+from chaos.simulation.nemesis import Nemesis
+from chaos.simulation.observer import LogObserver
+from chaos.simulation.plan import draw
+from chaos.simulation.world import open_world
+from consensus.model.members import Member, Membership
+from consensus.raft.core import RaftTiming
+from consensus.raft.storage import FIRST_MEMBERSHIP, MEMBERSHIP, NO_OP
 from tests.support.seeds import SEED
 
 MAX_SEEDS = 150  # A disabled guard must be detected within this many seeds.
@@ -39,14 +49,43 @@ def test_invariants_hold_while_members_change(first_seed: int, seed_count: int, 
     assert sum(each.lost_quorums for each in outcomes) <= seed_count / 2
 
 
+@pytest.mark.fast
 def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
-    """In this seed, the simulator once delayed a heartbeat so long that the leader stepped down at the very end."""
-    assert run(1968).invariant is None
+    """A step just before a heartbeat is due postpones that heartbeat until the next step."""
+    timing = RaftTiming(0.1, 0.4, 0.8)
+    plan = draw(1, None, leases=False, membership=True)
+    plan = replace(plan, timing=timing, idle_intervals=(0.3,) * len(plan.names))
+    leader = Mock(is_leader=True)
+
+    with open_world(plan) as world:
+
+        def longest_silence() -> float:
+            return timing.heartbeat + max(world.machines["a"]._idle_seconds(leader) for _ in range(100))
+
+        world.start_machines()
+        assert longest_silence() > timing.check_quorum_timeout
+        Nemesis(world).start_recovery()
+        assert longest_silence() < timing.check_quorum_timeout
 
 
+@pytest.mark.fast
 def test_learner_that_caught_up_from_a_snapshot_may_be_promoted() -> None:
-    """In this seed, the only entry that a learner acknowledges before its promotion is covered by its snapshot."""
-    assert run(7703).invariant is None
+    """The learner has acknowledged no entry, but its snapshot covers the last change of the membership."""
+    voter = Member("a", "id-a", voter=True)
+    with_learner = Membership("cluster", 1, (voter, Member("b", "id-b")))
+    promoted = Membership("cluster", 2, (voter, Member("b", "id-b", voter=True)))
+    promotion = (MEMBERSHIP + promoted.encode(), 4, 1)
+
+    checker = RaftChecker("ab")
+    checker.members.on_start("b", "id-b")
+    checker.members.on_new_entry((FIRST_MEMBERSHIP + with_learner.encode(), 2, 0), prev_term=0)
+    checker.members.on_new_entry((NO_OP, 3, 1), prev_term=0)
+    checker.members.on_commit(3, 1)
+    with pytest.raises(InvariantViolation, match="new voters have caught up"):
+        checker.members.on_new_entry(promotion, prev_term=1)
+
+    LogObserver("b", Mock(checker=checker)).after_snapshot_install(3)
+    checker.members.on_new_entry(promotion, prev_term=1)
 
 
 @pytest.mark.fast

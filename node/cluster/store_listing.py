@@ -93,7 +93,11 @@ class _Contents(NamedTuple):
 
 
 class StoreListing:
-    """The listing of one store, which the jobs of a process share. Use it from one event loop."""
+    """The listing of one store, which the jobs of a process share. Use it from one event loop.
+
+    Attributes:
+        checked_ms: The Unix time up to which the listing shows the changes to the store, or 0 before the first one.
+    """
 
     def __init__(self, blobs: NodeStore) -> None:
         self._blobs = blobs
@@ -102,6 +106,7 @@ class StoreListing:
         self._expires_at = float("-inf")  # The monotonic time from which the whole store must be listed again.
         self._cursor: BlobCursor | None = None
         self._versions: list[int | None] = [None] * SHARDS
+        self.checked_ms = 0
 
     async def shards(self, read: BackgroundReader) -> list[Shard]:
         """Bring the listing up to date, and return all of its shards.
@@ -113,8 +118,8 @@ class StoreListing:
         async with self._lock:
             if isinstance(self._blobs, FilesystemStore):
                 await self._list_changed_directories(self._blobs, read)
-            elif clock.monotonic() >= self._expires_at:
-                await self._list_bucket(read)
+            else:
+                await self._list_bucket_if_due(read)
             return list(self._shards.values())
 
     async def _list_changed_directories(self, disk: FilesystemStore, read: BackgroundReader) -> None:
@@ -122,6 +127,7 @@ class StoreListing:
             self._cursor = None
             self._expires_at = clock.monotonic() + FULL_LISTING_SECONDS
 
+        started_ms = clock.wall_ms()
         # Both positions are read first, so that the next call sees every change that happens during this one.
         versions = await threads.run(disk.readers, lambda: [disk.shard_version(shard) for shard in range(SHARDS)])
         cursor, changed_in_state = await read(self._state_changes)
@@ -135,18 +141,29 @@ class StoreListing:
         await self._compare_all(read, (_list_directory(disk, shard) for shard in outdated))
         self._versions = versions
         self._cursor = cursor
+        self.checked_ms = started_ms
         if new_problems := self._problems() - old_problems:
             log.warning("directory_unreadable", extra={"reason": min(new_problems)})
 
-    async def _list_bucket(self, read: BackgroundReader) -> None:
+    async def _list_bucket_if_due(self, read: BackgroundReader) -> None:
+        cursor = await read(BlobCursor.at)
+        is_state_replaced = self._cursor is None or cursor.generation != self._cursor.generation
+        if not is_state_replaced and clock.monotonic() < self._expires_at:
+            return
+
+        started_ms = clock.wall_ms()
         stored = defaultdict[bytes, set[bytes]](set)
         async for digest in self._blobs.digests():
             packed = digest.packed
             stored[packed[:PREFIX_BYTES]].add(packed)
         await self._compare_all(read, (_Contents(prefix, stored[prefix]) for prefix in SHARD_PREFIXES))
 
-        blob_count = sum(map(len, stored.values()))
+        # Unknown blobs do not count. They may only mean that this member was still replaying the log.
+        unknown_count = sum(len(shard.unknown) for shard in self._shards.values())
+        blob_count = sum(map(len, stored.values())) - unknown_count
         self._expires_at = clock.monotonic() + min(FULL_LISTING_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
+        self._cursor = cursor
+        self.checked_ms = started_ms
 
     def _problems(self) -> set[str]:
         return {shard.problem for shard in self._shards.values() if shard.problem}

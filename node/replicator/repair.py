@@ -82,6 +82,7 @@ class Repairer:
         """
         started_at = clock.monotonic()
         shards = await self._listing.shards(read)
+        compared_ms = self._listing.checked_ms
         working_seconds = clock.monotonic() - started_at
 
         missing = 0
@@ -110,7 +111,7 @@ class Repairer:
         if lost and lost != self.report.lost:
             log.error("blobs_lost", extra={"blobs": lost, "digests": lost_digests})
         self.report = RepairReport(
-            compared_ms=clock.wall_ms(),
+            compared_ms=compared_ms,
             missing=missing,
             unknown=sum(len(shard.unknown) for shard in shards),
             repaired=self._repaired,

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
+from unittest.mock import Mock
 
 import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.cluster import store_listing
 from node.cluster.store_listing import StoreListing
+from node.metadata.consistency import StandaloneConsistency
 from node.replicator import repair
 from node.replicator.repair import Repairer
+from node.storage.base import NodeStore
 from node.storage.filesystem import FilesystemStore
 from replication.peers.inventory import EmptyCacheIndex
-from tests.support.consensus.state_node import STORES, StateNode, record
+from tests.support.consensus.state_node import STORES, StateNode, record, snapshot_of
 from tests.support.consensus.strategies import BLOBS
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
@@ -102,3 +107,57 @@ async def test_unreadable_directory_does_not_prevent_report(us: RegionNode, capl
     assert "directory_unreadable" in caplog.text
     assert us.repairer.report.missing == len(LOST)
     assert us.repairer.report.compared_ms
+
+
+def repairer_of_bucket(us: RegionNode, monkeypatch: pytest.MonkeyPatch, stored: list[Digest]) -> Repairer:
+    """Return the repairer of a bucket with these blobs, whose listing is reused as long as that of a large one."""
+
+    async def digests() -> AsyncIterator[Digest]:
+        for digest in stored:
+            yield digest
+
+    monkeypatch.setattr(store_listing, "BUCKET_SECONDS_PER_BLOB", store_listing.FULL_LISTING_SECONDS)
+    bucket = Mock(
+        NodeStore, store_id=LOCAL, readers=us.store.readers, digests=digests, contains_now=stored.__contains__
+    )
+    return Repairer("us", bucket, StoreListing(bucket), EmptyCacheIndex())
+
+
+async def test_report_has_the_time_of_a_reused_listing(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    repairer = repairer_of_bucket(us, monkeypatch, LOST)
+    await repairer._scan(Mock(), us.read)
+    listed_ms = repairer.report.compared_ms
+    assert listed_ms
+
+    monkeypatch.setattr(clock, "wall_ms", lambda: listed_ms + 3_600_000)
+    await repairer._scan(Mock(), us.read)
+    assert repairer.report.compared_ms == listed_ms
+
+
+async def test_bucket_is_compared_again_after_a_snapshot(
+    us: RegionNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repairer = repairer_of_bucket(us, monkeypatch, LOST[1:])
+    with closing(StateNode(tmp_path / "lagging")) as lagging:
+        read = StandaloneConsistency(lagging.views).read
+        lagging.apply(record(STORES[0]))
+        await repairer._scan(Mock(), read)
+        assert (repairer.report.missing, repairer.report.unknown) == (0, 0)
+
+        lagging.state.install(snapshot_of(us.node.state, tmp_path / "snapshot"))
+        await repairer._scan(Mock(), read)
+        assert (repairer.report.missing, repairer.report.unknown) == (1, 0)
+
+
+async def test_comparison_of_a_bucket_with_an_empty_state_is_not_reused(
+    us: RegionNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repairer = repairer_of_bucket(us, monkeypatch, LOST[1:])
+    with closing(StateNode(tmp_path / "rejoined")) as rejoined:
+        read = StandaloneConsistency(rejoined.views).read
+        await repairer._scan(Mock(), read)
+        assert (repairer.report.missing, repairer.report.unknown) == (0, 3)
+
+        rejoined.apply(record(LOCAL))
+        await repairer._scan(Mock(), read)
+        assert (repairer.report.missing, repairer.report.unknown) == (1, 0)

@@ -132,7 +132,7 @@ class GarbageCollector:
             return
 
         protected_ms = await protection.protected_before_ms(self._blobs, self._context.config.data)
-        remove = partial(self._remove, before=before, protected_ms=protected_ms)
+        remove = partial(self._remove, keep_seconds=keep_seconds, before=before, protected_ms=protected_ms)
         removed = await sweep(self._orphans(), remove)
         removed += await sweep(self._unlinked_files(), remove)
         if removed:
@@ -161,11 +161,16 @@ class GarbageCollector:
             for digest in found:
                 yield digest
 
-    async def _remove(self, digests: list[Digest], *, before: float, protected_ms: int) -> int:
+    async def _remove(self, digests: list[Digest], *, keep_seconds: float, before: float, protected_ms: int) -> int:
         """Delete those of `digests` that the log has removed from all repositories, and return their number.
 
         Only blobs that were stored between the Unix times `protected_ms` and `before` (in seconds) are deleted.
+        Nothing is deleted if the grace period is no longer `keep_seconds`, so that an operator can stop a long round.
         """
+        settings = await self._read(partial(current_settings, self._context.config))
+        if settings.gc_grace_seconds != keep_seconds:
+            return 0
+
         started = clock.monotonic()
         unreferenced, _ = await self._read(partial(unlinked_and_unknown_blobs, digests=digests))
         old = await threads.run(self._blobs.readers, partial(self._blobs.older_than, unreferenced, before))

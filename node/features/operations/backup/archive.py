@@ -24,7 +24,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from consensus.errors import DECODE_ERRORS
+from consensus.errors import DECODE_ERRORS, VersionUnsupported
 from consensus.model.names import Digest
 from consensus.system import entropy
 from node.features.operations.backup import state
@@ -34,6 +34,7 @@ from node.features.operations.backup.streams import (
     BackupError,
     Chunks,
     DamagedContent,
+    UnsupportedBackup,
     regroup,
     stream_of,
     verified,
@@ -173,7 +174,11 @@ class BackupArchive:
 
     @asynccontextmanager
     async def fetch_state(self, manifest: BackupManifest, parent: Path | None = None) -> AsyncIterator[Path]:
-        """Yield a verified temporary copy of a backup's state. Raises DamagedContent, with the name of the file."""
+        """Yield a verified temporary copy of a backup's state.
+
+        Raises:
+            DamagedContent, UnsupportedBackup: the state is unusable. The message starts with the name of its file.
+        """
         with tempfile.TemporaryDirectory(prefix="meridian-backup-", dir=parent) as directory:
             name = STATES + manifest.id
             path = Path(directory, "state")
@@ -183,10 +188,12 @@ class BackupArchive:
                 await asyncio.to_thread(state.validate, path, manifest.index)
             except DamagedContent as error:
                 raise DamagedContent(f"{name}: {error}") from error
+            except VersionUnsupported as error:
+                raise UnsupportedBackup(f"{name}: {error}") from error
             yield path
 
     async def blobs_of_unlisted(self, backup_id: str) -> set[Digest]:
-        """Return the blobs of a state that has no manifest. Raises DamagedContent, with the name of the file."""
+        """Return the blobs of a state that has no manifest. Raises the errors of `fetch_state`."""
         with tempfile.TemporaryDirectory(prefix="meridian-backup-") as directory:
             path = Path(directory, "state")
             try:
@@ -194,6 +201,8 @@ class BackupArchive:
                 await asyncio.to_thread(state.validate, path, None)
             except DamagedContent as error:
                 raise DamagedContent(f"{STATES}{backup_id}: {error}") from error
+            except VersionUnsupported as error:
+                raise UnsupportedBackup(f"{STATES}{backup_id}: {error}") from error
             return set(await asyncio.to_thread(state.stored_blob_sizes, path))
 
     @asynccontextmanager

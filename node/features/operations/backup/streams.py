@@ -28,6 +28,10 @@ class DamagedContent(BackupError):
     """A file or blob is missing, cannot be read, or does not have the expected content."""
 
 
+class UnsupportedBackup(BackupError):
+    """A backup has a cluster version that needs another release. It is not damaged, so it must be kept."""
+
+
 async def stream_of(content: bytes) -> Chunks:
     """Yield `content` as one chunk."""
     yield content

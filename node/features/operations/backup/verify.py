@@ -11,12 +11,19 @@ import msgspec
 from consensus.model.names import Digest
 from node.features.operations.backup import state
 from node.features.operations.backup.archive import BackupArchive, damage_marker
-from node.features.operations.backup.streams import Chunks, DamagedContent, ShowProgress, for_each_blob, stream_of
+from node.features.operations.backup.streams import (
+    Chunks,
+    DamagedContent,
+    ShowProgress,
+    UnsupportedBackup,
+    for_each_blob,
+    stream_of,
+)
 from replication.stores import StoreError
 
 
 class DamagedFile(msgspec.Struct):
-    """A damaged or missing file, with the backups and images that need it.
+    """A damaged, missing or unsupported file, with the backups and images that need it.
 
     `marked` is whether the file holds a blob and the next backup will replace it, if the registry still has the blob.
     """
@@ -49,7 +56,7 @@ async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowP
 
                 failed = [digest for digest in sizes if results[digest]]
                 images = await asyncio.to_thread(state.images_of, path, failed)
-        except DamagedContent as error:
+        except (DamagedContent, UnsupportedBackup) as error:
             name, _, reason = str(error).partition(": ")
             damaged[name] = DamagedFile(name, reason, [backup_id])
             continue

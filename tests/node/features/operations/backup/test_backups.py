@@ -40,7 +40,7 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.loaded import KIND_CATALOG
-from node.features.operations.backup.archive import BackupArchive, open_archive
+from node.features.operations.backup.archive import STATES, BackupArchive, open_archive
 from node.features.operations.backup.cli import backup
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import prune_backups
@@ -395,3 +395,27 @@ async def test_node_that_refuses_its_store_is_not_backed_up(tmp_path: Path) -> N
     with pytest.raises(BackupError, match="another cluster"):
         async with open_source(_config(tmp_path)):
             pass
+
+
+async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(registry: Registry) -> None:
+    old = (await registry.create(schedule="daily")).manifest
+    name = STATES + old.id
+    path = registry.root / "backup" / name
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("UPDATE meta SET cluster_version = 9")
+    content = path.read_bytes()
+    old = msgspec.structs.replace(old, state_digest=hashlib.sha256(content).hexdigest())
+    await registry.archive.write_manifest(old)
+
+    refusal = f"{name}: .* with Meridian 0.10 first"
+    with pytest.raises(BackupError, match=refusal):
+        await registry.restore()
+
+    blob = registry.push("v1")
+    await registry.create(schedule="daily")
+    with pytest.raises(BackupError, match=refusal):
+        await prune_backups(registry.archive, "cluster", "daily", 1)
+
+    registry.file_of(blob).unlink()
+    assert [damaged.file for damaged in await registry.verify()] == [registry.archive.object_name(blob), name]
+    assert path.read_bytes() == content

@@ -334,8 +334,8 @@ class GcConfig(Section, frozen=True):
         Meta(ge=0, le=10 * 365 * 86400),
         Meta(
             description="The initial value of gc_grace_seconds in the ClusterSettings resource. It is read only once, "
-            "when the cluster is created or upgraded from release 0.10. The longest time of any member is taken, and "
-            "0, which disables garbage collection, counts as the longest."
+            "when a new cluster or standalone node first starts, or is upgraded from release 0.10. The longest time of "
+            "any member is taken, and 0, which disables garbage collection, counts as the longest."
         ),
     ] = 86400.0
 
@@ -466,7 +466,8 @@ class ClusterConfig(Section, frozen=True):
         Meta(ge=1, le=32),
         Meta(
             description="The initial value of default_copies in the ClusterSettings resource. It is read only once, "
-            "when the cluster is created or upgraded from release 0.10. The highest value of any member is taken."
+            "when a new cluster or standalone node first starts, or is upgraded from release 0.10. The highest value "
+            "of any member is taken."
         ),
     ] = 2
     ca: Annotated[str, Meta(description="The path of a PEM file with the certificate of the cluster's CA.")] = ""

@@ -214,6 +214,13 @@ class RaftBase(SyncObjAdapter):
         for node, responded_at in list(self.last_response_at.items()):
             self.last_response_at[node] = min(timestamp, responded_at + seconds)
 
+    def next_deadline(self) -> float:
+        """Return the time at which the earliest timer expires. Each role adds its own timers.
+
+        The time may have passed: the election timer stays expired until an election starts or a leader is in contact.
+        """
+        return float("inf") if self.is_leader else self.election_deadline
+
     def tick(self) -> None:
         """Run pysyncobj's tick, which starts an election when one is due.
 

@@ -92,6 +92,11 @@ class Discovery(RaftBase):
         if up:
             self._send_hello(peer)
 
+    def next_deadline(self) -> float:
+        """Add the time of the next hello."""
+        deadline = super().next_deadline()
+        return deadline if self.has_fixed_voters else min(deadline, self._next_hello_at)
+
     def send_hellos(self) -> None:
         """Send a hello on every link if one is due."""
         if now() < self._next_hello_at or self.has_fixed_voters:

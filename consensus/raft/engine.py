@@ -27,7 +27,7 @@ from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftCore, RaftTiming
 from consensus.raft.identity import Fingerprint, Position, RaftIdentity
 from consensus.raft.inbox import RaftInbox
-from consensus.raft.node import RaftNode
+from consensus.raft.node import POLL_SECONDS, RaftNode
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining
 from consensus.raft.storage import RaftStorage, to_entry
@@ -37,12 +37,12 @@ from consensus.transport.port import Transport
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 MAX_TRANSITIONS = 32
 
-_STEP_SECONDS = 0.02  # The longest idle wait between two steps.
+_MAX_SLEEP_SECONDS = 0.25  # A pause of the machine goes unnoticed for as long as the Raft thread planned to sleep.
 _MOVE_LEADER_RETRY_SECONDS = 0.1  # The interval between repeated requests for a leadership transfer.
 _TIMING_UPDATE_SECONDS = 1.0
 _BATCH_WINDOW_DIVISOR = 20  # The batching window is the round-trip time to the nearest member, divided by this.
 _MAX_BATCH_WINDOW_SECONDS = 0.004
-# A longer gap between steps means that the machine was paused, or that this member was starved of disk or CPU.
+# A longer unplanned gap between steps means that the machine was paused, or that this member lacked disk or CPU time.
 _PAUSE_THRESHOLD_SECONDS = 0.5
 _SNAPSHOT_CHECK_SECONDS = 1.0  # The interval between checks of whether this member needs a snapshot.
 _FINGERPRINT_SECONDS = 0.25  # The pause after each renewal of the fingerprint, which happens when the log grows.
@@ -263,7 +263,7 @@ class RaftLog:
             ):
                 if not (self._node.core.other_voters and self._quorum and self.status.is_leader):
                     return False
-                await asyncio.sleep(_STEP_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
         except LogUnavailable:
             return False
         return True
@@ -416,15 +416,17 @@ class RaftLog:
         self._shut_down(failure)
 
     def _step(self) -> None:
-        self._wait_for_work()
+        slept_seconds = self._wait_for_work()
         inbox_drained_at = now()
         previous_step_at = self._last_step_at
         self._last_step_at = clock.monotonic()
-        elapsed = self._last_step_at - previous_step_at
-        if elapsed > _PAUSE_THRESHOLD_SECONDS:
-            self._node.core.on_pause(elapsed)
+        gap_seconds = self._last_step_at - previous_step_at - slept_seconds
+        if gap_seconds > _PAUSE_THRESHOLD_SECONDS:
+            self._node.core.on_pause(gap_seconds)
 
-        if not self._node.has_work:  # While the node has a backlog, leave messages in the bounded inbox.
+        if self._node.has_work:
+            self._wake.set()  # While the node has a backlog, messages stay in the bounded inbox for a later step.
+        else:
             for peer, message in self._inbox.take():
                 self._node.receive(peer, message)
         for operation in self._take_operations():
@@ -436,17 +438,21 @@ class RaftLog:
         self._publish_transitions()
         self._publish_leadership()
 
-    def _wait_for_work(self) -> None:
-        """Wait until there is work to do or the next step is due.
+    def _wait_for_work(self) -> float:
+        """Wait until there is input or the next step is due. Return the seconds slept, up to the planned duration.
 
         While entries are uncommitted, events that arrive within a small fraction of a round trip are batched into one
         step. They then share one sync and one message to each member. An isolated event is not delayed.
         """
-        if not self._node.has_work and self._wake.wait(_STEP_SECONDS):
+        started_at = now()
+        due_in_seconds = max(0.0, self._node.next_step_at() - started_at)
+        planned_seconds = min(due_in_seconds, _MAX_SLEEP_SECONDS)
+        if not self._node.has_work and self._wake.wait(planned_seconds):
             if self._node.has_uncommitted_entries:
                 self._closing.wait(max(0.0, self._batch_window_end - clock.monotonic()))
             self._batch_window_end = clock.monotonic() + self._batch_window_seconds
         self._wake.clear()
+        return min(planned_seconds, now() - started_at)
 
     def _take_operations(self) -> list[Callable[[], None]]:
         with self._operations_lock:

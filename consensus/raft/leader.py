@@ -138,6 +138,16 @@ class Leader(RaftBase):
         for node in self._followers():
             self._replicate(node, quiet=True)
 
+    def next_deadline(self) -> float:
+        """Add the next heartbeat, and the times at which silent peers stop counting towards the quorum."""
+        if not self.is_leader:
+            return super().next_deadline()
+
+        timeout = self._timing.check_quorum_timeout
+        cutoff = self.inbox_drained_at - timeout
+        expiries = [time + timeout for time in self.last_response_at.values() if time > cutoff]
+        return min(super().next_deadline(), self.next_heartbeat_at, *expiries)
+
     def tick(self) -> None:
         """Advance the commit index, check the quorum and send heartbeats.
 

@@ -63,6 +63,11 @@ class MembershipChanges(Leader, Discovery):
         """Whether this member is a leader that has committed both an entry in its term and the previous change."""
         return self.accepts_proposals and self.has_committed_in_term and self.storage.membership_index <= self.commit
 
+    @property
+    def has_joining_nodes(self) -> bool:
+        """Whether a node is waiting to be added or promoted, so that `reconcile` may have something to do."""
+        return self.is_empty or bool(self._empty_nodes()) or any(member.promote for member in self.peers.values())
+
     def change_membership(self, new: Membership) -> tuple[int, int]:
         """Append the next version of the membership, and return the (index, term) of its entry.
 

@@ -26,6 +26,7 @@ from consensus.raft.storage import REGULAR
 from consensus.transport.port import Message
 
 REQUEST_TIMEOUT_SECONDS = 5.0
+POLL_SECONDS = 0.02  # The longest time between two steps during an election, a commit or a join.
 MAX_INBOX = 10_000
 MAX_PENDING = 65_536
 
@@ -96,6 +97,26 @@ class RaftNode:
     def has_uncommitted_entries(self) -> bool:
         """Whether the log has entries that are not yet known to be committed."""
         return self.core.storage.last_index > self.core.commit
+
+    def next_step_at(self) -> float:
+        """Return the time at which the next step is due if no message or request arrives, on the clock of `now`.
+
+        An idle member waits for its earliest timer. Otherwise it runs a step at least every POLL_SECONDS, so the
+        retries and delays of elections and membership changes need no timers of their own.
+        """
+        core = self.core
+        last_step_at = core.inbox_drained_at
+        if self.has_work or last_step_at == math.inf:
+            return now()
+
+        read_deadline = self._reads[0].deadline if self._reads else math.inf
+        deadline = min(core.next_deadline(), self._next_deadline, read_deadline)
+        poll_at = now() + POLL_SECONDS
+        if deadline <= last_step_at:  # The last step could not reset this timer, so an immediate one would not either.
+            return poll_at
+        if self.has_uncommitted_entries or core.has_joining_nodes:
+            return min(deadline, poll_at)
+        return deadline
 
     def propose(self, payload: bytes | Membership, done: ResultCallback) -> None:
         """Propose a command or a membership change.

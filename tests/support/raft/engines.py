@@ -33,6 +33,7 @@ def open_member(
 def start_election(log: RaftLog) -> None:
     """Expire the member's election timer, so that the test does not have to wait for it."""
     log._node.core.election_deadline = 0
+    log._wake.set()
 
 
 async def until_usable(log: Log) -> None:

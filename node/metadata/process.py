@@ -172,15 +172,22 @@ async def _report_alarm(spec: ProcessSpec, alarm: Alarm, stopping: asyncio.Event
 
 async def _watch_member(config: Config, member: engines.MemberComponents | None, stopping: asyncio.Event) -> None:
     """Wait for `stopping`. Until then, pick up a member's new certificates, and raise MemberHalted on an alarm."""
-    credentials = engines.watch_credentials(config, member.transport.credentials) if member else None
+    if member is None:
+        await stopping.wait()
+        return
+
+    credentials = engines.watch_credentials(config, member.transport.credentials)
+
+    def check_files() -> None:
+        if alarm := read_alarm(config.data):
+            raise MemberHalted(alarm.kind, alarm.reason)
+        member.transport.credentials = credentials()
+
     while not stopping.is_set():
         with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_SECONDS if member else None):
+            async with asyncio.timeout(WATCH_SECONDS):
                 await stopping.wait()
-        if member and credentials:
-            if alarm := await asyncio.to_thread(read_alarm, config.data):
-                raise MemberHalted(alarm.kind, alarm.reason)
-            member.transport.credentials = await asyncio.to_thread(credentials)
+        await asyncio.to_thread(check_files)
 
 
 async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | None, stopping: asyncio.Event) -> None:

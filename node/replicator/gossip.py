@@ -252,7 +252,9 @@ class InventoryIndex:
 
         page = InventoryPage.decode(response.body)
         await self._check_store_owner(member, StoreId(page.store_id), peers.directory)
-        await self._run(partial(self._inventory.apply_page, member, page))
+        has_changes = page.added or page.removed or cursor.advance(page) != cursor
+        if has_changes:
+            await self._run(partial(self._inventory.apply_page, member, page))
         return page.more
 
     async def _check_store_owner(self, member: str, store: StoreId, directory: PeerDirectory) -> None:

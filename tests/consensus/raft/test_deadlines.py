@@ -35,14 +35,14 @@ def cluster(
     def observe(node: RaftNode) -> dict[str, object]:
         core = node.core
         return {
-            "sent": len(cluster.in_flight),
+            "sent": len(simulated.in_flight),
             "leadership": (core.role, core.term, core.followed_leader, core.leader_proof),
             "log": (core.commit, core.storage.last_index),
             "requests": (node._pending_count, len(node._reads), len(node._forwarded_reads)),
         }
 
     def checked_step(node: RaftNode) -> None:
-        is_due = node.has_work or cluster.now >= due_at.get(node, 0.0)
+        is_due = node.has_work or simulated.now >= due_at.get(node, 0.0)
         steps["due" if is_due else "early"] += 1
         before = observe(node)
         step(node)
@@ -50,10 +50,10 @@ def cluster(
         due_at[node] = node.next_step_at()
 
     monkeypatch.setattr(RaftNode, "step", checked_step)
-    with simulated_cluster(tmp_path, seed=request.param, bootstrap="a") as cluster:
-        assert cluster.wait_for_roles() is cluster.members["a"]
-        cluster.run(2 + cluster.rng.random())
-        yield cluster
+    with simulated_cluster(tmp_path, seed=request.param, bootstrap="a") as simulated:
+        assert simulated.wait_for_roles() is simulated.members["a"]
+        simulated.run(2 + simulated.rng.random())
+        yield simulated
 
 
 def test_idle_members_sleep_between_heartbeats(cluster: SimulatedCluster, steps: Counter[str]) -> None:

@@ -104,9 +104,14 @@ def last_with_prefix(prefix: bytes) -> bytes:
     return prefix + b"\xff" * 64
 
 
-def changed_prefixes(txn: ReadTxn, after: int, length: int) -> set[bytes]:
-    """Return the first `length` bytes of the packed digests of the blobs that changed after the log index `after`."""
-    rows = txn.query("SELECT DISTINCT substr(digest, 1, ?) FROM blobs WHERE mod_index > ?", length, after)
+def changed_prefixes(txn: ReadTxn, after: int, length: int, limit: int) -> set[bytes] | None:
+    """Return the first `length` bytes of the packed digests of the blobs that changed after the log index `after`.
+
+    The result is None if more than `limit` blobs have changed.
+    """
+    rows = txn.query("SELECT substr(digest, 1, ?) FROM blobs WHERE mod_index > ? LIMIT ?", length, after, limit + 1)
+    if len(rows) > limit:
+        return None
     return {prefix for (prefix,) in rows}
 
 

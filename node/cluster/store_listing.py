@@ -29,6 +29,8 @@ from replication.stores import StoreFailed
 
 FULL_LISTING_SECONDS = 6 * 3600.0  # Even an unchanged store is listed this often, because damage changes no timestamp.
 BUCKET_SECONDS_PER_BLOB = 0.05  # A bucket shows no changes, so its listing is reused for longer the larger it is.
+MAX_BUCKET_SECONDS = 20 * 60.0  # This limits the time for which a blob that a bucket has lost counts as a copy.
+MAX_CHANGED_BLOBS = 10_000  # More changes affect nearly every shard, so they are not read one by one.
 BLOBS_PER_READ = 2000  # Shards are compared together until they have this many blobs.
 
 PREFIX_BYTES = len(SHARD_PREFIXES[0])
@@ -161,7 +163,7 @@ class StoreListing:
         # Unknown blobs do not count. They may only mean that this member was still replaying the log.
         unknown_count = sum(len(shard.unknown) for shard in self._shards.values())
         blob_count = sum(map(len, stored.values())) - unknown_count
-        self._expires_at = clock.monotonic() + min(FULL_LISTING_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
+        self._expires_at = clock.monotonic() + min(MAX_BUCKET_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
         self._cursor = cursor
         self.checked_ms = started_ms
 
@@ -171,7 +173,9 @@ class StoreListing:
     def _state_changes(self, txn: ReadTxn) -> tuple[BlobCursor, set[bytes]]:
         """Return the current position, and the prefixes of the shards that may have changed since the last one."""
         if self._cursor and self._cursor.can_resume(txn):
-            return BlobCursor.at(txn), changed_prefixes(txn, self._cursor.applied, PREFIX_BYTES)
+            changed = changed_prefixes(txn, self._cursor.applied, PREFIX_BYTES, MAX_CHANGED_BLOBS)
+            if changed is not None:
+                return BlobCursor.at(txn), changed
         return BlobCursor.at(txn), set(SHARD_PREFIXES)
 
     async def _compare_all(self, read: BackgroundReader, remaining: Iterator[_Contents]) -> None:

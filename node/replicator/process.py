@@ -112,8 +112,8 @@ async def run_replicator(
         upload_prefetcher = UploadPrefetcher(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
         stack.push_async_callback(upload_prefetcher.close)
         planning = placement.run(fetcher.start_background, watch)
-        upkeep = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
-        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), planning, upkeep):
+        repairs = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
+        for work in (peers.keep_warm(), _maintenance_loop(fetcher, downloads, upload_prefetcher), planning, repairs):
             await stack.enter_async_context(background(work, on_failure))
         server = serve_replicator(
             fetcher,

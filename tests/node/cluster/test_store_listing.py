@@ -30,8 +30,11 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Filesyste
         yield opened
 
 
-@pytest.mark.parametrize("seed", range(2))
-async def test_random_histories(tmp_path: Path, store: FilesystemStore, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "max_changed_blobs"), [(0, 10_000), (1, 10_000), (2, 1)])
+async def test_random_histories(
+    tmp_path: Path, store: FilesystemStore, monkeypatch: pytest.MonkeyPatch, seed: int, max_changed_blobs: int
+) -> None:
+    monkeypatch.setattr(store_listing, "MAX_CHANGED_BLOBS", max_changed_blobs)
     random = Random(seed)
     listing = StoreListing(store)
     digests = [typed_digest(content) for content in CONTENTS]

@@ -134,6 +134,20 @@ async def test_report_has_the_time_of_a_reused_listing(us: RegionNode, monkeypat
     assert repairer.report.compared_ms == listed_ms
 
 
+async def test_largest_bucket_is_listed_again_after_twenty_minutes(
+    us: RegionNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repairer = repairer_of_bucket(us, monkeypatch, LOST)
+    await repairer._scan(Mock(), us.read)
+
+    later = clock.monotonic() + 20 * 60
+    later_ms = clock.wall_ms() + 20 * 60_000
+    monkeypatch.setattr(clock, "monotonic", lambda: later)
+    monkeypatch.setattr(clock, "wall_ms", lambda: later_ms)
+    await repairer._scan(Mock(), us.read)
+    assert repairer.report.compared_ms == later_ms
+
+
 async def test_bucket_is_compared_again_after_a_snapshot(
     us: RegionNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -261,7 +261,8 @@ def test_restoring_an_older_log_does_not_delete_newer_blobs(node: NodeProcess) -
 def test_gc_status_reports_unreferenced_blobs(tmp_path: Path) -> None:
     with running_node(tmp_path) as node, node.client() as client:
         push_image(client, "kept")
-        assert meridian("cluster", "gc", "status", cwd=node.directory).stdout.endswith("unreferenced blobs: 0, 0 B\n")
+        output = meridian("cluster", "gc", "status", cwd=node.directory).stdout
+        assert "unreferenced blobs: 0, 0 B\ngrace period: 24.0 h;" in output
         push_blob(client, b"unreferenced")
         status = json.loads(meridian("cluster", "gc", "status", "--json", cwd=node.directory).stdout)
         assert status["repositories"] == [{"repository": "team/app", "blobs": 1, "size_bytes": 12}]

@@ -165,12 +165,24 @@ def load_with_origins(path: Path | None, environ: Mapping[str, str], *, is_check
     return ConfigWithOrigins(config, all_origins)
 
 
+def _quoting_hint(text: str) -> str:
+    """Return advice if the TOML text has a duration or a size without quotes, and otherwise an empty string."""
+    match = re.search(r"(?m)^ *(\w*(?:seconds?|_ms|bytes)) *= *([0-9.]+ ?[smhdwBkKMGTP][\w./]*)", text)
+    if match is None:
+        return ""
+    key, value = match.groups()
+    return f'. A value with a unit needs quotes: {key} = "{value}"'
+
+
 def _read_file(path: Path) -> tuple[Values, dict[str, str]]:
     try:
-        document = tomllib.loads(path.read_text("utf-8"))
+        text = path.read_text("utf-8")
+        document = tomllib.loads(text)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{path}: not valid TOML: {error}{_quoting_hint(text)}") from error
+    except UnicodeDecodeError as error:
         raise ConfigError(f"{path}: not valid TOML: {error}") from error
 
     values: Values = {}

@@ -97,6 +97,7 @@ def test_unrelated_environment_variables_are_ignored() -> None:
     ("text", "message"),
     [
         ("[node", "not valid TOML"),
+        ("[storage]\ncache_max_bytes = 10GB", 'needs quotes: cache_max_bytes = "10GB"'),
         ('region = "eu"', "[region]: unknown section; valid sections are node, listen"),
         ("[nodes]", "[nodes]: unknown section"),
         ('[etcd]\nendpoints = ["etcd:2379"]', "[etcd] endpoints: expected"),

@@ -34,8 +34,9 @@ async def review_settings(review: Review) -> None:
         safest = SettingValues.safest([initial, initial.overridden_by(before)])
         if getattr(safest, field) != initial_value:
             raise ValueError(
-                f"without {field} in ClusterSettings, it would change from {getattr(before, field):.10g} to its "
-                f"initial value {initial_value:.10g}, which keeps less data. Keep the field, or first set it to that"
+                f"removing {field} from ClusterSettings would change it from {getattr(before, field):.10g} to its "
+                f"initial value {initial_value:.10g}, which keeps less data. "
+                f"Keep the field, or set it to {initial_value:.10g} before you remove it"
             )
 
 

@@ -2,6 +2,9 @@
 
 A sender advances its cursor in memory and saves it in the log soon after. The next leader continues from the saved
 cursor, so a receiver may get the last few events again, but never misses one or gets a new one out of order.
+
+A generation starts when a webhook is created or a replay moves its cursor. Each generation gets a new sender, and the
+progress of an older one is ignored. A change to the spec keeps the generation, and runs the same sender again.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ BATCH_SIZE = 200
 SAVE_SECONDS = 1.0
 SAVE_ATTEMPTS = 20
 
-# The same limits for a cursor that has only passed other events.
+# The same limits while the webhook selects none of the new events, so that only its cursor needs saving.
 IDLE_SAVE_SECONDS = 60.0
 IDLE_SAVE_EVENTS = 1000
 
@@ -67,6 +70,7 @@ class _Sender:
         async with task_group() as group:
             delivering = group.create_task(self._deliver_all(stored))
             saving = group.create_task(self._save_progress())
+            # The second argument is the topic: the condition is checked whenever its result changes.
             await self._context.until(lambda txn: _generations(txn).get(self._name) != self.generation, _generations)
             delivering.cancel()
             saving.cancel()
@@ -87,12 +91,12 @@ class _Sender:
                         await self._deliver(endpoint, event)
                     self._cursor = event.cursor
                 if not batch.more:
-                    await endpoint.close()
+                    await endpoint.close()  # The next delivery opens a new connection.
         finally:
             await endpoint.close()
 
     async def _is_current(self, stored: StoredResource) -> bool:
-        """Return false if this run is about to be cancelled. Events that follow a change must not use the old spec."""
+        """Return whether the spec and the generation are unchanged. Events after a change must not use the old spec."""
         progress = await self._context.read(partial(_progress_of, stored))
         return progress is not None and progress.generation == self.generation
 
@@ -152,6 +156,7 @@ class _Sender:
         return attempt.error
 
     async def _save_progress(self) -> None:
+        """Save the cursor and the attempts periodically, or at once when `_attempt` sets `_must_save`."""
         saved_at = clock.monotonic()
         while True:
             with suppress(TimeoutError):
@@ -176,6 +181,7 @@ async def deliver_webhooks(context: ControllerContext) -> None:
     senders: dict[str, _Sender] = {}
 
     async def deliver(stored: StoredResource) -> None:
+        # `run` returns after a replay, and the next round starts the new generation.
         while saved := await context.read(partial(_progress_of, stored)):
             if stored.name not in senders or senders[stored.name].generation != saved.generation:
                 senders[stored.name] = _Sender(context, stored.name, saved)

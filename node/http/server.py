@@ -8,6 +8,7 @@ import ssl
 import struct
 from collections.abc import Callable, Mapping
 from email.utils import formatdate
+from functools import partial
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, TCP_INFO, TCP_NODELAY, socket
 from typing import Any
 
@@ -218,9 +219,14 @@ class HttpServer:
 
         task = connection.loop.create_task(self._open(accepted, connection))
         self._opening.add(task)
-        task.add_done_callback(self._opening.discard)
+        task.add_done_callback(partial(self._finish_opening, accepted))
         if not self._has_capacity:
             self._stop_accepting()
+
+    def _finish_opening(self, accepted: socket, task: asyncio.Task[None]) -> None:
+        self._opening.discard(task)
+        if task.cancelled():  # The task may not even have started, so it cannot close the socket itself.
+            accepted.close()
 
     def _take_slot(self, connection: HttpConnection, peer: tuple[str, int]) -> bool:
         """Count the connection against its client's limit, and return whether to open it.

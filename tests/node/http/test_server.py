@@ -2,9 +2,11 @@
 
 import asyncio
 import resource
+import socket
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -367,6 +369,16 @@ async def test_drain_aborts_requests_after_deadline() -> None:
         with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
             await client.read_response()
         await until(lambda: not service.server.cycles, CLOSE_SECONDS)
+
+
+@on_uvloop
+async def test_drain_closes_a_socket_that_has_only_just_been_accepted() -> None:
+    accepted, client = socket.socketpair()
+    with accepted, client:
+        async with running_http_server() as service:
+            service.server._accept(Mock(accept=lambda: (accepted, "")))
+            await service.server.drain(0)
+            await until(lambda: accepted.fileno() == -1, CLOSE_SECONDS)
 
 
 @pytest.fixture

@@ -118,9 +118,8 @@ def _replace_text(value: object, expected: inspect.Type, path: str, unit: Unit |
             return replaced
         case inspect.CollectionType(item_type=inner), list(entries):
             return [_replace_text(entry, inner, f"{path}[{index}]", None) for index, entry in enumerate(entries)]
-        case inspect.IntType() | inspect.FloatType(), str(text) if (
-            unit and text != "null"
-        ):  # A flag's way to give None.
+        # A flag gives None as "null".
+        case inspect.IntType() | inspect.FloatType(), str(text) if unit and text != "null":
             return _parse_field(text, expected, path, unit)
     return value
 

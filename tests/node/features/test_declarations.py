@@ -28,7 +28,15 @@ def test_every_peer_call_is_served_at_its_own_path() -> None:
 
 def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
     internal = set(KIND_CATALOG.restored_names) - {kind.name for kind in KINDS}
-    assert internal == {"AdvisoryFeed", "AdvisoryTask", "AuditCheckpoint", "AuditKey", "ExternalUser", "SecretKey"}
+    assert internal == {
+        "AdvisoryFeed",
+        "AdvisoryTask",
+        "AuditCheckpoint",
+        "AuditKey",
+        "ExternalUser",
+        "InitialSettings",
+        "SecretKey",
+    }
 
 
 def test_conflicting_declarations_are_refused(tmp_path: Path) -> None:

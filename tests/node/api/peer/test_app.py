@@ -110,8 +110,9 @@ async def test_client_without_certificate_or_tls_is_rejected(cluster: InProcessC
         context = verifying_context(cafile=str(cluster.authority.file))
         context.check_hostname = False
         async with httpx.AsyncClient(verify=context, trust_env=False) as client:
-            with pytest.raises(httpx.TransportError):
-                await client.get(f"https://127.0.0.1:{port}{IDENTITY}")
+            refusal = await client.get(f"https://127.0.0.1:{port}{IDENTITY}")  # Such a client may only join.
+            assert refusal.status_code == 404
+            assert refusal.text == "the peer API requires a member's certificate"
         for garbage in (b"GET / HTTP/1.1\r\nhost: x\r\n\r\n", b"\x80\x04\x95garbage", bytes(100000)):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(garbage)

@@ -72,6 +72,7 @@ class BlobSafety(Schema, frozen=True):
         lost_blobs: The number of blobs of images that no member has.
         unreachable_blobs: The number of blobs of images that only unreachable members have.
         truncated: Whether there may be more images than are listed.
+        default_copies: The number of regions that should store a blob if no CopyRule matches. Release 0.10 omits it.
     """
 
     single_copy_blobs: int
@@ -82,6 +83,7 @@ class BlobSafety(Schema, frozen=True):
     members: tuple[MemberBlobs, ...]
     images: tuple[AffectedImage, ...]
     truncated: bool
+    default_copies: int | None = None
 
 
 @operation("GET", "/cluster/blobs", Action.INSPECT)
@@ -123,6 +125,7 @@ async def assess(
         members=tuple(members),
         images=tuple(images),
         truncated=missing.is_truncated or len(images) >= MAX_IMAGES,
+        default_copies=layout.default_copies,
     )
 
 

@@ -20,7 +20,8 @@ from node.units import format_duration, format_size
 def blobs(client: ApiClient, as_json: bool) -> None:
     """Show the blobs that have only one copy, and the images that cannot be pulled.
 
-    For each member, the table shows the blobs that would be lost with its store, and the age of the oldest one.
+    For each member, the table shows the blobs that would be lost with its store, and the age of the oldest one. The
+    line below it shows the value of default_copies that is in effect.
 
     Exits with code 3 if a blob of an image is lost, or is only on unreachable members.
 
@@ -39,6 +40,8 @@ def blobs(client: ApiClient, as_json: bool) -> None:
             for member in safety.members
         ]
         show_table(["member", "region", "reachable", "leaving", "single copy blobs", "size", "oldest"], rows)
+        if safety.default_copies is not None:
+            click.echo(f"default_copies: {safety.default_copies} (change it in ClusterSettings, or with a CopyRule)")
         show_images(safety.images, truncated=safety.truncated)
     click.get_current_context().exit(NOT_READY if safety.lost_blobs or safety.unreachable_blobs else 0)
 

@@ -11,9 +11,32 @@ from node.cluster.settings import (
     initial_settings,
 )
 from node.resources.kinds import ResourceKind, Review
+from node.units import format_count, format_duration
+
+SLOW_PUSH_SECONDS = 3600
 
 
 async def review_settings(review: Review) -> None:
+    """Warn about values that are probably mistakes. Raises ValueError if a dropped field would lower a setting."""
+    await _check_dropped_fields(review)
+    settings = decode_settings(review.after)
+
+    await review.this_member.status()  # This refreshes the known regions of the other members.
+    region_count = len(review.cluster.regions)
+    if settings.default_copies and settings.default_copies > region_count:
+        review.warnings.append(
+            f"default_copies is {settings.default_copies}, but the cluster has only "
+            f"{format_count(region_count, 'known region')}, and each region counts as one copy"
+        )
+
+    if settings.gc_grace_seconds and settings.gc_grace_seconds < SLOW_PUSH_SECONDS:
+        review.warnings.append(
+            f"gc_grace_seconds is only {format_duration(settings.gc_grace_seconds)}, so a slow push can fail because "
+            f"its layers are deleted before its manifest arrives. Use at least {format_duration(SLOW_PUSH_SECONDS)}"
+        )
+
+
+async def _check_dropped_fields(review: Review) -> None:
     """Refuse to drop a field whose initial value keeps less data, because `apply --prune` can do that by accident.
 
     Raises:

@@ -89,3 +89,16 @@ async def test_ignored_and_differing_keys_are_reported(
         ignored, differing = check_cluster_settings(await get_cluster_settings.handler(node.services, ApiRequest()))
         assert ignored.problem == "gc.grace_seconds (604800) has no effect on eu-1, and the cluster uses 60"
         assert "audit.otlp_endpoint" in differing.problem
+
+
+async def test_too_many_copies_and_a_short_grace_period_get_warnings(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as node:
+        for dry_run in (True, False):
+            result = await node.apply(document(default_copies=2, gc_grace_seconds=5), dry_run=dry_run)
+            copies_warning, grace_warning = result["warnings"]
+            assert "default_copies is 2, but the cluster has only 1 known region," in copies_warning
+            assert "gc_grace_seconds is only 5.0 s" in grace_warning
+
+        for seconds in (0, 3600):
+            result = await node.apply(document(default_copies=1, gc_grace_seconds=seconds))
+            assert result["warnings"] == []

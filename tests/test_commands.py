@@ -135,6 +135,11 @@ def test_old_command_names_its_replacement(old: str, new: str) -> None:
     _run(f"{new} --help")
 
 
+@pytest.mark.parametrize("guess", ["health", "status"])
+def test_guessed_command_names_the_health_checks(guess: str) -> None:
+    assert "`meridian cluster status` or `meridian doctor`" in _run(guess, code=2)
+
+
 def test_old_flag_names_its_replacement(tree: Tree) -> None:
     assert set(RENAMED_FLAGS.values()) <= {option.opts[0] for _, option in _options(tree)}
     assert "--expires is now --ttl DURATION" in _run("robot create ci --expires 3d", code=2)

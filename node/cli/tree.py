@@ -15,6 +15,8 @@ from node.features.declaration import CliCommand
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
+_HEALTH_HINT = "To check the cluster, run `meridian cluster status` or `meridian doctor`."
+
 # The order of the headings in the help of any group. Other headings follow these.
 SECTIONS = (
     "Run",
@@ -105,8 +107,13 @@ class CommandGroup(click.Group):
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
             old = f"{self._path} {error.command_name}".strip()
+            if old == "health":
+                raise click.UsageError(f"No such command 'health'. {_HEALTH_HINT}", ctx) from None
             if old in RENAMED_COMMANDS:
-                raise click.UsageError(f"`meridian {old}` is now `meridian {RENAMED_COMMANDS[old]}`", ctx) from None
+                message = f"`meridian {old}` is now `meridian {RENAMED_COMMANDS[old]}`"
+                if old == "status":
+                    message += f". {_HEALTH_HINT}"
+                raise click.UsageError(message, ctx) from None
             raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -18,6 +18,7 @@ from node.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, parse_siz
 
 T = TypeVar("T")
 
+_MAX_SHOWN_CHARACTERS = 50
 _NUMBER_KEYWORDS = ("type", "minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "multipleOf")
 _type_info: Callable[[Any], inspect.Type] = cache(inspect.type_info)
 
@@ -125,10 +126,13 @@ def _replace_text(value: object, expected: inspect.Type, path: str, unit: Unit |
 
 
 def _parse_field(text: str, expected: inspect.Type, path: str, unit: Unit) -> float:
+    shown = text if len(text) <= _MAX_SHOWN_CHARACTERS else f"{text[:_MAX_SHOWN_CHARACTERS]}..."
+    detail = f"got {shown!r} - at `{path}`"
+
     try:
         number = unit.to_number(text)
     except ValueError as error:
-        raise msgspec.ValidationError(f"Expected a number or {unit.description} - at `{path}`") from error
+        raise msgspec.ValidationError(f"Expected a number or {unit.description}, {detail}") from error
     if isinstance(expected, inspect.IntType) and not isinstance(number, int):
-        raise msgspec.ValidationError(f"Expected a whole number of {unit.suffix} - at `{path}`")
+        raise msgspec.ValidationError(f"Expected a whole number of {unit.suffix}, {detail}")
     return number

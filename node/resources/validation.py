@@ -68,7 +68,7 @@ def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:
 def explain(error: msgspec.ValidationError, schema: Mapping[str, Any]) -> Problem:
     """Convert a msgspec error into a message and the path of the field. `schema` is the JSON Schema of the value.
 
-    The message never contains a field's value, which may be a secret.
+    The message contains a field's value only if the field is a duration or a size, because others may be secrets.
     """
     located = _LOCATION.fullmatch(str(error))
     assert located

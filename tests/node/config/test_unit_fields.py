@@ -119,11 +119,12 @@ def test_stored_spec_has_only_numbers() -> None:
 @pytest.mark.parametrize(
     ("kind", "field", "text", "message"),
     [
-        ("Quota", "max_bytes", "5m", "expected a number or a size such as 64MiB"),
+        ("Quota", "max_bytes", "5m", "expected a number or a size such as 64MiB, got '5m'"),
+        ("Quota", "max_bytes", "x" * 51, f"got '{'x' * 50}...'"),
         ("Quota", "max_bytes", "99999999999PiB", "expected int <="),
         ("Quota", "max_bytes", "null", "got str"),
         ("Quota", "max_tags", "1kB", "got str"),
-        ("RetentionPolicy", "keep_younger_than_seconds", "500ms", "expected a whole number of seconds"),
+        ("RetentionPolicy", "keep_younger_than_seconds", "500ms", "expected a whole number of seconds, got '500ms'"),
     ],
 )
 def test_invalid_value_names_its_field(kind: str, field: str, text: str, message: str) -> None:

@@ -42,9 +42,9 @@ class Counter:
         created.append(counter)
         return counter
 
-    def labels(self, *values: str) -> prometheus_client.Counter:
-        """Return the series with these label values. A new series starts at zero."""
-        return self.collector.labels(*values)
+    def labels(self, /, *values: str, **values_by_name: str) -> prometheus_client.Counter:
+        """Return the series with these label values, given in order or by name. A new series starts at zero."""
+        return self.collector.labels(*values, **values_by_name)
 
     def inc(self, amount: float = 1) -> None:
         """Increase a counter that has no labels."""
@@ -72,9 +72,9 @@ class Gauge:
         created.append(gauge)
         return gauge
 
-    def labels(self, *values: str) -> prometheus_client.Gauge:
-        """Return the series with these label values."""
-        return self.collector.labels(*values)
+    def labels(self, /, *values: str, **values_by_name: str) -> prometheus_client.Gauge:
+        """Return the series with these label values, given in order or by name."""
+        return self.collector.labels(*values, **values_by_name)
 
     def set(self, value: float) -> None:
         """Set a gauge that has no labels."""

@@ -78,7 +78,7 @@ def _is_state_empty(state_dir: Path) -> bool:
 def _has_unmarked_start(log_dir: Path) -> bool:
     """Return whether the log still has its first entries, and they lack the mark."""
     path = _first_segment(log_dir)
-    with suppress(FileNotFoundError), path.open("rb") as file:
+    with suppress(FileNotFoundError, NotADirectoryError), path.open("rb") as file:
         salt = segments.read_salt(file, path, 1)
         for _, index, payload in segments.read_records(file, salt, segments.HEADER_BYTES):
             if index == 1 and payload == storage.INITIAL_ENTRY:

@@ -115,6 +115,7 @@ def independent_probe(request: Callable[[int], bool]) -> Iterator[list[float]]:
     future.result()
 
 
+@pytest.mark.exclusive  # The probes keep their rate regardless of the load, so a starved cluster never recovers.
 def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(machine: Machine) -> None:
     file = drill_file(machine, action="kill", seconds=4)
     assert "Nothing was changed" in drill(machine, 0, "run", file, "--dry-run")

@@ -170,7 +170,8 @@ def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:
         error = machine.local(*command, code=1, **broken)
         assert "region eu: exited during start-up; " in error
         last = error.splitlines()[-1]
-        assert last == "meridian: MERIDIAN_WAL_RETAIN_BYTES: expected a whole number at least 65536, got 'few'"
+        expected = "a whole number at least 65536, or a size such as 64MiB"
+        assert last == f"meridian: MERIDIAN_WAL_RETAIN_BYTES: expected {expected}, got 'few'"
     assert machine.eu.supervisor_pid() is None
 
 

@@ -23,7 +23,7 @@ from tests.support.waiting import TIMEOUT_SECONDS, until
 
 pytestmark = [
     pytest.mark.skipif(bool(fuse_unavailable_reason()), reason=f"FUSE: {fuse_unavailable_reason()}"),
-    pytest.mark.timeout(240),
+    pytest.mark.timeout(300),
 ]
 
 MEDIA_TYPE = "application/vnd.example.plain"

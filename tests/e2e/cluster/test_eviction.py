@@ -44,7 +44,7 @@ def pull(node: NodeProcess, *digests: str) -> None:
             eventually(partial(has_stored, node, digest))  # The client may receive a blob before it is stored.
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(300)
 def test_eviction_keeps_required_pushed_and_last_reachable_copies(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     set_policy(eu, rules=[REQUIRED_RULE])

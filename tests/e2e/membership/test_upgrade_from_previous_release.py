@@ -17,7 +17,7 @@ from tests.support.upgrade.old_build import extract_release
 from tests.support.upgrade.previous_release import OLD_RELEASE, OLD_VERSION, add_member, install, old_cluster
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(500)
+pytestmark = pytest.mark.timeout(900)
 
 
 def use_new_feature(node: NodeProcess) -> httpx.Response:

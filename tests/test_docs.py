@@ -22,6 +22,7 @@ from consensus.version import MAX_CLUSTER_VERSION
 from docs.generate import on_page_markdown
 from node.cli.main import cli
 from node.config.schema import Config
+from node.config.unit_fields import convert_with_units
 from node.errors import InvalidRequest
 from node.features.content.history.events import EventRecord
 from node.features.loaded import KINDS, OPERATIONS
@@ -172,7 +173,7 @@ def test_toml_examples_in_guides_are_valid_configurations() -> None:
     examples = [tomllib.loads(block) for language, block in _code_blocks(text) if language == "toml"]
     assert examples
     for example in examples:
-        msgspec.convert(example, Config)
+        convert_with_units(example, Config)
 
 
 def test_resource_examples_are_valid() -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServerParts:
-    """What a feature adds to a running node.
+    """The parts that a feature adds to a running node.
 
     Attributes:
         kinds, internal_kinds: The kinds of resource that users apply, and those that only the cluster writes.

@@ -1,4 +1,4 @@
-"""What all enabled features add to a running node. Only entry points may import this module.
+"""The server parts of all enabled features. Only entry points may import this module.
 
 Importing it loads the features' server code. The fork server does so once, so no process imports a feature later.
 """

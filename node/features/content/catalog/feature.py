@@ -1,4 +1,4 @@
-"""What the `catalog` feature adds to a node and to the CLI."""
+"""The declaration of the `catalog` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

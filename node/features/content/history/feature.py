@@ -1,4 +1,4 @@
-"""What the `history` feature adds to a node and to the CLI."""
+"""The declaration of the `history` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

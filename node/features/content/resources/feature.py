@@ -1,4 +1,4 @@
-"""What the `resources` feature adds to a node and to the CLI."""
+"""The declaration of the `resources` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

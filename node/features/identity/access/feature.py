@@ -1,4 +1,4 @@
-"""What the `access` feature adds to a node and to the CLI."""
+"""The declaration of the `access` feature."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""What the `anomalies` feature adds to a node and to the CLI."""
+"""The declaration of the `anomalies` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `audit` feature adds to a node and to the CLI."""
+"""The declaration of the `audit` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

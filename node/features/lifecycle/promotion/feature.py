@@ -1,4 +1,4 @@
-"""What the `promotion` feature adds to a node and to the CLI."""
+"""The declaration of the `promotion` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

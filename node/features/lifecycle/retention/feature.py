@@ -1,4 +1,4 @@
-"""What the `retention` feature adds to a node and to the CLI."""
+"""The declaration of the `retention` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

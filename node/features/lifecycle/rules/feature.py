@@ -1,4 +1,4 @@
-"""What the `rules` feature adds to a node and to the CLI."""
+"""The declaration of the `rules` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `webhooks` feature adds to a node and to the CLI."""
+"""The declaration of the `webhooks` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

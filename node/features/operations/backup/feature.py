@@ -1,4 +1,4 @@
-"""What the `backup` feature adds to a node and to the CLI."""
+"""The declaration of the `backup` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `divergence` feature adds to a node and to the CLI."""
+"""The declaration of the `divergence` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `drills` feature adds to a node and to the CLI."""
+"""The declaration of the `drills` feature."""
 
 from node.features.declaration import Feature, ServerParts
 

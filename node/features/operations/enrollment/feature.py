@@ -1,4 +1,4 @@
-"""What the `enrollment` feature adds to a node and to the CLI."""
+"""The declaration of the `enrollment` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

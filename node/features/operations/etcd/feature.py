@@ -1,4 +1,4 @@
-"""What the `etcd` feature adds to a node and to the CLI."""
+"""The declaration of the `etcd` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

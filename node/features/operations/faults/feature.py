@@ -1,4 +1,4 @@
-"""What the `faults` feature adds to a node and to the CLI."""
+"""The declaration of the `faults` feature."""
 
 from node.features.declaration import Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `members` feature adds to a node and to the CLI."""
+"""The declaration of the `members` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

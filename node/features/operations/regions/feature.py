@@ -1,4 +1,4 @@
-"""What the `regions` feature adds to a node and to the CLI."""
+"""The declaration of the `regions` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `copies` feature adds to a node and to the CLI."""
+"""The declaration of the `copies` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `gc` feature adds to a node and to the CLI."""
+"""The declaration of the `gc` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `replication` feature adds to a node and to the CLI."""
+"""The declaration of the `replication` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

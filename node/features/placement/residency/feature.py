@@ -1,4 +1,4 @@
-"""What the `residency` feature adds to a node."""
+"""The declaration of the `residency` feature."""
 
 from node.features.declaration import Feature, ServerParts
 

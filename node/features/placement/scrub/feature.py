@@ -1,4 +1,4 @@
-"""What the `scrub` feature adds to a node."""
+"""The declaration of the `scrub` feature."""
 
 from node.features.declaration import Feature, ServerParts
 

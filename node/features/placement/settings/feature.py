@@ -1,4 +1,4 @@
-"""What the `settings` feature adds to a node."""
+"""The declaration of the `settings` feature."""
 
 from node.features.declaration import Feature, ServerParts
 

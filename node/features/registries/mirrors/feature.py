@@ -1,4 +1,4 @@
-"""What the `mirrors` feature adds to a node and to the CLI."""
+"""The declaration of the `mirrors` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `upstreams` feature adds to a node and to the CLI."""
+"""The declaration of the `upstreams` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

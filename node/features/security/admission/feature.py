@@ -1,4 +1,4 @@
-"""What the `admission` feature adds to a node and to the CLI."""
+"""The declaration of the `admission` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `advisories` feature adds to a node and to the CLI."""
+"""The declaration of the `advisories` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

@@ -1,4 +1,4 @@
-"""What the `scanning` feature adds to a node and to the CLI."""
+"""The declaration of the `scanning` feature."""
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 

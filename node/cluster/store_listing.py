@@ -99,6 +99,7 @@ class StoreListing:
 
     Attributes:
         checked_ms: The Unix time up to which the listing shows the changes to the store, or 0 before the first one.
+        finished_at: The monotonic time at which that listing ended.
     """
 
     def __init__(self, blobs: NodeStore) -> None:
@@ -109,6 +110,7 @@ class StoreListing:
         self._cursor: BlobCursor | None = None
         self._versions: list[int | None] = [None] * SHARDS
         self.checked_ms = 0
+        self.finished_at = 0.0
 
     async def shards(self, read: BackgroundReader) -> list[Shard]:
         """Bring the listing up to date, and return all of its shards.
@@ -144,6 +146,7 @@ class StoreListing:
         self._versions = versions
         self._cursor = cursor
         self.checked_ms = started_ms
+        self.finished_at = clock.monotonic()
         if new_problems := self._problems() - old_problems:
             log.warning("directory_unreadable", extra={"reason": min(new_problems)})
 
@@ -163,7 +166,8 @@ class StoreListing:
         # Unknown blobs do not count. They may only mean that this member was still replaying the log.
         unknown_count = sum(len(shard.unknown) for shard in self._shards.values())
         blob_count = sum(map(len, stored.values())) - unknown_count
-        self._expires_at = clock.monotonic() + min(MAX_BUCKET_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
+        self.finished_at = clock.monotonic()
+        self._expires_at = self.finished_at + min(MAX_BUCKET_SECONDS, BUCKET_SECONDS_PER_BLOB * blob_count)
         self._cursor = cursor
         self.checked_ms = started_ms
 

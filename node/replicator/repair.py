@@ -69,20 +69,28 @@ class Repairer:
 
     async def run(self, on_work: Callable[[], None], read: BackgroundReader) -> None:
         """Scan for missing blobs until cancelled. `on_work` is called when there are blobs to fetch."""
-        min_pause_seconds = self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
         await asyncio.sleep(STARTUP_DELAY_SECONDS)
         while True:
-            working_seconds = await self._scan(on_work, read) if await self._blobs.is_maintainer() else 0.0
-            await asyncio.sleep(max(min_pause_seconds, SCAN_INTERVAL_FACTOR * working_seconds))
+            if await self._blobs.is_maintainer():
+                pause_seconds = await self._scan(on_work, read)
+            else:
+                pause_seconds = self._interval_seconds
+            await asyncio.sleep(pause_seconds)
+
+    @property
+    def _interval_seconds(self) -> float:
+        return self._blobs.scan_interval_factor * SCAN_INTERVAL_SECONDS
 
     async def _scan(self, on_work: Callable[[], None], read: BackgroundReader) -> float:
-        """Queue the missing blobs, and update the report.
+        """Queue the missing blobs, update the report, and return the seconds until the next scan.
 
-        Return the seconds of work. They exclude the wait for room in the queue, which can be days for a whole store.
+        The interval counts from the listing, which another job may have made earlier. The working time excludes the
+        wait for room in the queue, which can be days for a whole store.
         """
         started_at = clock.monotonic()
         shards = await self._listing.shards(read)
         compared_ms = self._listing.checked_ms
+        listing_age_seconds = clock.monotonic() - self._listing.finished_at
         working_seconds = clock.monotonic() - started_at
 
         missing = 0
@@ -118,7 +126,7 @@ class Repairer:
             lost=lost,
             lost_digests=tuple(lost_digests),
         )
-        return working_seconds
+        return max(self._interval_seconds - listing_age_seconds, SCAN_INTERVAL_FACTOR * working_seconds)
 
     def _build_requests(self, digests: list[Digest], txn: ReadTxn) -> list[BlobRequest]:
         """Return a request for each of the blobs that is still missing, and that still belongs in this store."""

@@ -120,6 +120,7 @@ def repairer_of_bucket(us: RegionNode, monkeypatch: pytest.MonkeyPatch, stored: 
     bucket = Mock(
         NodeStore, store_id=LOCAL, readers=us.store.readers, digests=digests, contains_now=stored.__contains__
     )
+    bucket.scan_interval_factor = 20.0
     return Repairer("us", bucket, StoreListing(bucket), EmptyCacheIndex())
 
 
@@ -146,6 +147,23 @@ async def test_largest_bucket_is_listed_again_after_twenty_minutes(
     monkeypatch.setattr(clock, "wall_ms", lambda: later_ms)
     await repairer._scan(Mock(), us.read)
     assert repairer.report.compared_ms == later_ms
+
+
+@on_virtual_time_with_threads
+async def test_reused_listing_does_not_delay_the_discovery_of_a_loss(
+    us: RegionNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored = list(LOST)
+    repairer = repairer_of_bucket(us, monkeypatch, stored)
+    await repairer._listing.shards(us.read)
+    stored.pop()
+    await asyncio.sleep(19 * 60)
+
+    scans = asyncio.create_task(repairer.run(Mock(), us.read))
+    try:
+        await until(lambda: repairer.report.missing == 1, 2 * 60)
+    finally:
+        scans.cancel()
 
 
 async def test_bucket_is_compared_again_after_a_snapshot(

@@ -111,10 +111,17 @@ def test_gc_and_lease_status_accept_a_server(region: LocalRegion) -> None:
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
-    applied, digest = run_command(region, "node", "hash").split()
-    assert int(applied) > 0
-    assert len(digest) == 64
-    assert json.loads(run_command(region, "node", "hash", "--json")) == {"applied": int(applied), "hash": digest}
+    def compare_at_one_index() -> bool:
+        applied, digest = run_command(region, "node", "hash").split()
+        document = json.loads(run_command(region, "node", "hash", "--json"))
+        if document["applied"] > int(applied):  # One of the node's controllers has added an entry.
+            return False
+        assert int(applied) > 0
+        assert len(digest) == 64
+        assert document == {"applied": int(applied), "hash": digest}
+        return True
+
+    eventually(compare_at_one_index)
 
 
 def test_status_defaults_to_the_first_running_local_region(region: LocalRegion, tmp_path: Path) -> None:
@@ -126,10 +133,14 @@ def test_status_defaults_to_the_first_running_local_region(region: LocalRegion, 
 def test_status_reports_a_ready_node(region: LocalRegion) -> None:
     table = {line.split("  ")[0]: line.split()[-1] for line in run_command(region, "node", "status").splitlines()}
     assert (table["region"], table["node"], table["ready"], table["check: metadata"]) == ("eu", "eu-1", "yes", "ok")
+
+    # The node's controllers may add entries between any two of these commands.
+    before = json.loads(run_command(region, "node", "hash", "--json"))
     status = json.loads(run_command(region, "node", "status", "--json"))
+    after = json.loads(run_command(region, "node", "hash", "--json"))
     assert status["ready"] is True
     assert status["checks"]["state"] == "ok"
-    assert status["applied"] == json.loads(run_command(region, "node", "hash", "--json"))["applied"]
+    assert 0 < before["applied"] <= status["applied"] <= after["applied"]
 
 
 def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None:

@@ -18,6 +18,7 @@ import platform
 import secrets
 import signal
 from collections.abc import Generator, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -25,6 +26,7 @@ import hypothesis
 import pytest
 
 from tests.runner.exclusive import machine_lock
+from tests.runner.node_logs import warnings_since
 from tests.runner.recording import register_plugins
 from tests.runner.scheduling import GroupScheduling, move_long_groups_first
 
@@ -122,9 +124,13 @@ def _forbid_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     _forbid_skip(report)
+    if report.failed and item.config.option.basetemp:  # Every worker of xdist has this option.
+        with suppress(OSError):  # The test may have left a broken mount behind.
+            if lines := warnings_since(Path(item.config.option.basetemp), report.start):
+                report.sections.append(("Warnings of the nodes", "\n".join(lines)))
     return report
 
 

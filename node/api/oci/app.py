@@ -146,8 +146,9 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         await send_response(request, response)
     except ClientClosedRequest:
         request.status = CLIENT_CLOSED_REQUEST
-    except (TransferError, BlobDenied, StateUnconfirmed):
-        pass  # The body is partly sent. The cause is logged where it occurs, and the server aborts the connection.
+    except (TransferError, BlobDenied, StateUnconfirmed) as error:
+        # The body is partly sent, so the server aborts the connection.
+        log.warning("response_aborted", extra={"bytes": request.bytes_out, "reason": str(error)})
     finally:
         request.status = request.status or CLIENT_CLOSED_REQUEST
         observer(request.record(clock.monotonic() - started_at))

@@ -9,10 +9,15 @@ from pathlib import Path
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from chaos.harness.images import IMAGE_INDEX, build_index, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
+from node.features.registries.upstreams.jobs import call_jobs
+from node.features.registries.upstreams.messages import JobRequest
+from node.runtime.ipc import IpcClient
+from node.runtime.launch import UPSTREAM_SOCKET
 from tests.support.cli import succeeds
 from tests.support.content import MIB
 from tests.support.distribution.origin import (
@@ -144,7 +149,7 @@ def test_wrong_layer_is_neither_served_nor_stored(node: NodeProcess, client: htt
 @pytest.fixture
 def paused_layer(node: NodeProcess, client: httpx.Client, origin: Origin) -> Iterator[tuple[bytes, httpx.Response]]:
     """A layer of which the upstream has sent half, and a response that is streaming it."""
-    origin.apply(node)
+    origin.apply(node, timeout_seconds=60)  # A pause that exceeded it would cause a second request.
     layer = origin.publish("v1", new_image(6 * MIB)).blobs[1]
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(layer)
     assert get_manifest(client, origin.cached, "v1").status_code == 200
@@ -174,6 +179,25 @@ def test_response_with_wrong_bytes_never_completes(
     with pytest.raises(httpx.RemoteProtocolError):
         b"".join(chunks)
     assert digest_of(layer) not in blobs_at(node)
+
+
+async def test_result_of_a_download_outlasts_a_repetition_of_its_job(node: NodeProcess, origin: Origin) -> None:
+    origin.apply(node)
+    layer = origin.publish("v1").blobs[1]
+    new_job = JobRequest(type="blob", upstream=origin.name, repository=origin.cached, reference=digest_of(layer))
+    jobs = IpcClient(node.runtime_dir / UPSTREAM_SOCKET)
+
+    async def finish(job_id: str) -> str:
+        reply = await call_jobs(jobs, replace(new_job, job=job_id))
+        assert not reply.failure
+        return reply.job if reply.is_done else await finish(reply.job)
+
+    try:
+        download = await finish("")
+        assert await finish("") != download
+        assert await finish(download) == download
+    finally:
+        await jobs.close()
 
 
 def test_broken_download_is_resumed(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:

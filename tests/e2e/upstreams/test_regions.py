@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -15,6 +18,8 @@ import pytest
 from bench.harness import servers
 from chaos.harness.access import call
 from chaos.harness.images import digest_of
+from node.cluster.client import REQUEST_TIMEOUT_SECONDS
+from node.features.registries.upstreams.messages import POLL_SECONDS
 from tests.clients.containerd import Ctr
 from tests.clients.containerd import ctr as ctr
 from tests.clients.layouts import Layout
@@ -55,7 +60,7 @@ def workspace(regions: IsolatedRegions, tmp_path: Path) -> Workspace:
 
 
 def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, origin: Origin) -> None:
-    origin.apply(regions.nodes[EU])
+    origin.apply(regions.nodes[EU], timeout_seconds=60)  # A pause that exceeded it would cause a second request.
     image = origin.publish("v1", new_image(1000, MIB, 12 * MIB))
     large, streaming = image.blobs[-1], Barrier(30, origin.proxy.resume.set)
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(large)
@@ -73,6 +78,25 @@ def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, o
         assert set(pool.map(pull_from, range(30))) == {image.digest}
     assert [origin.proxy.count("GET", digest_of(each)) for each in image.blobs] == [1] * 4
     assert origin.proxy.count("GET", "/manifests/") == 1
+
+
+def test_response_survives_a_late_reply_of_the_fetching_member(regions: IsolatedRegions, origin: Origin) -> None:
+    origin.apply(regions.nodes[EU], regions=["ap"], timeout_seconds=60)
+    layer = origin.publish("v1", new_image(4 * MIB)).blobs[1]
+    origin.proxy.fault = "pause"
+    origin.proxy.only = digest_of(layer)
+    fetching_gateway = regions.nodes[AP].child_pid("gateway-0")
+
+    with regions.clients[EU].stream("GET", f"/v2/{origin.cached}/blobs/{digest_of(layer)}") as response:
+        chunks = response.iter_raw()
+        start = read_at_least(chunks, MIB)
+        os.kill(fetching_gateway, signal.SIGSTOP)
+        try:
+            time.sleep(POLL_SECONDS + REQUEST_TIMEOUT_SECONDS + 1)  # The length of the fault: one call times out.
+        finally:
+            os.kill(fetching_gateway, signal.SIGCONT)
+        origin.proxy.resume.set()
+        assert digest_of(start + b"".join(chunks)) == digest_of(layer)
 
 
 @pytest.mark.parametrize("product", ["distribution", pytest.param("zot", marks=pytest.mark.slow)])
@@ -122,7 +146,7 @@ def test_layers_stay_out_of_a_denied_region(regions: IsolatedRegions, origin: Or
 
 @pytest.mark.slow
 def test_another_member_takes_over_from_one_that_is_killed(regions: IsolatedRegions, origin: Origin) -> None:
-    origin.apply(regions.nodes[EU], regions=["ap", "us"])
+    origin.apply(regions.nodes[EU], regions=["ap", "us"], timeout_seconds=60)
     image, client = origin.publish("v1", new_image(12 * MIB)), regions.clients[EU]
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(image.blobs[1])
     with ExitStack() as stack:

@@ -7,7 +7,6 @@ members in the same way, and uses the first one that responds.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -47,6 +46,7 @@ RETRY_SECONDS = 5.0  # How long such pulls then do not ask again, and how long a
 MOVE_SECONDS = 15.0  # How long a pull of a tag that has moved waits for the new image to be stored.
 MANIFEST_SECONDS = 25.0  # How long a request waits for a job that has not failed.
 BLOB_SECONDS = 120.0  # The same for a blob that can be served before it is stored.
+MAX_MISSED_REPLIES = 4  # A blob that is being served is cut off after this many failed calls in a row to its job.
 MAX_FRESH = 20_000
 MAX_SHARED_CALLS = 2000
 
@@ -286,25 +286,54 @@ class UpstreamCache(UpstreamAccess):
         reason = "its regions have no member that may store this repository"
         now = clock.monotonic()
         for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
-            reply = await self._follow(member, request, lambda reply: reply.early is not None)
+            reply = await self._follow(member, request)
             if isinstance(reply, JobReply):
                 return reply
             self._unreachable_until[member] = clock.monotonic() + RETRY_SECONDS
             reason = f"member {member} is unreachable ({reply.reason})"
         raise UpstreamUnavailable(f"no member can fetch from upstream {route.name}: {reason}")
 
-    async def _follow(
-        self, member: str, request: JobRequest, is_enough: Callable[[JobReply], bool]
-    ) -> JobReply | UnreachableMember:
-        """Call a member until its job is done, or until a reply is enough."""
+    async def _call(self, member: str, request: JobRequest) -> JobReply | UnreachableMember:
+        if member == self._services.this_member.member:
+            return await call_jobs(self.jobs, request)
+        return await self._services.cluster.call(member, upstream_job, request)
+
+    async def _follow(self, member: str, request: JobRequest) -> JobReply | UnreachableMember:
+        """Call a member until its job is done or has early content."""
         while True:
-            if member == self._services.this_member.member:
-                reply: JobReply | UnreachableMember = await call_jobs(self.jobs, request)
-            else:
-                reply = await self._services.cluster.call(member, upstream_job, request)
-            if isinstance(reply, UnreachableMember) or reply.is_done or is_enough(reply):
+            reply = await self._call(member, request)
+            if isinstance(reply, UnreachableMember) or reply.is_done or reply.early:
                 return reply
             request = replace(request, job=reply.job)
+
+    async def _call_with_retries(self, member: str, request: JobRequest) -> JobReply:
+        """Call the job of a blob that is being served. A late reply does not mean that its download has failed.
+
+        Raises:
+            TransferAborted: MAX_MISSED_REPLIES calls have failed.
+        """
+        for _ in range(MAX_MISSED_REPLIES):
+            try:
+                reply = await self._call(member, request)
+            except UpstreamUnavailable as error:
+                reason = str(error)
+                continue
+            if isinstance(reply, JobReply):
+                return reply
+            reason = f"member {member} is unreachable ({reply.reason})"
+        raise TransferAborted(reason, Digest.parse(request.reference))
+
+    async def _wait_until_stored(self, member: str, request: JobRequest) -> None:
+        """Wait until the job that `request` names has stored its blob, or raise TransferAborted."""
+        digest = Digest.parse(request.reference)
+        while True:
+            reply = await self._call_with_retries(member, request)
+            if reply.failure:
+                raise TransferAborted(reply.failure.message, digest)
+            if reply.job != request.job:  # Another download cannot verify the bytes that have been sent.
+                raise TransferAborted("the download from the upstream has restarted", digest)
+            if reply.is_done:
+                return
 
     async def _open_unstored(self, request: JobRequest, started: JobReply, start: int, stop: int) -> BlobReader:
         """Open a blob that a job is downloading. Another member's upload is read through this node's copy of it."""
@@ -315,14 +344,6 @@ class UpstreamCache(UpstreamAccess):
         digest = Digest.parse(request.reference)
         upload = RemoteUpload(started.member, early.repository, early.signed_upload_id)
         replicator = None if started.member == self._services.this_member.member else self._replicator
-
-        async def wait_until_stored() -> None:
-            try:
-                reply = await self._follow(started.member, replace(request, job=started.job), lambda _: False)
-            except UpstreamUnavailable as error:
-                raise TransferAborted(str(error), digest) from error
-            if isinstance(reply, UnreachableMember) or reply.failure or reply.job != started.job:
-                raise TransferAborted("the download from the upstream has failed", digest)
 
         async def open_upload() -> UploadTailReader | None:
             with suppress(UploadNotFound):
@@ -343,7 +364,8 @@ class UpstreamCache(UpstreamAccess):
                 await replicator.prefetch_upload(upload, blob)
             return await registry.open_blob(grant, early.size_bytes, offset, stop)
 
-        return UnverifiedReader(early.size_bytes, stop, wait_until_stored(), open_upload, open_stored)
+        stored = self._wait_until_stored(started.member, replace(request, job=started.job))
+        return UnverifiedReader(early.size_bytes, stop, stored, open_upload, open_stored)
 
 
 def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference) -> _Key:

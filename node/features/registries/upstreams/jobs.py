@@ -9,6 +9,7 @@ import asyncio
 import logging
 import sqlite3
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -80,6 +81,8 @@ class UpstreamJobs:
         self._running: dict[_Key, _Job] = {}
         self._finished: dict[_Key, _Job] = {}
         self._finished_size = 0
+        # A response that has served the bytes of a download needs its result, even if the job has been repeated since.
+        self._recent_downloads = deque[_Job](maxlen=MAX_RUNNING)
         # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
         self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
         self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
@@ -121,6 +124,10 @@ class UpstreamJobs:
 
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
+        for download in self._recent_downloads:
+            if download.id == request.job:
+                return download
+
         key = _key(route, request)
         finished = self._finished.get(key)
         if finished and (finished.id == request.job or self._is_fresh(finished, request)):
@@ -222,6 +229,8 @@ class UpstreamJobs:
 
     def _retire(self, key: _Key, job: _Job) -> None:
         del self._running[key]
+        if key.type == "blob":
+            self._recent_downloads.append(job)
         self._forget(key)
         self._finished[key] = job
         self._finished_size += _size(job)
@@ -248,9 +257,9 @@ async def call_jobs(jobs: IpcClient, request: JobRequest) -> JobReply:
         UpstreamUnavailable: that gateway does not respond.
     """
     try:
-        return await UpstreamJobs.poll.request(request).send(jobs, 2 * POLL_SECONDS)
+        return await UpstreamJobs.poll.request(request).send(jobs, 3 * POLL_SECONDS)
     except OSError as error:
-        raise UpstreamUnavailable("the process that fetches from upstreams is restarting. Retry shortly.") from error
+        raise UpstreamUnavailable("the process that fetches from upstreams does not respond. Retry shortly.") from error
 
 
 class _BlobFailed(RemoteError):

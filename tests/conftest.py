@@ -20,12 +20,14 @@ import signal
 from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
 
 from tests.runner.exclusive import machine_lock
+from tests.runner.memory_directories import MEMORY_DIRECTORY, can_use_memory
 from tests.runner.node_logs import warnings_since
 from tests.runner.recording import register_plugins
 from tests.runner.scheduling import GroupScheduling, move_long_groups_first
@@ -149,6 +151,16 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     shared_directory = Path(item.config.option.basetemp).parent
     with machine_lock(shared_directory, exclusive=item.get_closest_marker("exclusive") is not None):
         return (yield)
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+    """The test's own directory. If it is in memory, it is deleted even after a failure."""
+    if _tier(request.node) == "fast" and can_use_memory(request.node.nodeid, request.fixturenames):
+        with TemporaryDirectory(prefix="meridian-test-", dir=MEMORY_DIRECTORY, ignore_cleanup_errors=True) as directory:
+            yield Path(directory)
+    else:
+        yield tmp_path
 
 
 @pytest.fixture(scope="session")

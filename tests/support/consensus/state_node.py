@@ -36,6 +36,8 @@ def create_state(directory: Path, cluster_id: str, cluster_version: int = MAX_CL
     """Create an empty state at a cluster version, without the log entry and the event that would have raised it."""
     path = files.create(directory, cluster_id)
     with closing(sqlite3.connect(path)) as connection, connection:
+        connection.execute("PRAGMA synchronous = OFF")
+        connection.execute("BEGIN")
         upgrade_schema(connection, INITIAL_CLUSTER_VERSION, cluster_version)
     return path
 

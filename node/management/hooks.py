@@ -27,7 +27,7 @@ PullListener = Callable[[str, str, str], None]  # Takes the repository, the mani
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HookContext:
-    """What a feature can use to create its hooks.
+    """The resources with which a feature creates its hooks.
 
     Attributes:
         read: Runs a query as a linearizable read.

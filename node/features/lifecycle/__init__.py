@@ -1,1 +1,1 @@
-"""What happens to an image after its push: tag rules, promotion, webhooks and retention."""
+"""The lifecycle of a pushed image: tag rules, promotion, webhooks and retention."""

@@ -296,7 +296,8 @@ async def run_command(label: str, command: Sequence[str], env: Mapping[str, str]
             raise DrillAborted(f"`{label}` did not finish within {COMMAND_SECONDS:g} s") from None
         finally:
             if process.returncode is None:
-                os.killpg(process.pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):  # The event loop may not have seen its exit yet.
+                    os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()
         if process.returncode:
             output.seek(max(0, os.fstat(output.fileno()).st_size - 500))

@@ -38,6 +38,7 @@ SUB_LAYERS = {
     "node": (
         "units",
         "access config errors schemas",
+        "health",
         "outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",

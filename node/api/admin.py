@@ -66,6 +66,7 @@ class Health:
 
     def __init__(self, launch: ProcessSpec, metadata_status: MetadataClient) -> None:
         self.launch = launch
+        self.table = launch.open_health_table()
         self.storage: GatewayStorage | None = None
         self.registry = "not serving yet"
         self.store_guard: StoreGuard | None = None

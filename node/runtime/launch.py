@@ -17,6 +17,7 @@ from consensus.db.commit_counter import CommitCounter
 from consensus.leases.shared_status import open_shared_status
 from consensus.system.tasks import first_error
 from node.config.schema import Config
+from node.health.table import HealthTable
 
 METADATA_SOCKET = "metadata.sock"
 REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: socket paths have a length limit.
@@ -61,6 +62,7 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     peer_api_descriptor: int = -1
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
+    health_descriptor: int = -1
 
     @property
     def metadata_socket(self) -> Path:
@@ -88,6 +90,10 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.commit_counter_descriptor < 0:
             return None
         return CommitCounter(open_shared_status(self.commit_counter_descriptor))
+
+    def open_health_table(self) -> HealthTable:
+        """Map the node's table of health checks. Raises OSError on failure."""
+        return HealthTable(self.health_descriptor)
 
     def report_started(self) -> None:
         """Notify the supervisor that this process responds to status requests, although it may not be ready."""

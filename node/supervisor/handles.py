@@ -24,6 +24,7 @@ from consensus.system.directories import make_directory
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
+from node.health.table import TABLE_BYTES
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
 from node.runtime.faults import FAULT_FILE
 from node.runtime.identity import NodeIdentity
@@ -54,9 +55,8 @@ class NodeHandles:
     """The handles that the supervisor passes to the node's processes.
 
     The `registry`, `admin`, `api` and `peer_api` sockets are listening, but no process accepts connections yet.
-    `lease_status_descriptor` and `commit_counter_descriptor` refer to memory that the metadata server shares with the
-    gateways. On a standalone node, `peer_api` is None and `lease_status_descriptor` is -1. `has_data` is whether the
-    state was readable and not empty when the node started.
+    The `*_descriptor` fields refer to memory that the processes share. On a standalone node, `peer_api` is None and
+    `lease_status_descriptor` is -1. `has_data` is whether the state was readable and not empty when the node started.
     """
 
     identity: NodeIdentity
@@ -68,6 +68,7 @@ class NodeHandles:
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
     has_data: bool = False
+    health_descriptor: int = -1
 
 
 @contextlib.contextmanager
@@ -120,6 +121,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
             lease_status_descriptor,
             commit_counter_descriptor,
             has_data,
+            stack.enter_context(_shared_memory("health", TABLE_BYTES)),
         )
 
 
@@ -166,10 +168,10 @@ def _listening_on_path(path: Path) -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def _shared_memory(name: str) -> Iterator[int]:
+def _shared_memory(name: str, size_bytes: int = SHARED_STATUS_BYTES) -> Iterator[int]:
     descriptor = linux.memfd_create(f"meridian-{name}")
     try:
-        os.ftruncate(descriptor, SHARED_STATUS_BYTES)
+        os.ftruncate(descriptor, size_bytes)
         yield descriptor
     finally:
         os.close(descriptor)

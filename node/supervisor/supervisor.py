@@ -266,6 +266,7 @@ class NodeSupervisor:
             ready_descriptor=ready_descriptor,
             lease_status_descriptor=self._handles.lease_status_descriptor,
             commit_counter_descriptor=self._handles.commit_counter_descriptor,
+            health_descriptor=self._handles.health_descriptor,
         )
 
     # Draining and reloading

@@ -10,7 +10,7 @@ import re
 import signal
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -58,11 +58,13 @@ def running_cluster(  # noqa: PLR0913
     relayed: Sequence[str] = ("peer_api",),
     isolated: bool = False,
     etcd: EtcdCluster | None = None,
+    prepare: Callable[[ProcessCluster], None] = lambda _: None,
 ) -> Iterator[ProcessCluster]:
     """Yield the named voters and the `learners` once all are ready and at the highest version. Kill them on exit.
 
     `settings` holds extra settings by member. By default only blobs pass through the relay, so that `throttle` does not
     delay Raft. The log is in `etcd` if that is given, and otherwise in the engine that MERIDIAN_TEST_ENGINE names.
+    `prepare` may change the nodes before they start.
     """
     common = {**TEST_SETTINGS, "node.gateways": gateways}
     with (
@@ -75,6 +77,8 @@ def running_cluster(  # noqa: PLR0913
             cluster.use_etcd(engine.endpoints)
         for name, node in cluster.nodes.items():
             node.configure((settings or {}).get(name, {}))
+        prepare(cluster)
+        for node in cluster.nodes.values():
             node.start()
         wait_until_ready(*cluster.nodes.values())
         eventually(lambda: all(node.is_upgraded() for node in cluster.nodes.values()))

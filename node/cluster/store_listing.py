@@ -25,7 +25,7 @@ from node.metadata.background_reads import BackgroundReader, throttle
 from node.runtime import threads
 from node.storage.base import NodeStore
 from node.storage.filesystem import SHARD_PREFIXES, SHARDS, FilesystemStore
-from replication.stores import StoreFailed
+from replication.stores import StoreFailed, StoreUnavailable
 
 FULL_LISTING_SECONDS = 6 * 3600.0  # Even an unchanged store is listed this often, because damage changes no timestamp.
 BUCKET_SECONDS_PER_BLOB = 0.05  # A bucket shows no changes, so its listing is reused for longer the larger it is.
@@ -116,7 +116,7 @@ class StoreListing:
         """Bring the listing up to date, and return all of its shards.
 
         Raises:
-            StoreError: the bucket cannot be listed.
+            StoreError: the store is unavailable.
             StateRejected, sqlite3.Error: the state cannot be read.
         """
         async with self._lock:
@@ -226,6 +226,8 @@ def _compare(contents: _Contents, blobs: list[BlobInStore]) -> Shard:
 def _list_directory(disk: FilesystemStore, shard: int) -> _Contents:
     try:
         return _Contents(SHARD_PREFIXES[shard], {digest.packed for digest in disk.accessible_blobs(shard)})
+    except StoreUnavailable:  # An outage of the whole store does not show that a blob is missing.
+        raise
     except StoreFailed as error:
         return _Contents(SHARD_PREFIXES[shard], set(), str(error))
 

@@ -216,7 +216,7 @@ def _create_lease_reader(
 
 async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: AsyncExitStack) -> NodeStore:
     """Open the blob store, and keep checking whether it is this cluster's. Requests are refused until it is."""
-    blobs = await open_store(health.launch.config, identity, stack)
+    blobs = await open_store(health.launch.config, identity, stack, health.launch.open_fault_file())
     guard = StoreGuard(health.launch.config, blobs)
     await guard.inspect()
     stack.push_async_callback(_cancel, asyncio.create_task(guard.watch()))

@@ -74,7 +74,7 @@ async def serve(launch: ProcessSpec) -> None:
     await asyncio.to_thread(shutil.rmtree, config.data / SCRATCH_DIRECTORY, ignore_errors=True)  # Left by a crash.
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(launch.name, config))
-        blobs = await open_store(config, identity, stack)
+        blobs = await open_store(config, identity, stack, launch.open_fault_file())
         others = open_member_view(config, stack)
         peers = _open_peer_client(config, others, stack)
         clocks = ClockSkewCheck(peers, others)

@@ -253,7 +253,7 @@ async def serve(spec: ProcessSpec) -> None:
         return
     async with AsyncExitStack() as stack:
         stack.enter_context(export_spans(spec.name, config))
-        blobs = await open_store(config, identity, stack)
+        blobs = await open_store(config, identity, stack, spec.open_fault_file())
         if not await unless_stopped(_wait_for_store(spec, blobs), stopping):
             return
         await stack.enter_async_context(run_replicator(spec, blobs, stopping.set))

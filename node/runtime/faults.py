@@ -23,7 +23,7 @@ FAULT_FILE = "fault"
 CACHE_SECONDS = 0.1  # Every process notices a change within this time.
 ISOLATED = "isolated by a drill"
 
-FaultType = Literal["isolate", "refuse-clients", "delay"]
+FaultType = Literal["isolate", "refuse-clients", "delay", "store-outage"]
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +66,13 @@ class FaultFile:
         if fault is None or "refuse-clients" not in fault.faults:
             return ""
         return "this region refuses clients during a failover drill. Use another region, or retry later."
+
+    def store_outage(self) -> str:
+        """Return the error with which the operations of the blob store fail, or "" if they work."""
+        fault = self.active()
+        if fault is None or "store-outage" not in fault.faults:
+            return ""
+        return "a drill has injected the fault store-outage"
 
     def read(self) -> Fault | None:
         """Return the stored fault, which may have expired. A file that cannot be read counts as no fault."""

@@ -18,6 +18,7 @@ from consensus.leases.shared_status import open_shared_status
 from consensus.system.tasks import first_error
 from node.config.schema import Config
 from node.health.table import HealthTable
+from node.runtime.faults import FaultFile
 
 METADATA_SOCKET = "metadata.sock"
 REPLICATOR_SOCKET = "blobs.sock"  # Keep this no longer than the name above: socket paths have a length limit.
@@ -94,6 +95,10 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     def open_health_table(self) -> HealthTable:
         """Map the node's table of health checks. Raises OSError on failure."""
         return HealthTable(self.health_descriptor)
+
+    def open_fault_file(self) -> FaultFile | None:
+        """Return the file with the fault of a drill, or None on a standalone node, which cannot have one."""
+        return FaultFile(Path(self.runtime)) if self.config.cluster.members else None
 
     def report_started(self) -> None:
         """Notify the supervisor that this process responds to status requests, although it may not be ready."""

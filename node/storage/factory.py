@@ -19,6 +19,7 @@ from consensus.db import files
 from consensus.model.names import Digest, StoreId
 from consensus.state.view import StateReader
 from node.config.schema import Config
+from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
@@ -33,16 +34,18 @@ BUCKET_RECORD_FILE = "bucket"  # A file in the data directory that marks a node 
 log = logging.getLogger(__name__)
 
 
-async def open_store(config: Config, identity: NodeIdentity, stack: AsyncExitStack) -> NodeStore:
+async def open_store(
+    config: Config, identity: NodeIdentity, stack: AsyncExitStack, faults: FaultFile | None = None
+) -> NodeStore:
     """Open the node's blob store, creating it if necessary. The store is closed with `stack`.
 
-    Errors from `StateReader` propagate.
+    The operations of the open store fail while `faults` has a store outage. Errors from `StateReader` propagate.
 
     Raises:
         StoreError: the store cannot be opened.
     """
     if config.s3.bucket:
-        return await _open_bucket(config, identity, stack)
+        return await _open_bucket(config, identity, stack, faults)
 
     directory = config.data / "blobs"
     await asyncio.to_thread(_check_blobs_not_missing, config, directory, identity.store_id)
@@ -54,6 +57,8 @@ async def open_store(config: Config, identity: NodeIdentity, stack: AsyncExitSta
         recreate_if_deleted=bool(config.cluster.members),
     )
     stack.callback(blobs.close)
+    if faults:
+        blobs.injected_outage = faults.store_outage
     return blobs
 
 
@@ -114,7 +119,9 @@ def apply_store_limits(config: Config) -> Config:
     return msgspec.structs.replace(config, limits=msgspec.structs.replace(config.limits, blob_bytes=blob_bytes))
 
 
-async def _open_bucket(config: Config, identity: NodeIdentity, stack: AsyncExitStack) -> NodeStore:
+async def _open_bucket(
+    config: Config, identity: NodeIdentity, stack: AsyncExitStack, faults: FaultFile | None
+) -> NodeStore:
     if FilesystemStore.is_initialized(config.data / "blobs"):
         raise InvalidStore(
             f"this node stores its blobs in {config.data / 'blobs'}, and setting s3.bucket would hide them: remove "
@@ -140,6 +147,8 @@ async def _open_bucket(config: Config, identity: NodeIdentity, stack: AsyncExitS
     stack.callback(blobs.close)
     # Runs first. Otherwise closing the store would wait for threads that wait for the service.
     stack.callback(s3.close)
+    if faults:
+        s3.injected_outage = faults.store_outage
     return blobs
 
 

@@ -28,7 +28,7 @@ from node.storage.base import ERASE_DELAY_SECONDS, MAX_RECORD_BYTES, NodeStore, 
 from node.storage.hashing import ALGORITHMS
 from node.storage.reader import FileReader
 from node.storage.syscalls import open_cached
-from replication.stores import BlobNotFound, InvalidStore, StoreFailed
+from replication.stores import BlobNotFound, InvalidStore, StoreFailed, StoreUnavailable
 
 _SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
 SHARDS = len(_SHARDS)
@@ -52,12 +52,14 @@ class FilesystemStore(NodeStore):
     """A BlobStore in a local directory.
 
     Deleted shard directories are recreated. If `recreate_if_deleted` is true, so is the whole store directory.
+    Operations raise StoreUnavailable while `injected_outage` returns a reason.
     """
 
     def __init__(
         self, directory: Path, store_id: StoreId, min_free_bytes: int, *, recreate_if_deleted: bool = False
     ) -> None:
         super().__init__(directory, min_free_bytes)
+        self.injected_outage: Callable[[], str] = lambda: ""
         self._root = str(directory)
         self._store_id = store_id
         self._recreate_if_deleted = recreate_if_deleted
@@ -326,7 +328,12 @@ class FilesystemStore(NodeStore):
 
     def _path_string(self, digest: Digest) -> str:
         """Return the path as a string, because building a Path takes longer than opening the file."""
+        self._check_injected_outage()
         return f"{self._root}/{digest.algorithm}/{digest.hex[:2]}/{digest.hex}"
+
+    def _check_injected_outage(self) -> None:
+        if outage := self.injected_outage():
+            raise StoreUnavailable(outage)
 
     @contextmanager
     def _lock_shard(self, shard: Path | str) -> Iterator[None]:
@@ -344,6 +351,7 @@ class FilesystemStore(NodeStore):
         The directory is not recreated if the disk may have disappeared, because the store must not look empty in that
         case.
         """
+        self._check_injected_outage()
         try:
             return action(directory)
         except FileNotFoundError:
@@ -360,6 +368,7 @@ class FilesystemStore(NodeStore):
         return self._with_directory(self._root, os.statvfs)
 
     def _read_record(self, record: StoreRecord) -> bytes:
+        self._check_injected_outage()
         path = self.directory / record
         with disk_errors(f"reading {path}"), suppress(FileNotFoundError), path.open("rb") as file:
             return file.read(MAX_RECORD_BYTES)
@@ -430,6 +439,8 @@ class FilesystemStore(NodeStore):
         for shard in shards:
             try:
                 found += self.list_shard(shard)
+            except StoreUnavailable:
+                raise
             except StoreFailed as error:
                 errors.append(error)
                 if len(errors) > _MAX_UNREADABLE_SHARDS:

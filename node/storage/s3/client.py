@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from datetime import datetime
 from email.utils import parsedate_to_datetime
@@ -62,11 +62,13 @@ class S3ErrorResponse(StoreUnavailable):
 class S3Connection:
     """A connection to the configured bucket.
 
-    `call`, and any coroutine passed to `submit`, must run in the connection's thread.
+    `call`, and any coroutine passed to `submit`, must run in the connection's thread. Every call fails while
+    `injected_outage` returns a reason.
     """
 
     def __init__(self, settings: S3Config) -> None:
         self.settings = settings
+        self.injected_outage: Callable[[], str] = lambda: ""
         self._loop = uvloop.new_event_loop()
         self._thread = Thread(target=self._loop.run_forever, name="s3", daemon=True)
         encryption = {"ServerSideEncryption": settings.encryption, "SSEKMSKeyId": settings.kms_key}
@@ -136,6 +138,9 @@ class S3Connection:
             S3ErrorResponse: the service responded with an error.
             StoreUnavailable: the service did not respond in time.
         """
+        if outage := self.injected_outage():
+            raise StoreUnavailable(outage)
+
         status = "no_response"
         encryption = self._encryption if operation in CREATE_OPERATIONS else {}
         try:

@@ -12,14 +12,18 @@ import msgspec
 import pytest
 
 from bench.harness.s3_server import SeaweedServer
-from consensus.system import entropy
+from consensus.system import clock, entropy
 from node.config.schema import ClusterConfig, Config, LimitsConfig, NodeConfig, S3Config
+from node.runtime.faults import Fault, FaultFile
 from node.runtime.identity import NodeIdentity
+from node.storage.base import StoreRecord
 from node.storage.factory import apply_store_limits, is_initialized, open_store
 from node.storage.s3 import MAX_OBJECT_PARTS
-from replication.stores import InvalidStore
+from replication.stores import BlobNotFound, InvalidStore, StoreUnavailable
+from tests.support.content import typed_digest
 from tests.support.gateway.node import STORE_ID, in_process_node
 from tests.support.storage.buckets import PART_BYTES, connected, settings
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -141,6 +145,42 @@ async def test_emptied_bucket_is_usable_after_restoring_its_marker(tmp_path: Pat
         marker = message.partition("with the content ")[2].partition(". Blobs that")[0]
         s3.wait(s3.call("put_object", Key=key, Body=marker.encode()))
     assert await open_store_id(config) == store
+
+
+async def check_injected_outage(config: Config) -> None:
+    faults = FaultFile(config.data)
+    outage = Fault(
+        faults=("store-outage",), seconds=600, delay_ms=0, actor="", members=(), deadline=clock.boottime() + 600
+    )
+    digest = typed_digest(b"absent")
+    async with AsyncExitStack() as stack:
+        store = await open_store(config, NodeIdentity.from_config(config), stack, faults)
+        faults.write(outage)
+        await until(faults.store_outage)
+        for operation in (
+            store.open(digest),
+            store.retain(digest, 6),
+            store.delete(digest),
+            store.is_empty(),
+            store.read_record(StoreRecord.OWNER),
+            store.write_record(StoreRecord.PROTECTED, b"0"),
+        ):
+            with pytest.raises(StoreUnavailable, match="a drill has injected"):
+                await operation
+
+        faults.write(msgspec.structs.replace(outage, deadline=clock.boottime()))
+        await until(lambda: not faults.store_outage())
+        with pytest.raises(BlobNotFound):
+            await store.open(digest)
+
+
+async def test_drill_makes_a_directory_unavailable_until_its_deadline(tmp_path: Path) -> None:
+    await check_injected_outage(make_config(tmp_path, S3Config()))
+
+
+@pytest.mark.e2e
+async def test_drill_makes_a_bucket_unavailable_until_its_deadline(tmp_path: Path, s3_config: S3Config) -> None:
+    await check_injected_outage(make_config(tmp_path, s3_config))
 
 
 def test_blob_size_limit_respects_the_s3_part_count() -> None:

@@ -27,7 +27,7 @@ from node.features.placement.scrub.metrics import CORRUPT_BLOBS, SCRUBBED_BYTES
 from node.management.controllers import Controller, ControllerContext
 from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
 from node.storage.filesystem import QUARANTINE_DIRECTORY, SHARDS, FilesystemStore
-from replication.stores import StoreError, StoreFailed
+from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
 PASS_SECONDS = 7 * 86400.0  # From the start of one pass to the start of the next, unless a pass takes longer.
 QUARANTINE_SECONDS = 30 * 86400.0
@@ -132,10 +132,12 @@ class Scrub:
         An unreadable directory is treated as empty, because otherwise the scrub would never reach the later ones.
 
         Raises:
-            StoreFailed: there were too many failures in a row.
+            StoreFailed: the store is unavailable, or there were too many failures in a row.
         """
         try:
             return self._blobs.list_shard(self._report.directories)
+        except StoreUnavailable:
+            raise
         except StoreFailed as error:
             self._consecutive_failures += 1
             if self._consecutive_failures > MAX_CONSECUTIVE_FAILURES:

@@ -202,6 +202,10 @@ class StateScenario:
                 state.apply([Entry(after + step, payload) for step in (1, 2, 3)])
                 ack(("durable", state.checkpoint()))
 
+            state.apply([Entry(state.applied + 1, payload)])
+            files.sync_commits(directory / "state")  # A gateway does this before a stale read.
+            ack(("durable", state.applied))
+
     def resume(self, directory: Path, ack: RecordAck) -> None:
         """Repeat `run`."""
         self.run(directory, ack)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
@@ -153,6 +153,21 @@ def remove_others(directory: Path) -> None:
     for path in directory.glob("db-*.sqlite*"):
         if not path.name.startswith(current_path.name):
             path.unlink(missing_ok=True)
+
+
+def sync_commits(directory: Path) -> None:
+    """Make every commit that is visible to readers durable. Any process may call this, and it needs no free space.
+
+    A commit is either in the `-wal` file, or in the database, which SQLite syncs before it reuses the `-wal` file. The
+    database itself must not be opened here, because closing it would release the SQLite locks of this process.
+
+    Raises:
+        OSError: a disk operation failed.
+        StateRejected: the CURRENT file is unusable.
+    """
+    if path := current(directory):
+        with suppress(FileNotFoundError), Path(f"{path}-wal").open("rb") as wal:
+            disk.sync_file(wal.fileno())
 
 
 def read_meta(connection: sqlite3.Connection) -> StateMeta:

@@ -32,7 +32,8 @@ The docstrings in this package refer to these rules by number:
    acknowledged.
 8. A slow member loses its lease, with growing back-off, so that it cannot delay the others for long (`slow_members`).
 9. A partitioned member serves pulls from the state that it has, marked with their staleness
-   (`read_rules.staleness_seconds`), and rejects writes.
+   (`read_rules.staleness_seconds`), and rejects writes. So does a member whose metadata server has confirmed nothing
+   for `read_rules.UNCONFIRMED_SECONDS`, for example because it is dead, hung or out of disk space.
 
 All times are CLOCK_BOOTTIME in seconds and are passed in as values. Each clock is assumed to drift by at most 1%.
 """

@@ -26,6 +26,8 @@ from consensus.leases import NEVER
 from consensus.leases.shared_status import LeaseStatus
 
 PARTITIONED_SECONDS = 2.0
+# A working metadata server confirms its state every second. This time also covers its restart and an election.
+UNCONFIRMED_SECONDS = 6.0
 
 
 class ReadTxnView(Protocol):
@@ -106,6 +108,17 @@ def staleness_seconds(status: LeaseStatus, now: float, txn: ReadTxnView) -> floa
     ):
         return None
     return max(0.0, now - status.last_confirmed_at)
+
+
+def staleness_after_sync(last_confirmed: tuple[float, int], now: float, txn: ReadTxnView) -> float | None:
+    """Return the same bound as `staleness_seconds`, for a reader that makes the state durable by itself.
+
+    `last_confirmed` is the time and the index of any earlier confirmation of this node.
+    """
+    confirmed_at, confirmed_index = last_confirmed
+    if confirmed_at == NEVER or txn.applied < confirmed_index:
+        return None
+    return max(0.0, now - confirmed_at)
 
 
 def is_confirmed_and_durable(status: LeaseStatus, txn: ReadTxnView) -> bool:

@@ -37,6 +37,7 @@ from node.http.server import HttpServer
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
+from node.metadata.stored_state import DataDirectoryState
 from node.metadata.watch import REQUEST_INTERVAL_SECONDS, StateWatch
 from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
@@ -181,7 +182,9 @@ async def _open_inputs(
 
         cluster = await connect(launch, identity, blobs, stack, watch=watch, metadata=health.metadata)
         health.replicator = cluster.replicator.status
-        lease_reader = _create_lease_reader(launch, state, health.metadata, observer)
+        stored_state = DataDirectoryState(config.data)
+        stack.push_async_callback(stored_state.close)
+        lease_reader = _create_lease_reader(launch, state, health.metadata, observer, stored_state)
         stack.push_async_callback(lease_reader.close)
         consistency = lease_reader
 
@@ -201,7 +204,11 @@ async def _open_inputs(
 
 
 def _create_lease_reader(
-    launch: ProcessSpec, state: StateReader, metadata: MetadataClient, observer: RequestObserver
+    launch: ProcessSpec,
+    state: StateReader,
+    metadata: MetadataClient,
+    observer: RequestObserver,
+    stored_state: DataDirectoryState,
 ) -> LeaseReader[ReadTxn]:
     lease_status = LeaseStatusReader(open_shared_status(launch.lease_status_descriptor), boot_id())
     return LeaseReader(
@@ -211,6 +218,7 @@ def _create_lease_reader(
         stale_seconds=launch.config.registry.max_staleness_seconds,
         observe=observer.record_read,
         halted=lambda: "this member has halted; use another region" if read_alarm(launch.config.data) else "",
+        stored_state=stored_state,
     )
 
 

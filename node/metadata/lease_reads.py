@@ -7,8 +7,9 @@ server writes to shared memory, without making an RPC:
   moment ago requires a wait.
 - `read_index`: the node has no lease. The metadata server gets a read index from the leader and applies the log up to
   it. Concurrent reads share that round trip. The read then continues as in `lease` mode.
-- `stale`: the node has no lease and has had no recent contact with a leader. The gateway returns local data and reports
-  its maximum age. A read that finds nothing is rejected, because the data may exist in another region.
+- `stale`: the node has no lease, and either has had no recent contact with a leader, or its metadata server has stopped
+  confirming the state. The gateway returns local data and reports its maximum age. A read that finds nothing is
+  rejected, because the data may exist in another region.
 - `refused`: no other mode applies. The read raises StateUnconfirmed after at most READ_TIMEOUT_SECONDS.
 
 The context variable `read_options` holds the options of the current request and the traces of its reads.
@@ -25,13 +26,14 @@ from enum import StrEnum
 from typing import Generic, Protocol, TypeVar
 
 from consensus.errors import LogPartitioned, LogUnavailable
-from consensus.leases import read_rules
+from consensus.leases import NEVER, read_rules
 from consensus.leases.shared_status import LeaseStatus
 from consensus.state.lookup_cache import CachedLookup
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.system.coalesce import Coalescer
 from node.errors import RegistryError, StateUnconfirmed
+from node.metadata.stored_state import StoredState
 
 READ_TIMEOUT_SECONDS = 8.0  # Long enough for a slow election, or for the lease of a dead node to expire.
 STRICT_READ_TIMEOUT_SECONDS = 2.8  # The timeout for a request that explicitly prefers an error to stale data.
@@ -44,6 +46,7 @@ _MIN_BACKOFF_SECONDS = 0.02
 _MAX_BACKOFF_SECONDS = 0.25
 
 _NO_LEADER_MESSAGE = "this region has no quorum: no leader has been reachable recently"
+_UNCONFIRMED_MESSAGE = "the metadata server of this member is down, or cannot keep up with the log"
 
 T = TypeVar("T")
 S = TypeVar("S", bound=read_rules.ReadTxnView)
@@ -155,7 +158,7 @@ class _QueryResult(Generic[T]):
 
 
 class _Partitioned(Exception):
-    """The node is partitioned: no leader can be reached."""
+    """The node is partitioned: no leader can be reached, or the metadata server has stopped confirming the state."""
 
 
 class _LeaderReachable(Exception):
@@ -168,7 +171,8 @@ class LeaseReader(Generic[S]):
     `lease_status` returns the status that the metadata server has written to shared memory. `sync` requests from the
     metadata server an index that covers every write acknowledged before the call. It returns once that index is
     applied, or raises LogUnavailable. Stale results are at most `stale_seconds` old, and 0 disables them. `observe` is
-    called with the trace of each read. `halted` returns the reason why the member has halted, or "".
+    called with the trace of each read. `halted` returns the reason why the member has halted, or "". Without
+    `stored_state`, stale reads need a working metadata server.
     """
 
     def __init__(
@@ -180,7 +184,10 @@ class LeaseReader(Generic[S]):
         stale_seconds: float,
         observe: Callable[[ReadTrace], None] = lambda _: None,
         halted: Callable[[], str] = lambda: "",
+        stored_state: StoredState | None = None,
     ) -> None:
+        self._stored_state = stored_state
+        self._started_at = clock.boottime()
         self._halted = halted
         self._state_reader = state_reader
         self._lease_status = lease_status
@@ -284,6 +291,8 @@ class LeaseReader(Generic[S]):
         pending = asyncio.ensure_future(self._coalescer.join())
         try:
             while not pending.done() and not limit.is_reached(clock.boottime(), self._no_leader_seconds()):
+                if self._accepts_stale() and self._is_unconfirmed() and not self._is_too_old():
+                    raise _Partitioned
                 await asyncio.wait([pending], timeout=_POLL_SECONDS)
                 if self._no_quorum and _request_writes():
                     reason = self._no_quorum.partition(": ")[2] or "a majority of the members is unreachable"
@@ -295,7 +304,7 @@ class LeaseReader(Generic[S]):
         finally:
             pending.cancel()
 
-        if self._no_leader_seconds() >= read_rules.PARTITIONED_SECONDS:
+        if self._is_cut_off():
             raise _Partitioned
         raise self._reject("timed out waiting for the leader to confirm that the local state is up to date")
 
@@ -323,7 +332,7 @@ class LeaseReader(Generic[S]):
         await self._stable_watcher.wait_for(result.mod_index, limit)
         status = self._lease_status()
         if status is None or status.stable < result.mod_index:
-            if self._no_leader_seconds() >= read_rules.PARTITIONED_SECONDS:
+            if self._is_cut_off():
                 raise _Partitioned
             raise self._reject("timed out waiting for all regions to apply the data that was read")
 
@@ -335,10 +344,8 @@ class LeaseReader(Generic[S]):
 
         The query runs again here, because a result from before a wait may be older than the last confirmed local state.
         """
-        options = read_options.get()
-        # Outside a request there is no response in which to report the age.
-        if not self._stale_seconds or options is None or options.never_stale:
-            raise self._reject(_NO_LEADER_MESSAGE)
+        if not self._accepts_stale():
+            raise self._reject(self._stale_cause())
 
         deadline = clock.boottime() + DURABLE_WAIT_SECONDS
         while True:
@@ -347,24 +354,67 @@ class LeaseReader(Generic[S]):
             if age is not None:
                 break
 
-            if self._no_leader_seconds() < read_rules.PARTITIONED_SECONDS:
+            if not self._is_cut_off():
                 raise _LeaderReachable  # The entries that the leader now sends will not be durable for a while.
             if result.is_missing:
                 raise self._reject(
-                    f"{_NO_LEADER_MESSAGE}; the requested item is not in this region but may exist in another"
+                    f"{self._stale_cause()}; the requested item is not in this region but may exist in another"
                 )
-            if clock.boottime() >= deadline:
-                raise self._reject(f"{_NO_LEADER_MESSAGE}, and the age of the local data is unknown")
+            if clock.boottime() >= deadline or self._is_unconfirmed():
+                age = await self._age_after_sync(result)
+                break
             await asyncio.sleep(_POLL_SECONDS)
 
+        if reason := self._halted():  # A hung metadata server has not reacted to the alarm.
+            raise self._reject(reason)
+        if age is None:
+            raise self._reject(f"{self._stale_cause()}, and the age of the local data is unknown")
         if age > self._stale_seconds:
-            raise self._reject(f"{_NO_LEADER_MESSAGE}, and the local data is older than registry.max_staleness_seconds")
+            raise self._reject(
+                f"{self._stale_cause()}, and the local data is older than registry.max_staleness_seconds"
+            )
         self._record(ReadTrace(ReadMode.STALE, age_seconds=age, index=result.applied))
         return result.unwrap()
+
+    def _accepts_stale(self) -> bool:
+        """Return whether the current read may be stale. Outside a request, no response could report the age."""
+        options = read_options.get()
+        return bool(self._stale_seconds) and options is not None and not options.never_stale
 
     def _age(self, result: _QueryResult[T]) -> float | None:
         status = self._lease_status()
         return read_rules.staleness_seconds(status, clock.boottime(), result) if status else None
+
+    async def _age_after_sync(self, result: _QueryResult[T]) -> float | None:
+        """Make the result durable in place of the metadata server, and return its age, or None if that fails."""
+        last_confirmed = self._last_confirmed()
+        if self._stored_state is None or not await self._stored_state.make_durable(result.applied):
+            return None
+        return read_rules.staleness_after_sync(last_confirmed, clock.boottime(), result)
+
+    def _last_confirmed(self) -> tuple[float, int]:
+        if status := self._lease_status():
+            return status.last_confirmed_at, status.confirmed_index
+        return self._stored_state.last_confirmed() if self._stored_state else (NEVER, 0)
+
+    def _is_unconfirmed(self) -> bool:
+        """Return whether the metadata server has stopped confirming the state. A node that starts gets time for it."""
+        confirmed_at, _ = self._last_confirmed()
+        unconfirmed_seconds = clock.boottime() - max(confirmed_at, self._started_at)
+        return self._stored_state is not None and unconfirmed_seconds >= read_rules.UNCONFIRMED_SECONDS
+
+    def _is_too_old(self) -> bool:
+        confirmed_at, _ = self._last_confirmed()
+        return clock.boottime() - confirmed_at > self._stale_seconds
+
+    def _is_partitioned(self) -> bool:
+        return self._no_leader_seconds() >= read_rules.PARTITIONED_SECONDS
+
+    def _is_cut_off(self) -> bool:
+        return self._is_partitioned() or self._is_unconfirmed()
+
+    def _stale_cause(self) -> str:
+        return _NO_LEADER_MESSAGE if self._is_partitioned() else _UNCONFIRMED_MESSAGE
 
     def _no_leader_seconds(self) -> float:
         status = self._lease_status()

@@ -37,6 +37,7 @@ from node.config.schema import Config
 from node.metadata import engines
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
+from node.metadata.stored_state import LAST_CONFIRMED_FILE
 from node.runtime.alarm import Alarm, raise_alarm, read_alarm
 from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -162,6 +163,11 @@ async def serve(spec: ProcessSpec) -> None:
 
 async def _report_alarm(spec: ProcessSpec, alarm: Alarm, stopping: asyncio.Event) -> None:
     log.critical("member_halted", extra={"kind": alarm.kind, "reason": alarm.message})
+    if read_alarm(spec.config.data) is None:
+        # The alarm could not be stored. Without a last confirmation, the gateways still serve no stale reads.
+        with suppress(OSError):
+            (spec.config.data / LAST_CONFIRMED_FILE).unlink()
+
     gauges = metrics.metrics()
     gauges.alarm.labels(alarm.kind).set(1)
     for gauge in (gauges.caught_up, gauges.is_leader):
@@ -239,7 +245,7 @@ async def run_lease_service(
         replica=replica,
         log=member.log,
         status_writer=status_writer,
-        last_confirmed_file=LastConfirmedFile(spec.config.data / "last-confirmed", boot_id()),
+        last_confirmed_file=LastConfirmedFile(spec.config.data / LAST_CONFIRMED_FILE, boot_id()),
         connect=member.transport.async_channel,
     )
     member.add_handler(leases.handler())

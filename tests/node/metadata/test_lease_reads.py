@@ -12,6 +12,7 @@ import pytest
 
 from consensus.errors import LogPartitioned, LogUnavailable
 from consensus.leases import NEVER
+from consensus.leases.read_rules import UNCONFIRMED_SECONDS
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
 from consensus.log.port import Entry
 from consensus.model.names import Digest
@@ -430,6 +431,103 @@ async def test_read_waits_for_a_starting_metadata_server(tmp_path: Path, monkeyp
     assert (await reading).mode is ReadMode.READ_INDEX
     node.state_reader.close()
     node.state.close()
+
+
+class FakeStoredState:
+    """A saved confirmation from ten seconds before the test, and a disk that records its syncs."""
+
+    def __init__(self) -> None:
+        self.saved = (START_SECONDS - 10, 2)
+        self.can_sync = True
+        self.durable = 0
+        self.alarm = ""
+
+    def last_confirmed(self) -> tuple[float, int]:
+        return self.saved
+
+    async def make_durable(self, index: int) -> bool:
+        if self.can_sync:
+            self.durable = index
+        return self.can_sync
+
+
+def fail_metadata_server(node: Node, fault: str) -> FakeStoredState:
+    """Give the node a new gateway, and a metadata server that has never made the state durable and confirms nothing."""
+    stored = FakeStoredState()
+
+    def lease_status() -> LeaseStatus | None:
+        assert node.status
+        contact_at = START_SECONDS if fault == "hung" else clock.boottime()
+        return None if fault == "dead" else replace(node.status, leader_contact_at=contact_at)
+
+    node.sync = no_leader
+    node.set_status(lease_until=0.0, last_confirmed_at=START_SECONDS - 10, confirmed_index=2, durable=0)
+    node.lease_reader = LeaseReader(
+        node.state_reader,
+        lease_status,
+        node._sync,
+        stale_seconds=HOUR,
+        halted=lambda: stored.alarm,
+        stored_state=stored,
+    )
+    return stored
+
+
+@pytest.mark.parametrize("fault", ["dead", "hung", "unable to append"])
+@on_virtual_time
+async def test_failed_metadata_server_leads_to_stale_reads_that_wait_only_once(node: Node, fault: str) -> None:
+    stored = fail_metadata_server(node, fault)
+    trace = await traced_read(node.lease_reader, blob_query(1))
+    assert (trace.mode, trace.index, stored.durable) == (ReadMode.STALE, 2, 2)
+    assert clock.boottime() - START_SECONDS < UNCONFIRMED_SECONDS + 0.1
+
+    await asyncio.sleep(20)
+    started_at = clock.boottime()
+    trace = await traced_read(node.lease_reader, blob_query(1))
+    assert (trace.mode, trace.age_seconds) == (ReadMode.STALE, started_at - stored.saved[0])
+    assert (await traced_read(node.lease_reader, blob_query(2))).mode is ReadMode.REFUSED
+    assert clock.boottime() == started_at
+    assert (await traced_read(node.lease_reader, blob_query(1), strict=True)).mode is ReadMode.REFUSED
+
+
+@on_virtual_time
+async def test_quick_restart_of_the_metadata_server_causes_no_stale_read(node: Node) -> None:
+    stored = FakeStoredState()
+    reader = LeaseReader(
+        node.state_reader, node.status_reader.read, node._sync, stale_seconds=HOUR, stored_state=stored
+    )
+    await asyncio.sleep(100)
+    stored.saved = (clock.boottime() - 1.5, 2)
+    node.status_writer._clear()
+    node.sync = no_leader
+    reading = asyncio.create_task(traced_read(reader, blob_query(1)))
+
+    await asyncio.sleep(4)
+    node.sync = lambda: 2
+    node.set_status(lease_until=0.0, leader_contact_at=clock.boottime(), last_confirmed_at=stored.saved[0])
+    assert (await reading).mode is ReadMode.READ_INDEX
+
+
+@pytest.mark.parametrize(
+    ("fault", "changes", "reason"),
+    [
+        ("dead", {"saved": (NEVER, 0)}, "age of the local data is unknown"),
+        ("dead", {"saved": (START_SECONDS, 3)}, "age of the local data is unknown"),  # A power failure lost entry 3.
+        ("dead", {"saved": (START_SECONDS - HOUR, 2)}, "max_staleness_seconds"),
+        ("dead", {"can_sync": False}, "age of the local data is unknown"),
+        ("dead", {"alarm": "halted"}, "halted"),
+        ("hung", {"alarm": "halted"}, "halted"),
+    ],
+)
+@on_virtual_time
+async def test_failed_metadata_server_does_not_relax_the_rules_for_stale_reads(
+    node: Node, fault: str, changes: dict[str, object], reason: str
+) -> None:
+    stored = fail_metadata_server(node, fault)
+    vars(stored).update(changes)
+    read_options.set(ReadOptions())
+    with pytest.raises(StateUnconfirmed, match=reason):
+        await node.lease_reader.read(blob_query(1))
 
 
 @on_virtual_time

@@ -16,6 +16,7 @@ from collections.abc import Callable
 MAX_CLOCK_SKEW_MS = 60_000  # Two members' values of `cluster_ms` are assumed to differ by at most this.
 TOLERANCE_MS = 20_000  # A clock that is further than this from the majority's time is wrong.
 JUMP_SECONDS = 300.0  # A larger change of the clock makes the ages of files unreliable.
+SETTLE_SECONDS = 3600.0  # How long a clock that no other member can confirm is distrusted after a jump.
 
 _majority_time: Callable[[], int | None] | None = None
 
@@ -79,6 +80,7 @@ class ClockJumps:
 
     def __init__(self) -> None:
         self._booted_ms = booted_ms()
+        self._settled_ms = self._booted_ms
         self._jumped_at = -math.inf
 
     def steady_seconds(self) -> float:
@@ -88,6 +90,12 @@ class ClockJumps:
             self._jumped_at = monotonic()
         self._booted_ms = current_ms
         return monotonic() - self._jumped_at
+
+    def unsettled_seconds(self) -> float:
+        """Return how far the clock has been set forward since it was last steady for SETTLE_SECONDS."""
+        if self.steady_seconds() >= SETTLE_SECONDS:
+            self._settled_ms = booted_ms()
+        return (booted_ms() - self._settled_ms) / 1000
 
 
 def booted_ms() -> int:

@@ -67,6 +67,17 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
         raise error from error.__cause__
 
 
+@asynccontextmanager
+async def in_background(work: Coroutine[Any, Any, object]) -> AsyncIterator[None]:
+    """Run `work`, which must handle its own errors, for the duration of the block. Then cancel it and wait for it."""
+    task = asyncio.create_task(work)
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
 async def run_all(coroutines: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines concurrently, and return their results in order. The first error cancels the others."""
     async with task_group() as group:

@@ -125,7 +125,7 @@ tests:
     input_series:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1 0x19}
-      - {series: 'meridian_members{job="meridian", instance="eu-1"}', values: 3x20}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", cluster_id="c"}', values: 1x20}
     promql_expr_test:
       - expr: *firing
         eval_time: 3m
@@ -136,6 +136,62 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
           - {value: 1, labels: '{alertname="MeridianNodeNotReady", severity="warning", instance="eu-1"}'}
+  - name: No metadata server runs, so their gauges have expired.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1 stale}
+      - {series: 'meridian_build_info{job="meridian", instance="eu-1", cluster_id="c"}', values: 1x9}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="metadata", state="failed"}',
+         values: 0 1x8}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 2m}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianNoQuorum", severity="critical"}'}
+          - value: 1
+            labels: '{alertname="MeridianProcessFailing", severity="warning", instance="eu-1", check="metadata",
+              state="failed"}'
+  - name: A store fails for five minutes, and a database is then damaged.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x20}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="store", state="failed"}',
+         values: 0 1x4 0x14}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="state", state="warning"}',
+         values: 0x9 1x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m}
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianStoreFailing", severity="critical", instance="eu-1", check="store",
+              state="failed"}'
+      - {expr: *firing, eval_time: 8m}
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - value: 1
+            labels: '{alertname="MeridianStateDamaged", severity="critical", instance="eu-1", check="state",
+              state="warning"}'
+  - name: One clock differs from the other members', and one only from that of Prometheus.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x9}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x9}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="clock", state="warning"}', values: 1x9}
+      - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="us-1"}', values: 120+60x9}
+      - {series: 'meridian_clock_timestamp_seconds{job="meridian", instance="ap-1"}', values: 3+60x9}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 1m}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianClockSkew", severity="warning", instance="eu-1"}'}
+          - {value: 1, labels: '{alertname="MeridianClockSkew", severity="warning", instance="us-1"}'}
   - name: A node refuses its store.
     interval: 1m
     input_series:
@@ -229,7 +285,8 @@ tests:
       - {series: 'up{job="meridian", instance="eu-1"}', values: 1x30}
       - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x30}
       - {series: 'meridian_store_size_bytes{job="meridian", instance="eu-1"}', values: 1000x30}
-      - {series: 'meridian_store_min_free_bytes{job="meridian", instance="eu-1"}', values: 10x30}
+      - {series: 'meridian_health_check{job="meridian", instance="eu-1", check="disk", state="degraded"}',
+         values: 0x19 1x10}
       - {series: 'meridian_store_free_bytes{job="meridian", instance="eu-1"}', values: 90x19 9x10}
     promql_expr_test:
       - expr: *firing
@@ -240,7 +297,8 @@ tests:
         eval_time: 23m
         exp_samples:
           - {value: 1, labels: '{alertname="MeridianDiskLow", severity="warning", instance="eu-1"}'}
-          - {value: 1, labels: '{alertname="MeridianDiskFull", severity="critical", instance="eu-1"}'}
+          - value: 1
+            labels: '{alertname="MeridianDiskFull", severity="critical", instance="eu-1", check="disk", state="degraded"}'
   - name: Both certificates are 14 days from their expiry at minute 10.
     interval: 1m
     input_series:

@@ -36,7 +36,9 @@ groups:
           description: "{{ $labels.instance }} serves nothing. It may have started with an empty or wrong volume."
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianstorerefused
       - alert: MeridianNoQuorum
-        expr: max by (job) (meridian_caught_up{job="meridian"} and meridian_members > 1) == 0
+        expr: |
+          max by (job) (meridian_build_info{job="meridian", cluster_id!=""})
+            unless on (job) (meridian_caught_up == 1 or meridian_health_check{check="cluster", state="ok"} == 1)
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -77,6 +79,34 @@ groups:
           summary: Members have different metadata.
           description: The log or state of {{ $labels.instance }} differs from a voter's, and no majority agrees.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianmembersdisagree
+      - alert: MeridianStateDamaged
+        expr: meridian_health_check{job="meridian", check="state", state!="ok"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The database of a node is damaged, or had to be repaired.
+          description: The disk or the memory of {{ $labels.instance }} may be faulty. Run meridian doctor.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianstatedamaged
+      - alert: MeridianClockSkew
+        expr: |
+          max by (job, instance) (meridian_health_check{job="meridian", check="clock", state!="ok"} == 1
+            or abs(meridian_clock_timestamp_seconds{job="meridian"} - timestamp(meridian_clock_timestamp_seconds)) > 30)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock of a node is wrong.
+          description: The clock of {{ $labels.instance }} differs from those of the other members or of Prometheus.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianclockskew
+      - alert: MeridianProcessFailing
+        expr: |
+          meridian_health_check{job="meridian", check=~"supervisor|gateways|metadata|replicator|maintenance",
+            state!="ok"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A process is hung, cannot start, or was replaced after it hung.
+          description: The {{ $labels.check }} check of {{ $labels.instance }} does not pass. Run meridian doctor.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianprocessfailing
       - alert: MeridianProcessRestarting
         expr: increase(meridian_process_restarts_total{job="meridian"}[15m]) > 2
         labels: {severity: warning}
@@ -156,6 +186,14 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianauditrecordsdropped
   - name: meridian-storage
     rules:
+      - alert: MeridianStoreFailing
+        expr: meridian_health_check{job="meridian", check="store", state=~"degraded|failed"} == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The blob store of a node is down, hanging or very slow.
+          description: "{{ $labels.instance }} rejects pushes, and may have to stream layers from other regions."
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianstorefailing
       - alert: MeridianDiskLow
         expr: meridian_store_free_bytes{job="meridian"} / meridian_store_size_bytes < 0.1
         for: 15m
@@ -165,12 +203,12 @@ groups:
           description: The data disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiandisklow
       - alert: MeridianDiskFull
-        expr: meridian_store_free_bytes{job="meridian"} < meridian_store_min_free_bytes
+        expr: meridian_health_check{job="meridian", check="disk", state=~"degraded|failed"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: A node rejects uploads for lack of space.
-          description: The free space on {{ $labels.instance }} is below storage.min_free_bytes.
+          description: The data disk of {{ $labels.instance }} is below its reserve, or cannot be written.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiandiskfull
       - alert: MeridianBucketErrors
         expr: |

@@ -1,63 +1,90 @@
-"""The health checks behind `/healthz` on the registry address, which DNS and load balancers probe."""
+"""The answers of `/healthz` on the registry address, which DNS and load balancers probe."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import sqlite3
 from collections.abc import Callable
 from contextvars import Context
 
 from consensus.errors import StateRejected
 from consensus.state.view import ReadTxn, StateReader
-from node.api.admin import OK, Health
+from consensus.system import clock
+from node.api.node_health import OK, Health
 from node.cluster.drains import active_drains
 from node.cluster.stores import is_leaving
 from node.errors import StateUnconfirmed
+from node.health.checks import Check
+from node.health.effects import failures, public_reason
 from node.metadata.consistency import Consistency
 from node.metadata.lease_reads import ReadOptions, read_options
 
 READ_WAIT_SECONDS = 0.5  # Probes commonly time out after one or two seconds.
+READ_VALID_SECONDS = 3.0  # The time for which a successful read shows that the node can serve pulls.
 _UNREADABLE = "cannot serve pulls: the metadata is unreadable or too old"
 
 
 class HealthProbe:
-    """The health checks of one gateway. Their results reveal no details, because anyone may request them."""
+    """The probe of one gateway. Its results reveal no details, because anyone may request them.
+
+    Args:
+        refusal: Returns the reason why the node refuses all clients, or "" (see `AccessControl.refusal`).
+        withdrawal: Returns the reason why clients are better served by another member, or "".
+        has_peers: Returns whether there are other members, from which the node can stream layers.
+    """
 
     def __init__(
-        self, health: Health, consistency: Consistency, state: StateReader, refusal: Callable[[], str] = lambda: ""
+        self,
+        health: Health,
+        consistency: Consistency,
+        state: StateReader,
+        *,
+        refusal: Callable[[], str] = lambda: "",
+        withdrawal: Callable[[], str] = lambda: "",
+        has_peers: Callable[[], bool] = lambda: False,
     ) -> None:
         self._health = health
         self._consistency = consistency
         self._state = state
-        self._refusal = refusal  # See `AccessControl.refusal`.
+        self._refusal = refusal
+        self._withdrawal = withdrawal
+        self._has_peers = has_peers
         self._read_task: asyncio.Task[None] | None = None
-        self._can_read: bool | None = None  # None until the first read has finished.
+        self._has_read_failed = False
+        self._read_succeeded_at = -math.inf
 
     async def __call__(self, *, local: bool) -> str:
         """Return the reason why the node is unhealthy, or "" if it is healthy.
 
         A local check passes while the node can serve pulls, even stale ones. The other check passes while DNS should
-        send clients here. It depends on no state of this gateway, so that all gateways of the node agree.
+        send clients here.
         """
         if self._health.registry != OK:
             return self._health.registry
-        if reason := self._refusal():
+        if reason := self._refusal() or self._check_reported():
             return reason
 
         if self._read_task is None or self._read_task.done():
             self._read_task = asyncio.create_task(self._try_read(), context=Context())
         if not local:
             try:
-                return await self._check_quorum() or self._state.read(self._check_maintenance)
+                return await self._check_quorum() or self._state.read(self._check_maintenance) or self._withdrawal()
             except (StateRejected, sqlite3.Error, OSError):
                 return _UNREADABLE
 
-        # A read can wait for seconds during an election, as pulls do. The result of the previous one applies meanwhile.
+        # A read can wait for seconds during an election, as pulls do. A recent result or the quorum decides meanwhile.
         await asyncio.wait([self._read_task], timeout=READ_WAIT_SECONDS)
-        can_read = self._can_read
-        if can_read is None:
-            can_read = not await self._check_quorum()
-        return "" if can_read else _UNREADABLE
+        if self._has_read_failed:
+            return _UNREADABLE
+        if clock.monotonic() - self._read_succeeded_at < READ_VALID_SECONDS:
+            return ""
+        return _UNREADABLE if await self._check_quorum() else ""
+
+    def _check_reported(self) -> str:
+        needed_for_pulls = [Check.STATE] if self._has_peers() else [Check.STATE, Check.STORE]
+        failed = failures(self._health.reported_checks(), needed_for_pulls)
+        return public_reason(failed[0]) if failed else ""
 
     async def _check_quorum(self) -> str:
         status = await self._health.metadata_status(fresh=True)
@@ -74,6 +101,7 @@ class HealthProbe:
         try:
             await self._consistency.read(self._check_maintenance)
         except (StateUnconfirmed, StateRejected, sqlite3.Error, OSError):
-            self._can_read = False
+            self._has_read_failed = True
         else:
-            self._can_read = True
+            self._has_read_failed = False
+            self._read_succeeded_at = clock.monotonic()

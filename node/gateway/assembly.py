@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from consensus.proposer import Proposer
 from consensus.state.view import StateReader
-from node.api.admin import Health
 from node.api.health import HealthProbe
+from node.api.node_health import Health
 from node.api.oci.context import AccessControl
 from node.cluster.client import ClusterClient
 from node.cluster.membership import MemberView
@@ -95,7 +95,14 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     hooks = [create_hooks(context) for create_hooks in GATEWAY_HOOKS]
 
     refusal = _combine_refusals(inputs, hooks)
-    probe = HealthProbe(inputs.health, inputs.consistency, inputs.state, refusal)
+    probe = HealthProbe(
+        inputs.health,
+        inputs.consistency,
+        inputs.state,
+        refusal=refusal,
+        withdrawal=_first_reason([hook.withdrawal for hook in hooks if hook.withdrawal]),
+        has_peers=lambda: bool(cluster.others),
+    )
     services = _create_services(inputs, _create_registry(inputs, hooks), cluster, probe)
 
     issue_token = None
@@ -178,6 +185,8 @@ def _create_services(inputs: GatewayInputs, registry: Registry, cluster: Cluster
         node_status=inputs.health.report,
         stopping=asyncio.Event(),
         check_health=partial(probe, local=False),
+        health_checks=inputs.health.checks,
+        reported_checks=inputs.health.reported_checks,
         store_refusal=inputs.health.store_refusal,
         activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
         audit=inputs.audit,
@@ -188,16 +197,19 @@ def _combine_refusals(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> C
     """Return the function that gives the first reason to refuse all clients. A standalone node never has one."""
     if inputs.cluster is None:
         return lambda: ""
+    return _first_reason([inputs.health.store_refusal, *(hook.refusal for hook in hooks if hook.refusal)])
 
-    checks = [inputs.health.store_refusal, *(hook.refusal for hook in hooks if hook.refusal)]
 
-    def refusal() -> str:
+def _first_reason(checks: Sequence[Callable[[], str]]) -> Callable[[], str]:
+    """Return a function that returns the first result of the checks that is not empty, or ""."""
+
+    def first_reason() -> str:
         for check in checks:
             if reason := check():
                 return reason
         return ""
 
-    return refusal
+    return first_reason
 
 
 def _with_pull_listeners(audit: Auditor, listeners: Sequence[PullListener]) -> Auditor:

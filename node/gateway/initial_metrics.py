@@ -18,6 +18,7 @@ from node.config.schema import Config
 from node.features.loaded import CONTROLLERS, METRICS
 from node.metadata.lease_reads import ReadMode
 from node.telemetry.audit import CATEGORIES
+from node.telemetry.health_metrics import COMPUTED_GAUGES
 from node.telemetry.metrics import metrics
 from replication.fetch.fetcher import OUTCOMES
 from replication.fetch.scheduler import FailureCause
@@ -60,7 +61,7 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
 
 def create_collectors() -> set[Any]:
     """Create the metrics of the node and of every feature if they do not exist yet, and return them."""
-    return {metric.collector for metric in METRICS}.union(metrics().collectors())
+    return {metric.collector for metric in METRICS}.union(metrics().collectors(), COMPUTED_GAUGES)
 
 
 def initialize_metrics(config: Config) -> None:

@@ -23,8 +23,9 @@ from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shar
 from consensus.proposer import Proposer
 from consensus.state.view import ReadTxn, StateReader
 from node.api.activity import ClientActivity
-from node.api.admin import OK, GatewayStorage, Health, create_admin_app
+from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
+from node.api.node_health import OK, GatewayStorage, Health
 from node.api.oci.app import create_app, with_cors
 from node.api.oci.context import AccessControl
 from node.cluster.store_owner import StoreGuard

@@ -1,15 +1,12 @@
-"""The names of the health checks, and the types of their results."""
+"""The names of the health checks, and the type of what they observe."""
 
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Literal
 
 import msgspec
 
-from node.schemas.base import Schema
-
-CheckState = Literal["ok", "warning", "degraded", "failed"]
+from node.schemas.status import CheckState
 
 
 class Check(StrEnum):
@@ -41,6 +38,12 @@ class Outcome(msgspec.Struct, frozen=True):
     cause: str = ""
     cure: str = ""
 
+    @classmethod
+    def from_message(cls, state: CheckState, message: str) -> Outcome:
+        """Split a message into its first sentence, which is the cause, and the rest, which is the cure."""
+        cause, _, cure = message.partition(". ")
+        return cls(state, cause, cure)
+
     @property
     def is_fault(self) -> bool:
         """Whether something does not work."""
@@ -48,26 +51,3 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 PASSED = Outcome()
-
-
-class CheckResult(Schema, frozen=True):
-    """The latest result of one health check of a node.
-
-    Attributes:
-        name: The name of the check, such as "store".
-        state: "warning" is a risk that has no effect yet. "degraded" means that reads work, but writes do not.
-        cause: What is wrong. Empty if the state is "ok".
-        cure: What the operator should do.
-        age_seconds: The time since the check was made.
-    """
-
-    name: str
-    state: CheckState
-    cause: str = ""
-    cure: str = ""
-    age_seconds: float = 0.0
-
-    @property
-    def is_fault(self) -> bool:
-        """Whether something does not work."""
-        return self.state in ("degraded", "failed")

@@ -15,7 +15,8 @@ import zlib
 import msgspec
 
 from consensus.system import clock
-from node.health.checks import Check, CheckResult, Outcome
+from node.health.checks import Check, Outcome
+from node.schemas.status import CheckResult
 
 SLOT_BYTES = 8192
 TABLE_BYTES = SLOT_BYTES * len(Check)

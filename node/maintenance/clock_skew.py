@@ -11,6 +11,7 @@ from email.utils import parsedate_to_datetime
 from statistics import median_low
 
 from consensus.system import clock
+from node.health.clock_check import WARNING_SECONDS
 from node.runtime.majority_time import MajorityTimeFile
 from replication.peers.client import IDENTITY_PATH
 from replication.peers.directory import PeerError
@@ -20,7 +21,6 @@ MAX_SKEW_SECONDS = clock.JUMP_SECONDS
 RESPONSE_TIMEOUT_SECONDS = 4.0
 MEASURE_SECONDS = 60.0  # The interval between measurements of the majority's time while this node's clock agrees.
 POLL_SECONDS = 1.0  # The same interval while it disagrees, or while the majority's time is unknown.
-SETTLE_SECONDS = 3600.0  # How long a node without other members deletes nothing by age after its clock jumps.
 
 log = logging.getLogger(__name__)
 
@@ -36,17 +36,14 @@ class ClockSkewCheck:
         self._peers = peers
         self._others = others
         self._jumps = clock.ClockJumps()
-        self._settled_ms = clock.booted_ms()
 
     async def is_in_sync(self) -> bool:
         """Return whether a majority of all members, including this one, have about this node's time.
 
-        A node without other members distrusts its clock after a jump, for SETTLE_SECONDS or until the jump is undone.
+        A node without other members distrusts its clock after a jump, for an hour or until the jump is undone.
         """
         if not self._others:
-            if self._jumps.steady_seconds() >= SETTLE_SECONDS:
-                self._settled_ms = clock.booted_ms()
-            return abs(clock.booted_ms() - self._settled_ms) <= 1000 * MAX_SKEW_SECONDS
+            return abs(self._jumps.unsettled_seconds()) <= MAX_SKEW_SECONDS
         clocks = await self._read_clocks()
         return self._is_confirmed(clock.booted_ms(), clocks, 1000 * MAX_SKEW_SECONDS)
 
@@ -63,7 +60,7 @@ class ClockSkewCheck:
         while True:
             majority_ms = file.now_ms()
             skew_ms = 0 if majority_ms is None else clock.wall_ms() - majority_ms
-            is_wrong = abs(skew_ms) > clock.TOLERANCE_MS
+            is_wrong = abs(skew_ms) > 1000 * WARNING_SECONDS
             if is_wrong and not was_wrong:
                 log.warning("clock_differs", extra={"seconds": skew_ms // 1000})
             was_wrong = is_wrong

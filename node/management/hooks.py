@@ -56,6 +56,7 @@ class GatewayHooks:
         on_start: Runs once the services exist, and before the first request.
         on_pull: Is called after a client has pulled a manifest. It must return within microseconds.
         refusal: Returns the message with which a member refuses all clients, or "". It is called for each request.
+        withdrawal: Returns the reason why DNS should send clients to another member, or "".
         peer_middleware: Wraps the application of the peer API.
         serve_anonymous_peer: Serves the requests on the peer API's port that have no client certificate.
         admission: Decides whether an image may be served.
@@ -65,6 +66,7 @@ class GatewayHooks:
     on_start: Callable[[], Awaitable[None]] | None = None
     on_pull: PullListener | None = None
     refusal: Callable[[], str] | None = None
+    withdrawal: Callable[[], str] | None = None
     peer_middleware: Callable[[ASGIApp], ASGIApp] | None = None
     serve_anonymous_peer: Callable[[Services, Scope, Receive, Send], Awaitable[None]] | None = None
     admission: AdmissionCheck | None = None

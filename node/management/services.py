@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from node.registry.service import Registry
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
-    from node.schemas.status import NodeStatus
+    from node.schemas.status import CheckResult, NodeStatus
 
 
 async def _unrestricted() -> Caller:
@@ -49,6 +49,8 @@ class Services:
         members: The members as of this node's state.
         stopping: Set when the gateway starts to drain, at which point streams must end.
         check_health: Returns the reason why this node's `/healthz` fails, or "".
+        health_checks: Returns the results of all health checks of this node.
+        reported_checks: Returns those results that are known without calling another process.
         store_refusal: Returns the reason why this node may not use its blob store, or "".
         activity_file: The file that the gateways touch while they serve registry clients.
         access: The compiled state of access control. Get it with `read(access.load)`.
@@ -72,6 +74,8 @@ class Services:
     node_status: Callable[[], Awaitable[NodeStatus]]
     stopping: asyncio.Event
     check_health: Callable[[], Awaitable[str]]
+    health_checks: Callable[[], Awaitable[list[CheckResult]]]
+    reported_checks: Callable[[], list[CheckResult]]
     store_refusal: Callable[[], str]
     activity_file: Path | None = None
     access: StateCache = field(default_factory=StateCache)

@@ -9,6 +9,7 @@ from starlette.responses import Response
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
+from node.features.operations.members.diagnosis import member_problems
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.features.operations.regions import api as regions
 from node.schemas.api import ApiRequest
@@ -18,7 +19,7 @@ PAGES = PageGroup(__file__, Tab("Members", "/operations", position=10))
 
 @PAGES.get("/operations")
 async def show_members(view: View) -> Response:
-    """Show the members, and the progress of each drain."""
+    """Show the members, their health checks, and the progress of each drain."""
 
     async def query() -> tuple[ClusterStatus, dict[str, regions.DrainStatus]]:
         status = await view.api.call(get_cluster_status, ApiRequest())
@@ -27,7 +28,10 @@ async def show_members(view: View) -> Response:
         return status, {drain.region: drain for drain in drains}
 
     status, drains = await view.soon(query()) or (None, {})
-    return view.render("members", status=status, drains=drains)
+    problems = []
+    if status:
+        problems = [(row.member, check) for row in status.members for check in member_problems(status, row)]
+    return view.render("members", status=status, drains=drains, problems=problems)
 
 
 @PAGES.post("/operations/drain")

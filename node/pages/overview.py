@@ -14,7 +14,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.operations.members.api import get_leases
-from node.features.operations.regions.api import RegionStatus, list_regions
+from node.features.operations.regions.api import RegionMember, RegionStatus, list_regions
 from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.replication.api import get_cluster_replication
 from node.schemas.api import ApiRequest
@@ -142,6 +142,8 @@ def _figures(
         state = "Drained"
     elif healthy < len(names):
         state = "Degraded" if healthy else "Unhealthy"
+    elif any(status.faults for status in region.members):
+        state = "Degraded"
     else:
         state = "Healthy"
 
@@ -151,12 +153,17 @@ def _figures(
         state=state,
         tone=_TONES[state],
         members=names,
-        reasons=tuple(f"{status.member}: {status.reason}" for status in region.members if status.reason),
+        reasons=tuple(_describe_problem(status) for status in region.members if status.reason or status.faults),
         is_leader=leader in names,
         reports=tuple(status.replication for status in statuses if status.member in names and status.replication),
         x=x,
         y=y,
     )
+
+
+def _describe_problem(status: RegionMember) -> str:
+    reason = status.reason or f"these checks have a fault: {', '.join(status.faults)}"
+    return f"{status.member}: {reason}"
 
 
 def _position(number: int, count: int) -> tuple[float, float]:

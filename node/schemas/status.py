@@ -2,7 +2,39 @@
 
 from __future__ import annotations
 
+from typing import Literal, get_args
+
 from node.schemas.base import Schema
+
+CheckState = Literal["ok", "warning", "degraded", "failed"]
+
+
+class CheckResult(Schema, frozen=True):
+    """The latest result of one health check of a node.
+
+    Attributes:
+        name: The name of the check, such as "store".
+        state: "warning" is a risk that has no effect yet. "degraded" means that reads work, but writes do not.
+        cause: What is wrong. Empty if the state is "ok".
+        cure: What the operator should do.
+        age_seconds: The time since the check was made.
+    """
+
+    name: str
+    state: CheckState
+    cause: str = ""
+    cure: str = ""
+    age_seconds: float = 0.0
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether something does not work."""
+        return self.state in ("degraded", "failed")
+
+    @property
+    def severity(self) -> int:
+        """A number that is higher for a worse state."""
+        return get_args(CheckState).index(self.state)
 
 
 class NodeStatus(Schema, frozen=True):
@@ -10,7 +42,8 @@ class NodeStatus(Schema, frozen=True):
 
     Attributes:
         ready: Whether /readyz succeeds.
-        checks: The result of each readiness check, which is "ok" or a reason.
+        checks: For each health check, "ok" or the cause of its state. /readyz returns the same.
+        health: The health checks in full.
     """
 
     region: str
@@ -30,3 +63,4 @@ class NodeStatus(Schema, frozen=True):
     uploads: int | None
     ready: bool
     checks: dict[str, str]
+    health: tuple[CheckResult, ...] = ()

@@ -16,9 +16,11 @@ from consensus.model.names import StoreId
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
-from node.api.admin import OK, UNHEALTHY_CACHE_SECONDS, GatewayStorage, Health, create_admin_app
+from node.api.admin import create_admin_app
+from node.api.node_health import OK, UNHEALTHY_CACHE_SECONDS, GatewayStorage, Health
 from node.config.schema import ClusterConfig
 from node.features.loaded import OPERATIONS
+from node.health.checks import PASSED, Check, Outcome
 from node.metadata.rpc import MetadataClient, MetadataStatus, serve_metadata
 from node.metadata.service import MetadataService
 from node.runtime.launch import ProcessSpec
@@ -52,7 +54,7 @@ async def test_node_without_state_or_metadata_server_is_live_but_not_ready(tmp_p
             "registry": "not serving yet",
             "state": "cannot be read",
             "metadata": "not responding",
-            "store": "ok",
+            "clock": "ok",
         }
         report = (await client.get("/status")).json()
         assert (report["region"], report["applied"], report["metadata_pid"], report["uploads"]) == (
@@ -65,7 +67,7 @@ async def test_node_without_state_or_metadata_server_is_live_but_not_ready(tmp_p
 
 async def test_node_with_full_disk_is_still_ready(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
-    spec = gateway_spec(tmp_path, free_bytes=2**62)
+    spec = gateway_spec(tmp_path)
     ready = asyncio.Event()
     log = StandaloneLog.open(tmp_path / "wal")
     storage = open_storage(tmp_path)
@@ -83,9 +85,11 @@ async def test_node_with_full_disk_is_still_ready(tmp_path: Path) -> None:
             assert (response.status_code, response.json()["registry"]) == (503, "not serving yet")
             assert (await client.get("/readyz?exclude=state&exclude=registry")).status_code == 200
             health.registry = OK
+            health.table.report(Check.DISK, Outcome("degraded", "uploads are rejected"), valid_seconds=600)
             response = await client.get("/readyz")
             assert response.status_code == 200
-            assert "uploads are rejected" in response.json()["store"]
+            assert "uploads are rejected" in response.json()["disk"]
+            assert (await client.get("/livez")).status_code == 200
             report = (await client.get("/status")).json()
             assert (report["applied"], report["commit"], report["uploads"]) == (0, 0, 0)
             assert (report["term"], report["leader"]) == (1, "standalone")
@@ -93,6 +97,8 @@ async def test_node_with_full_disk_is_still_ready(tmp_path: Path) -> None:
             metrics = await client.get("/metrics")
             assert metrics.status_code == 200
             assert metrics.headers["content-type"].startswith("text/plain")
+            assert 'meridian_health_check{check="disk",state="degraded"} 1.0' in metrics.text
+            assert 'meridian_health_check{check="disk",state="ok"} 0.0' in metrics.text
     finally:
         storage.reader.close()
         state.close()
@@ -131,6 +137,26 @@ async def test_readyz_reports_why_metadata_server_stopped(tmp_path: Path) -> Non
         assert (response.status_code, response.json()["metadata"]) == (503, "stopped: upgrade this node")
 
 
+async def test_silent_supervisor_fails_livez_and_hides_its_expired_reports(tmp_path: Path) -> None:
+    async with admin_client(gateway_spec(tmp_path)) as (health, client):
+        health.table.report(Check.SUPERVISOR, PASSED, valid_seconds=600)
+        health.table.report(Check.MAINTENANCE, Outcome("failed", "it hangs"), valid_seconds=600)
+        assert (await client.get("/livez")).status_code == 200
+        assert (await client.get("/readyz")).json()["maintenance"] == "it hangs"
+
+        health.table.report(Check.SUPERVISOR, PASSED, valid_seconds=-1)
+        assert (await client.get("/livez")).status_code == 503
+        assert "maintenance" not in (await client.get("/readyz")).json()
+
+
+async def test_readyz_prefers_the_cause_that_the_supervisor_reports(tmp_path: Path) -> None:
+    async with admin_client(gateway_spec(tmp_path)) as (health, client):
+        health.table.report(Check.METADATA, Outcome("failed", "its WAL is corrupt", "Rejoin."), valid_seconds=600)
+        assert (await client.get("/readyz")).json()["metadata"] == "its WAL is corrupt"
+        health.table.report(Check.METADATA, PASSED, valid_seconds=600)
+        assert (await client.get("/readyz")).json()["metadata"] == "not responding"
+
+
 def make_status(**changes: object) -> MetadataStatus:
     defaults = {"pid": 1, "applied": 5, "commit": 7, "first": 1, "term": 2, "leader": "us-1", "caught_up": True}
     return MetadataStatus(**{**defaults, **changes})  # type: ignore[arg-type]
@@ -146,11 +172,11 @@ def make_status(**changes: object) -> MetadataStatus:
             False,
             "applied index 5, but the leader us-1 has not confirmed that it is the latest",
         ),
-        (None, False, "unknown"),
+        (None, False, None),
     ],
 )
 async def test_cluster_check_reports_whether_member_is_caught_up(
-    tmp_path: Path, metadata: MetadataStatus | None, ready: bool, cluster: str
+    tmp_path: Path, metadata: MetadataStatus | None, ready: bool, cluster: str | None
 ) -> None:
     spec = gateway_spec(tmp_path)
     members = ClusterConfig(id="c" * 32, members=("a=127.0.0.1:1",))
@@ -159,10 +185,10 @@ async def test_cluster_check_reports_whether_member_is_caught_up(
     health.registry = OK
     health.storage = open_storage(tmp_path)
     try:
-        is_ready, checks = await health.checks()
-        assert (is_ready, checks["cluster"]) == (ready, cluster)
+        is_ready, checks = await health.readiness()
+        assert (is_ready, checks.get("cluster")) == (ready, cluster)
         assert checks["metadata"] == ("ok" if metadata else "not responding")
-        ready_for_pulls, _ = await health.checks(["cluster"])
+        ready_for_pulls, _ = await health.readiness(["cluster"])
         assert ready_for_pulls == bool(metadata), "a partitioned region must keep serving pulls"
     finally:
         health.storage.reader.close()
@@ -170,7 +196,7 @@ async def test_cluster_check_reports_whether_member_is_caught_up(
 
 async def test_standalone_node_is_not_ready_while_replaying_log(tmp_path: Path) -> None:
     health = Health(gateway_spec(tmp_path), FakeMetadataClient(make_status(caught_up=False)))
-    ready, checks = await health.checks()
+    ready, checks = await health.readiness()
     assert (ready, checks["metadata"]) == (False, "replaying the log: applied 5 of 7 entries")
     assert "cluster" not in checks
 

@@ -13,13 +13,14 @@ from unittest.mock import Mock
 import httpx
 import pytest
 
-from node.api.admin import OK
 from node.api.health import READ_WAIT_SECONDS, HealthProbe
+from node.api.node_health import OK
 from node.api.oci.app import create_app
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import read_options
 from node.metadata.rpc import MetadataStatus
+from node.schemas.status import CheckResult
 from tests.support.virtual_time import on_virtual_time
 
 
@@ -33,7 +34,13 @@ class FakeNode:
     read_error: Exception | None = None
     read_seconds: float = 0.0
     reads: int = 0
+    checks: tuple[CheckResult, ...] = ()
+    withdrawal: str = ""
+    has_peers: bool = True
     launch = Mock(runtime="/nonexistent")
+
+    def reported_checks(self) -> tuple[CheckResult, ...]:
+        return self.checks
 
     async def metadata_status(self, *, fresh: bool) -> MetadataStatus | None:
         assert fresh
@@ -56,7 +63,13 @@ class FakeNode:
 
 @asynccontextmanager
 async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
-    probe = HealthProbe(cast(Any, node), cast(Any, node), Mock(read=node.read_state))
+    probe = HealthProbe(
+        cast(Any, node),
+        cast(Any, node),
+        Mock(read=node.read_state),
+        withdrawal=lambda: node.withdrawal,
+        has_peers=lambda: node.has_peers,
+    )
     app = create_app(Mock(), config=Config(), health=probe)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://registry") as client:
         yield client
@@ -75,6 +88,11 @@ async def client_of(node: FakeNode) -> AsyncIterator[httpx.AsyncClient]:
         (FakeNode(read_error=StateUnconfirmed("secret"), unhealthy="no quorum"), 503, 503),
         (FakeNode(read_error=sqlite3.OperationalError("secret")), 503, 503),
         (FakeNode(registry="draining"), 503, 503),
+        (FakeNode(withdrawal="the store check has failed"), 503, 200),
+        (FakeNode(checks=(CheckResult("store", "failed", "secret"),)), 200, 200),  # No other member is well.
+        (FakeNode(checks=(CheckResult("store", "failed", "secret"),), has_peers=False), 503, 503),
+        (FakeNode(checks=(CheckResult("store", "degraded", "secret"),), has_peers=False), 200, 200),
+        (FakeNode(checks=(CheckResult("state", "failed", "secret"),)), 503, 503),
     ],
 )
 @on_virtual_time
@@ -109,3 +127,14 @@ async def test_probes_share_a_slow_read_and_do_not_wait_for_it() -> None:
         node.read_seconds, node.read_error = 0.0, None
         await asyncio.sleep(8)
         assert await statuses() == {200}
+
+
+@on_virtual_time
+async def test_local_probe_does_not_repeat_an_old_success() -> None:
+    node = FakeNode()
+    async with client_of(node) as client:
+        assert (await client.get("/healthz?scope=local")).status_code == 200
+        await asyncio.sleep(10)
+        node.unhealthy = None
+        node.read_seconds = 8.0
+        assert (await client.get("/healthz?scope=local")).status_code == 503

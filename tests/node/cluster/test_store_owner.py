@@ -16,16 +16,11 @@ from consensus.log.port import Entry
 from consensus.model.members import Member, Membership
 from consensus.model.names import StoreId
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
 from node.cluster import store_owner
-from node.cluster.client import UnreachableMember
 from node.cluster.store_owner import FOREIGN, StoreGuard, StoreOwner
 from node.config.schema import ClusterConfig, Config, NodeConfig
-from node.features.operations.regions import controller as regions
-from node.features.operations.regions.report import MemberHealth
 from node.maintenance import process as maintenance
 from node.management.controllers import Controller, create_context
-from node.metadata.consistency import StandaloneConsistency
 from node.metadata.process import open_replica
 from node.runtime.identity import ADOPT_STORE_FILE, IdentityError
 from node.storage.base import StoreRecord
@@ -97,34 +92,6 @@ async def test_only_one_cluster_keeps_a_new_store(
         await until(lambda: not gateway.refusal())
         watching.cancel()
         second_holds.cancel()
-
-
-async def test_leader_without_a_store_hands_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(regions, "STORE_CHECK_SECONDS", 0.01)
-    config = restored_cluster(tmp_path / "ap", "ap", "eu", "us")
-    replies = {"eu": Mock(UnreachableMember), "us": Mock(MemberHealth, member="us", caught_up=True)}
-    cluster = Mock(this_member=Mock(member="ap"), call=AsyncMock(side_effect=lambda name, *_: replies[name]))
-    metadata = AsyncMock()
-    guard = Mock(refusal=Mock(return_value=""))
-    with closing(StateReader(config.data / "state")) as reader:
-        async with asyncio.TaskGroup() as group:
-            read = StandaloneConsistency(reader).read
-            context = Mock(
-                store_guard=guard,
-                cluster=cluster,
-                metadata=metadata,
-                read=read,
-                leading_term=1,
-                watch=timer_only_watch().subscribe,
-            )
-            context.config = msgspec.structs.replace(config, node=NodeConfig(name="ap"))
-            task = group.create_task(regions.avoid_leading_without_store(context))
-            await until(lambda: guard.refusal.call_count > 2)
-            assert not metadata.move_leader.called
-            guard.refusal.return_value = FOREIGN
-            await until(lambda: metadata.move_leader.called)
-            task.cancel()
-    metadata.move_leader.assert_called_with("us")
 
 
 async def test_standalone_node_does_not_replace_a_lost_log(tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-from prometheus_client import Gauge
 from prometheus_client.parser import text_string_to_metric_families
 
 from consensus.version import RELEASE
@@ -17,17 +16,18 @@ from node.gateway.initial_metrics import create_collectors, initial_series
 PROGRAM = """
 from node.config.schema import Config, NodeConfig
 from node.gateway.initial_metrics import initialize_metrics
+from node.telemetry.health_metrics import render_health_metrics
 from node.telemetry.metrics import metrics, render_metrics, replace_series
 initialize_metrics(Config(node=NodeConfig(name="eu-1", region="eu")))
 replace_series(metrics().peer_reachable, {"removed": 0, "returned": 0})
 replace_series(metrics().peer_reachable, {})
 replace_series(metrics().peer_reachable, {"returned": 1})
-print(render_metrics()[0].decode())
+print((render_metrics()[0] + render_health_metrics([], None)).decode())
 """
 
 
 def test_every_labelled_counter_and_histogram_has_initial_series() -> None:
-    labelled = {each for each in create_collectors() if each._labelnames and not isinstance(each, Gauge)}
+    labelled = {each for each in create_collectors() if each._labelnames and each.describe()[0].type != "gauge"}
     labelled -= {metric.collector for metric in METRICS}  # Their declarations have the label values.
     assert not labelled - initial_series().keys(), "add these to node/gateway/initial_metrics.py"
 

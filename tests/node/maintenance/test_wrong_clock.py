@@ -20,9 +20,9 @@ from node.cluster import drains
 from node.config.schema import Config, NodeConfig
 from node.features.identity.access import signing
 from node.features.operations.backup import schedule
-from node.features.operations.regions.report import read_activity
 from node.features.placement.gc.controller import _expire_manifests, _mark, _sweep_marked
 from node.maintenance import clock_skew, upload_purge
+from node.management.member_health import read_activity
 from node.storage.upload_session import discard
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.controllers import controller_context
@@ -53,7 +53,7 @@ async def test_standalone_node_distrusts_its_clock_after_a_jump(monkeypatch: pyt
         with wrong_clock(days):
             assert not await check.is_in_sync()
         assert await check.is_in_sync()
-    monkeypatch.setattr(clock_skew, "SETTLE_SECONDS", 0.05)
+    monkeypatch.setattr(clock, "SETTLE_SECONDS", 0.05)
     with wrong_clock(100):
         await until(check.is_in_sync)
 

@@ -29,7 +29,7 @@ from consensus.state.commands import BlobDescriptor, RaiseClusterVersion, Record
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
-from node.api.admin import Health
+from node.api.node_health import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway

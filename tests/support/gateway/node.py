@@ -29,7 +29,7 @@ from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
-from node.api.admin import Health
+from node.api.node_health import Health
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from typing import Literal, NamedTuple
 
@@ -12,24 +13,28 @@ from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
 from node.config.loader import unreachable_listeners
 from node.config.schema import Config
-from node.features.operations.members.links import PORT_NAMES, PortProbe
-from node.features.operations.members.status import ClusterStatus
+from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
+from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
 from node.features.placement.settings.api import SettingsReport
+from node.health import clock_check
+from node.health.checks import Check
+from node.health.effects import faults
+from node.schemas.status import CheckResult
 
-SKEW_WARNING_SECONDS = 5.0
-SKEW_ERROR_SECONDS = 300.0  # Garbage collection stops at this skew.
 SLOW_SYNC_SECONDS = 0.05
 LOW_SPACE_FACTOR = 4  # Free space is low below this multiple of `storage.min_free_bytes`.
 EXPIRY_WARNING_DAYS = 14
 SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second region.
 
+Severity = Literal["error", "warning", "hint"]
+
 
 class Finding(msgspec.Struct, frozen=True):
     """A problem and its remedy. An error needs action now, a warning is a risk, and a hint is advice."""
 
-    severity: Literal["error", "warning", "hint"]
+    severity: Severity
     check: str
     problem: str
     fix: str
@@ -39,17 +44,21 @@ class DiskFacts(NamedTuple):
     """The measurements of the data directory's file system. `sync_seconds` is the median time of an fsync."""
 
     file_system: str
-    free_bytes: int
     sync_seconds: float
 
 
-def check_disk(config: Config, disk: DiskFacts) -> Iterator[Finding]:
-    """Check the free space, the fsync latency and the kind of the file system."""
+def check_free_space(config: Config, free_bytes: int) -> Iterator[Finding]:
+    """Check the free space of a stopped node. A running node has a health check for it."""
     minimum = config.storage.min_free_bytes
-    fix = "Free some space, or enlarge the disk."
-    space = f"{config.data} has {disk.free_bytes >> 20} MiB free, and uploads are rejected below {minimum >> 20} MiB"
-    if disk.free_bytes < LOW_SPACE_FACTOR * minimum:
-        yield Finding("error" if disk.free_bytes < minimum else "warning", "disk", space, fix)
+    if free_bytes < LOW_SPACE_FACTOR * minimum:
+        problem = f"{config.data} has {free_bytes >> 20} MiB free, and uploads are rejected below {minimum >> 20} MiB"
+        yield Finding(
+            "error" if free_bytes < minimum else "warning", "disk", problem, "Free space, or enlarge the disk."
+        )
+
+
+def check_disk(config: Config, disk: DiskFacts) -> Iterator[Finding]:
+    """Check the fsync latency and the kind of the file system."""
     if disk.sync_seconds > SLOW_SYNC_SECONDS:
         problem = f"an fsync in {config.data} takes {disk.sync_seconds * 1000:.0f} ms, and every write waits for one"
         yield Finding("warning", "disk", problem, "Move the data directory to an SSD that is not busy.")
@@ -107,32 +116,98 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
         yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
 
 
-def check_links(links: Sequence[PortProbe], halted: Collection[str] = ()) -> Iterator[Finding]:
-    """Report the failed connections, and the clocks that differ. A halted member has closed its Raft port."""
+def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:
+    """Report the health checks of a member that have not passed."""
+    for result in results:
+        if result.state != "ok":
+            severity: Severity = "error" if result.is_fault else "warning"
+            yield Finding(severity, result.name, f"{member}: {result.cause}", result.cure)
+
+
+def check_links(links: Sequence[PortProbe], without_raft: Collection[str] = ()) -> Iterator[Finding]:
+    """Report the failed connections. The members in `without_raft` are known not to serve their Raft port."""
     failed: dict[PortProbe, list[str]] = {}
     for link in links:
         if link.problem == FOREIGN:
             yield _foreign_store_finding(link.target)
-        elif link.problem and not (link.port == "raft" and link.target in halted):
-            failed.setdefault(msgspec.structs.replace(link, source=""), []).append(link.source)
+        elif link.problem and not (link.port == "raft" and link.target in without_raft):
+            failed.setdefault(msgspec.structs.replace(link, source="", skew_seconds=0.0), []).append(link.source)
 
     for link, sources in failed.items():
         port = f"the {PORT_NAMES[link.port]} port of {link.target} at {link.address}"
-        fix = f"Check that {link.target} is running, that its listen.{link.port} serves this address, and that no "
-        fix += "firewall blocks it. For a TLS or certificate problem, run `meridian doctor` on both nodes."
-        yield Finding("error", "ports", f"{', '.join(sources)} cannot reach {port}: {link.problem}", fix)
+        yield Finding("error", "ports", f"{', '.join(sources)} cannot reach {port}: {link.problem}", _link_fix(link))
 
-    skewed = {frozenset((link.source, link.target)): link for link in links if link.skew_seconds}
-    for link in skewed.values():
-        if (seconds := abs(link.skew_seconds)) > SKEW_WARNING_SECONDS:
-            direction = "ahead of" if link.skew_seconds > 0 else "behind"
-            problem = f"the clock of {link.target} is {seconds:.0f} s {direction} that of {link.source}"
-            severity: Literal["error", "warning"] = "error" if seconds > SKEW_ERROR_SECONDS else "warning"
-            yield Finding(severity, "clock", problem, "Synchronize the clocks of both machines with NTP.")
+
+def _link_fix(link: PortProbe) -> str:
+    target = link.target
+    if link.problem == SILENT:
+        return (
+            f"The process on {target} is hung or stopped, or its machine is overloaded or waiting for a disk. "
+            "Read the log of that node, and restart it if this lasts for a minute."
+        )
+    if link.problem == NOT_LISTENING:
+        return f"Check that {target} is running, and that its listen.{link.port} serves this address. Read its log."
+    return (
+        f"Check that {target} is running, that its listen.{link.port} serves this address, and that no firewall "
+        "blocks it. For a TLS or certificate problem, run `meridian doctor` on both nodes."
+    )
+
+
+def check_clocks(links: Sequence[PortProbe], reported: Collection[str] = ()) -> dict[str, Finding]:
+    """Return a finding for each member whose clock differs from the others', except for the members in `reported`.
+
+    Of two clocks that differ, the wrong one is the one that differs from more members. Without such a majority, the
+    finding names both members.
+    """
+    offsets: dict[str, dict[str, float]] = defaultdict(dict)  # How far a member is ahead of each other member.
+    for link in links:
+        is_explained = link.source in reported or link.target in reported
+        if abs(link.skew_seconds) > clock_check.WARNING_SECONDS and not is_explained:
+            offsets[link.target][link.source] = link.skew_seconds
+            offsets[link.source][link.target] = -link.skew_seconds
+
+    findings: dict[str, Finding] = {}
+    for member in sorted(offsets, key=lambda name: (len(offsets[name]), name), reverse=True):
+        others = sorted(offsets[member].keys() - findings.keys())
+        if others:
+            seconds = offsets[member][others[0]]
+            problem = f"the clock of {member} is {clock_check.describe_skew(seconds)} that of {', '.join(others)}"
+            machines = member if len(others) > 1 else "both machines"
+            severity: Severity = "error" if abs(seconds) > clock_check.FAILURE_SECONDS else "warning"
+            findings[member] = Finding(severity, "clock", problem, f"Synchronize the time of {machines} with NTP.")
+    return findings
+
+
+def check_connections(links: Sequence[PortProbe], members: Sequence[MemberRow] = ()) -> Iterator[Finding]:
+    """Report the clocks that differ, and the failed connections that no health check and no wrong clock explains."""
+    with_clock_result = [row.member for row in members if _has_not_passed(row, Check.CLOCK)]
+    yield from check_clocks(links, with_clock_result).values()
+
+    # A clock that is far off makes a member reject valid certificates, on both ports and in both directions.
+    far_apart = {
+        frozenset((link.source, link.target)) for link in links if abs(link.skew_seconds) > clock_check.FAILURE_SECONDS
+    }
+    unexplained = [link for link in links if frozenset((link.source, link.target)) not in far_apart]
+    without_raft = [row.member for row in members if row.alarm or faults(row.checks, [Check.METADATA])]
+    yield from check_links(unexplained, without_raft)
+
+
+def _has_not_passed(row: MemberRow, check: Check) -> bool:
+    return any(result.name == check and result.state != "ok" for result in row.checks)
+
+
+def member_problems(status: ClusterStatus, row: MemberRow) -> list[CheckResult]:
+    """Return a member's checks that have not passed, without those that only repeat its alarm or a missing quorum."""
+    repeated: set[str] = set()
+    if row.alarm:
+        repeated = {Check.METADATA, Check.CLUSTER}
+    elif not status.has_quorum:
+        repeated = {Check.CLUSTER}
+    return [result for result in row.checks if result.state != "ok" and result.name not in repeated]
 
 
 def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
-    """Check the quorum, the voters, and every member's alarm, certificate and connections."""
+    """Check the quorum, the voters, and every member's health checks, alarm, certificate and connections."""
     if status.removed:  # The other members refuse its connections, which says nothing about the cluster.
         yield from (alarm_finding(row.member, row.alarm) for row in status.members if row.member == status.reported_by)
         return
@@ -141,6 +216,8 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
+        if any(faults(row.checks, [Check.METADATA, Check.DISK]) for row in status.members if not row.alarm):
+            fix = "Correct the other errors in this list, which keep voters from running. The quorum then returns."
         yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
 
     for warning in status.warnings:
@@ -149,9 +226,10 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     for row in status.members:
         if row.alarm:
             yield alarm_finding(row.member, row.alarm)
+        yield from check_member_health(row.member, member_problems(status, row))
         if row.certificate_expires_ms is not None:
             yield from check_member_expiry(row.member, row.certificate_expires_ms - now_ms)
-    yield from check_links(status.links, [row.member for row in status.members if row.alarm])
+    yield from check_connections(status.links, status.members)
     yield from check_access(status)
 
 
@@ -173,7 +251,12 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
     """Report the blobs that are lost or unreachable, or that have had only one copy for a long time."""
     if blobs.lost_blobs or blobs.unreachable_blobs:
         problem = f"images cannot be pulled: {blobs.lost_blobs} blobs are lost, {blobs.unreachable_blobs} unreachable"
-        yield Finding("error", "blobs", problem, "List the images with `meridian cluster blobs`, and push them again.")
+        fix = "List the images with `meridian cluster blobs`."
+        if blobs.unreachable_blobs:
+            fix += " Unreachable blobs return with their member or its store, so correct the other errors first."
+        if blobs.lost_blobs:
+            fix += " Push the images with lost blobs again."
+        yield Finding("error", "blobs", problem, fix)
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"
         yield Finding("warning", "blobs", problem, "See `meridian cluster blobs`. Add a region, or schedule backups.")

@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import ssl
+from contextlib import suppress
 from email.utils import parsedate_to_datetime
 from typing import Literal
 
@@ -37,6 +38,9 @@ _REQUESTS: dict[Port, bytes] = {
 }
 _SETTINGS_FRAME_TYPE = b"\x04"
 _DATE = re.compile(rb"\r\ndate: ([ -~]+)\r\n", re.IGNORECASE)
+_NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which Python has no name.
+SILENT = "it accepts connections, but does not respond"
+NOT_LISTENING = "connection refused"
 _REFUSED = "the member closed the connection, so it does not accept this certificate or is not listening"
 
 
@@ -89,49 +93,87 @@ async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> Port
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
 
-    problem = ""
-    skew = 0.0
-    started_ms = clock.wall_ms()
+    connected = asyncio.Event()
     try:
         async with asyncio.timeout(PROBE_SECONDS):
-            response = await _exchange(config, link)
-        if ISOLATED.encode() in response:
-            problem = ISOLATED
-        elif FOREIGN.encode() in response:
-            problem = FOREIGN
-        elif date := _DATE.search(response):
-            # The header is truncated to seconds, and was written at some point during the exchange.
-            remote = parsedate_to_datetime(date[1].decode()).timestamp()
-            ahead_seconds = max(remote - clock.wall_ms() / 1000, 0)
-            behind_seconds = max(started_ms / 1000 - (remote + 1), 0)
-            skew = ahead_seconds - behind_seconds
-        elif not response:
-            problem = _REFUSED
-        elif link.port == "raft" and response[3:4] != _SETTINGS_FRAME_TYPE:
-            problem = "this is not a Raft port"
+            return await _probe_port(config, link, connected)
     except TimeoutError:
-        problem = f"no response within {PROBE_SECONDS:g} s"
-    except ssl.SSLCertVerificationError as error:
-        problem = f"its certificate is not valid: {error.verify_message}"
-    except ssl.SSLError as error:
-        problem = f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
-    except ConnectionResetError:
-        problem = _REFUSED
+        return replace(link, problem=SILENT if connected.is_set() else f"no response within {PROBE_SECONDS:g} s")
+
+
+async def _probe_port(config: Config, link: PortProbe, connected: asyncio.Event) -> PortProbe:
+    started_ms = clock.wall_ms()
+    response = b""
+    try:
+        response = await _exchange(config, link, _tls_context(config, link.port, as_member=True), connected)
+        problem = _problem_in(response, link.port)
     except (OSError, ValueError) as error:
-        problem = os.strerror(error.errno).lower() if isinstance(error, ConnectionError) and error.errno else str(error)
-    return replace(link, problem=problem, skew_seconds=round(skew, 1))
+        problem = _describe_error(error)
+
+    if not response and connected.is_set() and link.port == "peer_api":
+        # A wrong clock at either end makes the certificates invalid. A client without one can still read the time.
+        with suppress(OSError, ValueError):
+            response = await _exchange(config, link, _tls_context(config, link.port, as_member=False), connected)
+    return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms))
 
 
-async def _exchange(config: Config, link: PortProbe) -> bytes:
+def _problem_in(response: bytes, port: Port) -> str:
+    if not response:
+        return _REFUSED
+    for refusal in (ISOLATED, FOREIGN):
+        if refusal.encode() in response:
+            return refusal
+    is_wrong_protocol = port == "raft" and response[3:4] != _SETTINGS_FRAME_TYPE
+    return "this is not a Raft port" if is_wrong_protocol else ""
+
+
+def _describe_error(error: OSError | ValueError) -> str:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate is not valid: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed: {(error.reason or str(error)).replace('_', ' ').lower()}"
+    if isinstance(error, ConnectionResetError):
+        return _REFUSED
+    if isinstance(error, ConnectionError) and error.errno:
+        return os.strerror(error.errno).lower()
+    return str(error)
+
+
+def _skew_seconds(response: bytes, started_ms: int) -> float:
+    """Return how far the Date header of a response is ahead of this machine's clock, or 0 if there is none."""
+    date = _DATE.search(response)
+    if date is None:
+        return 0.0
+    try:
+        remote = parsedate_to_datetime(date[1].decode()).timestamp()
+    except ValueError:
+        return 0.0
+
+    # The header is truncated to seconds, and was written at some point during the exchange.
+    ahead_seconds = max(remote - clock.wall_ms() / 1000, 0)
+    behind_seconds = max(started_ms / 1000 - (remote + 1), 0)
+    return round(ahead_seconds - behind_seconds, 1)
+
+
+def _tls_context(config: Config, port: Port, *, as_member: bool) -> ssl.SSLContext:
+    """Return the context of a member, or that of a client which has no certificate and ignores validity periods."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     paths = credential_paths(config)
     context.load_verify_locations(paths.ca)
-    context.load_cert_chain(paths.certificate, paths.key)
-    context.set_alpn_protocols(["h2" if link.port == "raft" else "http/1.1"])
+    context.set_alpn_protocols(["h2" if port == "raft" else "http/1.1"])
+    if as_member:
+        context.load_cert_chain(paths.certificate, paths.key)
+    else:
+        context.verify_flags |= _NO_CHECK_TIME
+    return context
 
-    name = dns_name(link.target, config.cluster.id)
-    reader, writer = await asyncio.open_connection(*split_address(link.address), ssl=context, server_hostname=name)
+
+async def _exchange(config: Config, link: PortProbe, context: ssl.SSLContext, connected: asyncio.Event) -> bytes:
+    """Send the port's request, and return the start of the response. `connected` is set before the TLS handshake."""
+    reader, writer = await asyncio.open_connection(*split_address(link.address))
+    connected.set()
     try:
+        await writer.start_tls(context, server_hostname=dns_name(link.target, config.cluster.id))
         writer.write(_REQUESTS[link.port])
         return await reader.read(4096)
     finally:

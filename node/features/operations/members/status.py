@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.model.members import EngineName, Member
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
@@ -33,6 +34,7 @@ from node.runtime.faults import FaultFile
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 from node.schemas.replication import MemberLeases
+from node.schemas.status import CheckResult
 from node.supervisor.handles import runtime_directory
 
 Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
@@ -48,6 +50,7 @@ class MemberInspection(Schema, frozen=True):
     certificate_expires_ms: int | None = None
     links: tuple[PortProbe, ...] = ()
     auth_mode: str = "none"
+    checks: tuple[CheckResult, ...] = ()
 
 
 class MemberRow(Schema, frozen=True):
@@ -62,6 +65,7 @@ class MemberRow(Schema, frozen=True):
         alarm: The reason why it has halted, and the remedy.
         reason: The reason why it is not up.
         auth_mode: Its setting `auth.mode`.
+        checks: Its health checks.
     """
 
     member: str
@@ -78,6 +82,7 @@ class MemberRow(Schema, frozen=True):
     alarm: str = ""
     reason: str = ""
     auth_mode: str = ""
+    checks: tuple[CheckResult, ...] = ()
 
 
 class ClusterStatus(Schema, frozen=True):
@@ -92,6 +97,7 @@ class ClusterStatus(Schema, frozen=True):
         needs_administrator: Whether `reported_by` has authentication, and no account has the permission manage.
         engine: What orders the log. With etcd, the two fields on failures do not cover the members of etcd.
         engine_problem: The reason why `reported_by` cannot use etcd or the leader.
+        time_ms: The Unix time of this status. It is the majority's time if the clock of `reported_by` is wrong.
     """
 
     cluster_id: str
@@ -108,11 +114,12 @@ class ClusterStatus(Schema, frozen=True):
     drained_regions: tuple[str, ...] = ()
     engine: EngineName = "raft"
     engine_problem: str = ""
+    time_ms: int = 0
 
 
 @calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)
 async def inspect(services: Services, request: NoArguments) -> MemberInspection:
-    """Return the member's position, alarm and certificate expiry, and probe the other members."""
+    """Return the member's position, health checks, alarm and certificate expiry, and probe the other members."""
     config = services.config
     applied = None
     expires_ms = None
@@ -121,14 +128,20 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
     with suppress(TlsConfigError):
         expires_ms = int(certificate_expiry(config).timestamp() * 1000) if config.cluster.members else None
     alarm = read_alarm(config.data)
+
+    link_delay = FaultFile(runtime_directory(config)).link_delay
+    links, checks = await asyncio.gather(
+        probe_members(config, services.members.membership, link_delay), services.health_checks()
+    )
     return MemberInspection(
         member=config.node.name,
         region=config.node.region,
         applied=applied,
         alarm=alarm.message if alarm else "",
         certificate_expires_ms=expires_ms,
-        links=await probe_members(config, services.members.membership, FaultFile(runtime_directory(config)).link_delay),
+        links=links,
         auth_mode=config.auth.mode,
+        checks=tuple(checks),
     )
 
 
@@ -191,6 +204,7 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         drained_regions=tuple(sorted(services.state.read(active_drains))),
         engine=membership.engine if membership else "raft",
         engine_problem=quorum.problem,
+        time_ms=clock.cluster_ms(),
     )
 
 
@@ -289,6 +303,7 @@ def member_row(
         alarm=details.alarm if details else "",
         reason="" if is_up else reason,
         auth_mode=details.auth_mode if details else "",
+        checks=details.checks if details else (),
     )
 
 

@@ -23,10 +23,11 @@ from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.config.addresses import parse_ip, split_address
 from node.errors import Conflict, NotFound
 from node.features.operations.regions.plan import DrainProgress, next_drain
-from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.features.placement.copies.plan import Layout
 from node.features.placement.copies.queries import load_blobs, scan
 from node.features.placement.copies.survey import read_layout, survey
+from node.health.effects import faults
+from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
@@ -45,12 +46,14 @@ class RegionMember(Schema, frozen=True):
         url: The URL of its registry listener. If it listens on all interfaces, the host is that of its peer address.
             An unreachable member is assumed to have the same scheme and port as this one.
         healthy: Whether its `/healthz` passes. If not, `reason` explains why.
+        faults: The names of its health checks that are degraded or have failed. It can be healthy all the same.
     """
 
     member: str
     url: str
     healthy: bool
     reason: str = ""
+    faults: tuple[str, ...] = ()
 
 
 class RegionStatus(Schema, frozen=True):
@@ -110,7 +113,8 @@ async def list_regions(services: Services, _: ApiRequest) -> RegionList:
     members_by_region: dict[str, list[RegionMember]] = {region: [] for region in drains}
     for report in sorted(reports, key=lambda report: report.member):
         url = _url(services, report, own_report)
-        member = RegionMember(report.member, url, healthy=not report.reason, reason=report.reason)
+        faulty_checks = tuple(result.name for result in faults(report.checks))
+        member = RegionMember(report.member, url, healthy=not report.reason, reason=report.reason, faults=faulty_checks)
         members_by_region.setdefault(report.region, []).append(member)
 
     regions = [

@@ -1,11 +1,10 @@
-"""The controllers that move the leadership away from unfit members, delete ended drains, and set the gauge."""
+"""The controllers that move the leadership out of a drained region, delete ended drains, and set the gauge."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 
 from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
@@ -15,13 +14,12 @@ from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains
 from node.features.operations.regions.metrics import REGION_DRAINED
-from node.features.operations.regions.report import HealthRequest, MemberHealth, member_health
 from node.management.controllers import Controller, ControllerContext
+from node.management.member_health import HealthRequest, MemberHealth, member_health
 from node.metadata.rpc import MetadataClient
-from node.metadata.watch import LEADERSHIP, MEMBERSHIP
+from node.metadata.watch import MEMBERSHIP
 
 HAND_OVER_SECONDS = 0.5  # The pause between attempts to move the leadership.
-STORE_CHECK_SECONDS = 3.0  # The pause between checks whether the leader may use its store.
 
 
 async def maintain_drains(context: ControllerContext) -> None:
@@ -48,42 +46,44 @@ async def report_drain(context: ControllerContext) -> None:
         await changes.wait(_seconds_until_first_end(drains))
 
 
-async def avoid_leading_without_store(context: ControllerContext) -> None:
-    """Hand the leadership over if the leader may not use its store, because it then runs no other controller."""
-    changes = context.watch(LEADERSHIP)
-    while context.config.cluster.members:
-        term = context.leading_term
-        await changes.wait(STORE_CHECK_SECONDS if term else math.inf)
-
-        # A new leader gets one interval in which to confirm its store.
-        has_kept_leading = term is not None and term == context.leading_term
-        if has_kept_leading and context.store_guard.refusal():
-            membership = await context.read(get_membership)
-            voters = membership.voters if membership else ()
-            staying = [voter.name for voter in voters if not voter.leaving]
-            successors = [name for name in staying if name != context.config.node.name]
-            await hand_over(context.cluster, context.metadata, successors)
-
-
 def _seconds_until_first_end(drains: dict[str, Drain]) -> float:
     ends_ms = [drain.until_ms for drain in drains.values() if drain.until_ms is not None]
     return (min(ends_ms, default=math.inf) - clock.cluster_ms()) / 1000
 
 
-async def hand_over(cluster: ClusterClient, metadata: MetadataClient, names: Sequence[str]) -> None:
-    """Move the leadership to one of these voters, if any is caught up and serves other members."""
+async def hand_over(
+    cluster: ClusterClient,
+    metadata: MetadataClient,
+    names: Sequence[str],
+    is_suitable: Callable[[MemberHealth], bool] = lambda _: True,
+) -> str | None:
+    """Move the leadership to one of these voters that is caught up and suitable. Return it, or None on failure."""
     # Writes pause during a transfer, so a voter must respond before it is chosen. The nearest one responds first.
+    successor = await first_member(cluster, names, lambda report: report.caught_up and is_suitable(report))
+    if successor is None:
+        return None
+    try:
+        await metadata.move_leader(successor)
+    except LogUnavailable:
+        return None
+    return successor
+
+
+async def first_member(
+    cluster: ClusterClient, names: Sequence[str], is_suitable: Callable[[MemberHealth], bool]
+) -> str | None:
+    """Request the health of these members, and return the first one whose report is suitable, or None."""
     tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
     try:
         for response in asyncio.as_completed(tasks):
             reply = await response
-            if isinstance(reply, MemberHealth) and reply.caught_up:
-                with suppress(LogUnavailable):
-                    return await metadata.move_leader(reply.member)
+            if isinstance(reply, MemberHealth) and is_suitable(reply):
+                return reply.member
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+    return None
 
 
 def _successors(txn: ReadTxn) -> list[str]:
@@ -101,4 +101,3 @@ def _delete_ended(txn: ReadTxn) -> WriteResources | None:
 
 CONTROLLER = Controller("drain", maintain_drains)
 REPORTER = Controller("drain-report", report_drain, on_every_member=True)
-STORE_CHECK = Controller("leader-store", avoid_leading_without_store, on_every_member=True, needs_store=False)

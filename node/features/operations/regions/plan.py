@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from node.cluster.drains import Drain
 from node.errors import Conflict
-from node.features.operations.regions.report import MemberHealth
+from node.management.member_health import MemberHealth
 
 QUIET_SECONDS = 5.0  # The time without a client request after which DNS caches are assumed to have expired.
 

@@ -20,7 +20,6 @@ from consensus.state.scans.queries import has_jobs, has_results
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.errors import TooLarge
 from node.features.security.scanning import kinds, queries
@@ -43,12 +42,13 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
+from node.health.effects import NEEDED_FOR_JOBS, failures
 from node.management.controllers import Controller, ControllerContext
+from node.management.member_health import HealthRequest, member_health
 from node.metadata.background_reads import throttle
 from node.metadata.watch import CLUSTER_VERSION, writes_while
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
-from node.schemas.replication import DigestsRequest
 
 SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
@@ -115,8 +115,13 @@ class _Planner:
                 await self._context.until(has_jobs, JOB_QUEUE)
 
     async def _find_unreachable(self) -> frozenset[str]:
-        replies = await self._context.cluster.call_others(calls.blob_presence, DigestsRequest(digests=()))
-        return frozenset(reply.member for reply in replies if isinstance(reply, UnreachableMember))
+        """Return the other members that do not respond, or whose checks show that they cannot run jobs."""
+        replies = await self._context.cluster.call_others(member_health, HealthRequest())
+        return frozenset(
+            reply.member
+            for reply in replies
+            if isinstance(reply, UnreachableMember) or failures(reply.checks, NEEDED_FOR_JOBS)
+        )
 
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()

@@ -20,6 +20,7 @@ from node.cluster.membership import MemberView
 from node.config.schema import Config
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.operations.members import diagnosis
+from node.features.operations.members.cli.node import get_status_from_admin_address
 from node.features.operations.members.diagnosis import DiskFacts, Finding
 from node.features.operations.members.links import probe_members
 from node.features.operations.members.status import get_cluster_status
@@ -42,9 +43,10 @@ _SEVERITIES = ("error", "warning", "hint")
 def doctor(client: ApiClient, as_json: bool) -> None:
     """Check a node and its cluster, and show how to fix each problem.
 
-    The command checks the Raft and peer API ports between all members in both directions, their clocks, certificates
-    and alarms, and the voters. It checks the disk and the settings of the configured node only, so run it on each
-    machine, as the user that runs the node. If the node is stopped, it checks the connections from this machine.
+    The command shows the health checks of every member: its processes, database, blob store, disk and clock. It also
+    checks the Raft and peer API ports between all members in both directions, their certificates and alarms, and the
+    voters. It checks the settings and the speed of the disk of the configured node only, so run it on each machine, as
+    the user that runs the node. If the node is stopped, it checks the connections from this machine.
 
     `meridian cluster status` shows the members, and lists the commands that have more details.
 
@@ -76,14 +78,13 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
     except (RequestFailed, ApiError) as error:
         if client.config is None:
             raise
-        problem = f"the node does not respond, so connections to it were not checked ({error.message})"
-        yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
+        yield from _check_unresponsive_node(client.config, error.message)
         yield from _check_stopped_member(client.config)
         return
 
-    yield from diagnosis.check_cluster(status, clock.wall_ms())
+    yield from diagnosis.check_cluster(status, status.time_ms or clock.wall_ms())
     if client.config is None:
-        yield Finding("hint", "node", "no disk or settings were checked", "Run this on each node, with --config.")
+        yield Finding("hint", "node", "no settings were checked", "Run this on each node, with --config.")
     if status.has_quorum:
         try:
             yield from _check_data(client)
@@ -92,13 +93,27 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
             yield Finding("warning", "blobs", problem, "Run this again, or run `meridian cluster blobs`.")
 
 
+def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
+    """Get the health checks from the admin address, which also responds while the gateways cannot serve the API."""
+    try:
+        report = get_status_from_admin_address(config)
+    except (RequestFailed, ApiError):
+        problem = f"the node does not respond, so connections to it were not checked ({reason})"
+        yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
+        with suppress(OSError):
+            yield from diagnosis.check_free_space(config, disk.free_bytes(_existing_directory(config.data)))
+    else:
+        yield Finding("warning", "node", f"the other members were not checked ({reason})", "Run this on one of them.")
+        yield from diagnosis.check_member_health(config.node.name, report.health)
+
+
 def _check_stopped_member(config: Config) -> Iterator[Finding]:
     has_certificate = credentials.credential_paths(config).certificate.exists()
     if config.cluster.members and has_certificate and not credentials.check_credentials(config):
         remaining_ms = credentials.certificate_expiry(config).timestamp() * 1000 - clock.wall_ms()
         yield from diagnosis.check_member_expiry(config.node.name, remaining_ms)
         with closing(MemberView(config)) as members:
-            yield from diagnosis.check_links(asyncio.run(probe_members(config, members.membership)))
+            yield from diagnosis.check_connections(asyncio.run(probe_members(config, members.membership)))
 
 
 def _check_data(client: ApiClient) -> Iterator[Finding]:
@@ -144,7 +159,7 @@ def _check_certificates(config: Config) -> Iterator[Finding]:
 
 def _measure_disk(data: Path) -> DiskFacts:
     """Measure the file system of `data`, or of the directory in which it would be created."""
-    directory = next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
+    directory = _existing_directory(data)
     samples = []
     with tempfile.TemporaryFile(dir=directory) as file:
         for number in range(SYNC_SAMPLES):
@@ -152,7 +167,11 @@ def _measure_disk(data: Path) -> DiskFacts:
             started_at = clock.monotonic()
             disk.sync_data(file.fileno())
             samples.append(clock.monotonic() - started_at)
-    return DiskFacts(_file_system_of(directory), disk.free_bytes(directory), statistics.median(samples))
+    return DiskFacts(_file_system_of(directory), statistics.median(samples))
+
+
+def _existing_directory(data: Path) -> Path:
+    return next(path for path in (data.resolve(), *data.resolve().parents) if path.exists())
 
 
 def _file_system_of(directory: Path) -> str:

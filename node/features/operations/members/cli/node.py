@@ -14,7 +14,9 @@ from node.client.api import NOT_READY, ApiClient
 from node.client.connection import load_config, pass_client
 from node.client.options import config_option
 from node.client.output import json_option, show_json, show_table
+from node.config.schema import Config
 from node.schemas.api import ApiRequest
+from node.schemas.status import NodeStatus
 
 
 @click.group("node")
@@ -68,17 +70,22 @@ def status(client: ApiClient, as_json: bool) -> None:
     """
     from node.features.operations.members.api import get_status
 
-    if client.config:
-        with closing(ApiClient(f"http://{client.config.listen.admin}")) as admin:
-            report = admin.call(dataclasses.replace(get_status, path="/status"), ApiRequest())
-    else:
-        report = client.call(get_status, ApiRequest())
+    report = get_status_from_admin_address(client.config) if client.config else client.call(get_status, ApiRequest())
 
     address = client.config.listen.address if client.config else client.server
     summary = {"ready": report.ready, "address": address, **msgspec.structs.asdict(report)}
     if as_json:
         show_json(summary)
     else:
+        del summary["health"]
         checks = {f"check: {name}": result for name, result in summary.pop("checks").items()}
         show_table(["item", "value"], [{"item": key, "value": value} for key, value in (summary | checks).items()])
     click.get_current_context().exit(0 if report.ready else NOT_READY)
+
+
+def get_status_from_admin_address(config: Config) -> NodeStatus:
+    """Request the status of the configured node. Raises RequestFailed and ApiError."""
+    from node.features.operations.members.api import get_status
+
+    with closing(ApiClient(f"http://{config.listen.admin}")) as admin:
+        return admin.call(dataclasses.replace(get_status, path="/status"), ApiRequest())

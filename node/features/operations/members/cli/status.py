@@ -12,9 +12,11 @@ import msgspec
 from node.client.api import NOT_READY, REQUEST_TIMEOUT_SECONDS, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, RequestFailed
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
-from node.features.operations.members.diagnosis import check_access
+from node.features.operations.members.diagnosis import check_access, member_problems
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
+from node.health.checks import Check
+from node.health.effects import faults
 from node.schemas.api import ApiRequest
 from node.units import format_count, format_duration, format_size
 
@@ -37,8 +39,9 @@ _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 def status(client: ApiClient, as_json: bool) -> None:
     """Show the members, and how many failures the cluster can tolerate.
 
-    APPLIED is a member's position in the log, and LAG its distance from the highest one. BLOBS shows whether its peer
-    API connections to and from the other members work. CERTIFICATE is the expiry date.
+    STATE is "degraded" if a member is up, but one of its health checks has a fault. APPLIED is its position in the log,
+    and LAG its distance from the highest one. BLOBS shows whether its store, its replicator and its peer API
+    connections to and from the other members work. CERTIFICATE is the expiry date.
 
     This works without a quorum, and on a halted or joining node. Exits with code 3 if the cluster has no quorum.
 
@@ -74,8 +77,20 @@ def _state(member: MemberRow) -> str:
     if member.alarm:
         return "halted"
     if member.up:
-        return "up"
+        return "degraded" if faults(member.checks) else "up"
+    if faults(member.checks, [Check.METADATA, Check.STATE]):
+        return "failed"
     return "waiting" if member.release else "unreachable"
+
+
+def _blob_state(member: MemberRow) -> str | None:
+    if member.blobs_reachable is False:
+        return "unreachable"
+    if faults(member.checks, [Check.STORE, Check.REPLICATOR]):
+        return "failing"
+    if faults(member.checks, [Check.DISK]):
+        return "read-only"
+    return "ok" if member.blobs_reachable else None
 
 
 def _row(member: MemberRow) -> dict[str, object]:
@@ -83,7 +98,7 @@ def _row(member: MemberRow) -> dict[str, object]:
     return row_of(
         member,
         state=_state(member),
-        blobs={True: "ok", False: "unreachable", None: None}[member.blobs_reachable],
+        blobs=_blob_state(member),
         certificate=expires_ms and datetime.fromtimestamp(expires_ms / 1000, UTC).date(),
     )
 
@@ -104,6 +119,8 @@ def _problem_lines(result: ClusterStatus) -> Iterator[str]:
     for member in result.members:
         if member.alarm or member.reason:
             yield f"{member.member}: {member.alarm or member.reason}"
+        for check in member_problems(result, member):
+            yield f"{member.member}: {check.name}: {check.cause}"
     if result.engine_problem and all(member.reason != result.engine_problem for member in result.members):
         yield f"{result.reported_by}: {result.engine_problem}"
     if result.engine == "migrating":
@@ -125,7 +142,7 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
         return
     if not result.has_quorum:
-        running = sum(_state(member) in {"up", "waiting"} for member in voters)
+        running = sum(_state(member) in {"up", "degraded", "waiting"} for member in voters)
         yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
         return
 

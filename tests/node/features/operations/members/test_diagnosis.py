@@ -13,10 +13,11 @@ from consensus.model.members import Member, Membership
 from node.config.schema import Config
 from node.features.operations.members import diagnosis
 from node.features.operations.members.diagnosis import DiskFacts, Finding
-from node.features.operations.members.links import PortProbe
+from node.features.operations.members.links import SILENT, Port, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.runtime.alarm import Alarm
+from node.schemas.status import CheckResult
 
 EU, US = "node-1=10.0.0.1:5200", "us=10.0.0.2:5200"
 MEMBERSHIP = Membership(
@@ -40,9 +41,12 @@ def expect(findings: Iterable[Finding], *expected: str) -> None:
 
 
 def test_disk_findings() -> None:
-    expect(diagnosis.check_disk(config(), DiskFacts("ext4", 1 << 40, 0.001)))
-    expect(diagnosis.check_disk(config(), DiskFacts("ext4", 1 << 20, 0.2)), "error: *1 MiB free", "warning: *200 ms")
-    expect(diagnosis.check_disk(config(), DiskFacts("tmpfs", 1 << 29, 0)), "warning: *512 MiB free", "warning: *tmpfs")
+    expect(diagnosis.check_disk(config(), DiskFacts("ext4", 0.001)))
+    expect(diagnosis.check_disk(config(), DiskFacts("ext4", 0.2)), "warning: *200 ms")
+    expect(diagnosis.check_disk(config(), DiskFacts("tmpfs", 0)), "warning: *tmpfs")
+    expect(diagnosis.check_free_space(config(), 1 << 40))
+    expect(diagnosis.check_free_space(config(), 1 << 20), "error: *1 MiB free")
+    expect(diagnosis.check_free_space(config(), 1 << 29), "warning: *512 MiB free")
 
 
 def test_risky_settings() -> None:
@@ -83,7 +87,7 @@ def test_clock_skew_is_reported_once_per_pair(skew: float, expected: list[str]) 
     links = [
         PortProbe(source=a, target=b, port="peer_api", address="", skew_seconds=seconds) for a, b, seconds in pairs
     ]
-    expect(diagnosis.check_links(links), *expected)
+    expect(diagnosis.check_connections(links), *expected)
 
 
 @pytest.mark.parametrize(
@@ -135,3 +139,70 @@ def test_cluster_findings() -> None:
     expect(diagnosis.check_access(with_modes("rbac", "none", "")), 'warning: auth.mode is "none" on eu, where')
     expect(diagnosis.check_access(with_modes("rbac", "rbac", "")))
     expect(diagnosis.check_access(with_modes("none", "none", "none")))
+
+
+def member(name: str, *checks: CheckResult) -> MemberRow:
+    return MemberRow(member=name, region=name, role="voter", voter=True, up=True, checks=checks)
+
+
+def probe(source: str, target: str, port: Port, problem: str = "", skew: float = 0.0) -> PortProbe:
+    return PortProbe(source=source, target=target, port=port, address="host:1", problem=problem, skew_seconds=skew)
+
+
+def diagnose(*members: MemberRow, links: Iterable[PortProbe] = (), has_quorum: bool = True) -> Iterable[Finding]:
+    status = ClusterStatus(
+        cluster_id="",
+        cluster_version=11,
+        reported_by="eu",
+        has_quorum=has_quorum,
+        tolerated_failures=0,
+        survives_region_loss={},
+        members=members,
+        links=tuple(links),
+    )
+    return diagnosis.check_cluster(status, 0)
+
+
+def test_failed_metadata_server_is_not_blamed_on_the_firewall() -> None:
+    us = member("us", CheckResult("metadata", "failed", "its WAL is corrupt", "Rejoin."), CheckResult("store", "ok"))
+    links = [probe("eu", "us", "raft", "connection refused"), probe("eu", "ap", "raft", "no response within 3 s")]
+    expect(
+        diagnose(member("eu"), us, member("ap"), links=links),
+        "error: us: its WAL is corrupt Rejoin.",
+        "error: eu cannot reach the Raft port of ap*firewall",
+    )
+
+
+def test_member_that_accepts_connections_without_responding_is_reported_as_hung() -> None:
+    (finding,) = diagnose(member("eu"), member("us"), links=[probe("eu", "us", "peer_api", SILENT)])
+    assert "hung or stopped" in finding.fix
+    assert "firewall" not in finding.fix
+
+
+def test_full_disks_of_a_majority_do_not_lead_to_advice_to_recover_the_cluster() -> None:
+    checks = (CheckResult("disk", "degraded", "it is full", "Free space."), CheckResult("cluster", "failed", "no"))
+    expect(
+        diagnose(member("eu", *checks), has_quorum=False),
+        "error: *no quorum*Correct the other errors",
+        "error: eu: it is full Free space.",
+    )
+
+
+@pytest.mark.parametrize("wrong", ["ap", "us"])
+def test_wrong_clock_that_breaks_tls_is_named_instead_of_the_ports(wrong: str) -> None:
+    others = sorted({"eu", "us", "ap"} - {wrong})
+    links = [probe(source, wrong, "raft", "TLS failed") for source in others]
+    links += [probe(source, wrong, "peer_api", "TLS failed", 100 * 86400) for source in others]
+    expected = f"error: the clock of {wrong} is 100.0 d ahead of that of {', '.join(others)} *of {wrong} with NTP"
+    expect(diagnose(links=links), expected)
+
+
+def test_clock_that_its_own_check_reports_is_reported_once() -> None:
+    eu = member("eu", CheckResult("clock", "warning", "the clock is 120 s ahead", "Use NTP."))
+    links = [probe("eu", target, "peer_api", skew=-120) for target in ("us", "ap")]
+    expect(diagnose(eu, links=links), "warning: eu: the clock is 120 s ahead Use NTP.")
+
+
+def test_unreachable_blobs_need_not_be_pushed_again() -> None:
+    (finding,) = diagnosis.check_blobs(BlobSafety(0, 0, None, 0, 2, (), (), truncated=False))
+    assert "again" not in finding.fix

@@ -20,7 +20,7 @@ from node.cluster.candidates import recipients
 from node.cluster.drains import Drain
 from node.errors import Conflict
 from node.features.operations.regions.plan import DrainProgress, next_drain
-from node.features.operations.regions.report import MemberHealth, read_activity
+from node.management.member_health import MemberHealth, read_activity
 from replication.reports import MemberReport
 from tests.support.management import managed_node, problems
 from tests.support.virtual_time import on_virtual_time

@@ -12,6 +12,7 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.management.services import Services
 from node.schemas.base import Schema
+from node.schemas.status import CheckResult
 from node.storage.upload_session import last_modified
 
 ABANDONED_SECONDS = 30.0  # An upload that has been idle for this long no longer delays a drain.
@@ -31,6 +32,7 @@ class MemberHealth(Schema, frozen=True):
         address: Its `listen.address`, which is empty if the member did not respond.
         reason: The reason why its `/healthz` fails, or "".
         caught_up: Whether a leader has recently confirmed its state.
+        checks: Its health checks that need no call to another process. Release 0.10 reports none.
         uploads: The number of its unfinished uploads that were recently active.
         idle_seconds: The time since it last served a registry client, including uploads that other members forwarded.
     """
@@ -43,6 +45,7 @@ class MemberHealth(Schema, frozen=True):
     caught_up: bool = False
     uploads: int = 0
     idle_seconds: float = 0.0
+    checks: tuple[CheckResult, ...] = ()
 
 
 @peer_call("health")
@@ -67,6 +70,7 @@ async def member_health(services: Services, request: HealthRequest) -> MemberHea
         caught_up=caught_up,
         uploads=uploads,
         idle_seconds=idle_seconds,
+        checks=tuple(services.reported_checks()),
     )
 
 

@@ -5,6 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 _LIBRARY_PATTERNS = ("lib/*/faketime/libfaketimeMT.so.1", "lib*/faketime/libfaketimeMT.so.1")
+_SOURCE_ROOT = Path(__file__).resolve().parents[2]
+# In libfaketime 0.9.10, clock_nanosleep fails for a deadline on the monotonic clock, which time.sleep uses.
+_SITECUSTOMIZE = """
+import select, time
+time.sleep = lambda seconds: select.select([], [], [], seconds) and None
+"""
 
 
 class FaketimeMissing(Exception):
@@ -21,6 +27,9 @@ class FakeClock:
     def __init__(self, file: Path) -> None:
         self._library = _find_library()
         self._file = file.absolute()
+        self._hook = self._file.with_suffix(".hook")
+        self._hook.mkdir(exist_ok=True)
+        (self._hook / "sitecustomize.py").write_text(_SITECUSTOMIZE)
         self.set_offset(0)
 
     @property
@@ -28,6 +37,7 @@ class FakeClock:
         """A wrapper command that runs its arguments with this clock."""
         return (
             "env",
+            f"PYTHONPATH={self._hook}:{_SOURCE_ROOT}",
             f"LD_PRELOAD={self._library}",
             f"FAKETIME_TIMESTAMP_FILE={self._file}",
             "FAKETIME_CACHE_DURATION=1",

@@ -15,7 +15,7 @@ from node.features.operations.members.status import get_cluster_status
 def test_failed_check_of_the_blobs_is_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     def call(client: ApiClient, operation: object, request: object) -> object:
         if operation is get_cluster_status:
-            return SimpleNamespace(has_quorum=True)
+            return SimpleNamespace(has_quorum=True, time_ms=0)
         raise RequestFailed("timed out", timed_out=True)
 
     monkeypatch.setattr(ApiClient, "call", call)

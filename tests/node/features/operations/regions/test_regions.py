@@ -114,7 +114,7 @@ async def test_activity_is_recorded_for_as_long_as_a_client_request_lasts(path: 
 
 async def test_standalone_node_is_listed_but_cannot_be_drained(tmp_path: Path) -> None:
     async with managed_node(tmp_path, listen={"address": "[::1]:5000"}) as api:
-        member = {"member": "eu-1", "url": "http://[::1]:5000", "healthy": True, "reason": ""}
+        member = {"member": "eu-1", "url": "http://[::1]:5000", "healthy": True, "reason": "", "faults": []}
         assert await api.get("/regions") == {"regions": [{"region": "eu", "drained": False, "members": [member]}]}
         assert "standalone" in problems(await api.client.post("/regions/eu/drain", json={}), 409)[""]
         assert "the regions are eu" in problems(await api.client.delete("/regions/us/drain"), 404)[""]

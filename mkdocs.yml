@@ -119,6 +119,7 @@ nav:
       - Management API: reference/management-api.md
       - Scanner coverage: reference/scanner-coverage.md
       - Drills: reference/drills.md
+      - Health checks: reference/health-checks.md
       - Metrics: reference/metrics.md
       - Alerts: reference/alerts.md
       - Logs: reference/logs.md
@@ -206,3 +207,4 @@ nav:
           - decisions/0056-processes-wait-on-a-watch.md
           - decisions/0057-a-feature-is-one-package.md
           - decisions/0058-work-follows-changes.md
+          - decisions/0059-one-table-of-health-checks.md

@@ -31,7 +31,7 @@ TIMERS = {
     "operations/enrollment": ["other members to load their certificates"],
     "operations/faults": ["the fault file", "an injected delay", "the cache of that file", "the expiry of a fault"],
     "operations/members": ["the retry of a membership change", "the releases of other members"],
-    "operations/regions": ["the health checks of this node"],
+    "operations/regions": ["the health checks, for DNS", "the health checks, for the leadership"],
     "placement/gc": ["the CPU limit of the preview"],
     "placement/replication": ["blobs to arrive in the store"],
     "placement/settings": ["the configuration of other members"],

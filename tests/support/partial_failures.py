@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any
 
@@ -225,6 +225,7 @@ def _require_status(response: httpx.Response, status: int) -> None:
 def _slowly(condition: Callable[[], object]) -> Callable[[], object]:
     """Pause after each false result, because these conditions are too expensive for the rate of `eventually`."""
 
+    @wraps(condition)
     def check() -> object:
         result = condition()
         if not result:

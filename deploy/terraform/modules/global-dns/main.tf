@@ -1,4 +1,4 @@
-# /healthz fails in a region that is drained or has no quorum.
+# /healthz fails in a region that is drained, has no quorum, or has a partial failure while another region is well.
 resource "aws_route53_health_check" "this" {
   for_each = { for name, region in var.regions : name => region if var.create_health_checks }
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, suppress
 
 from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
@@ -59,31 +60,28 @@ async def hand_over(
 ) -> str | None:
     """Move the leadership to one of these voters that is caught up and suitable. Return it, or None on failure."""
     # Writes pause during a transfer, so a voter must respond before it is chosen. The nearest one responds first.
-    successor = await first_member(cluster, names, lambda report: report.caught_up and is_suitable(report))
-    if successor is None:
-        return None
-    try:
-        await metadata.move_leader(successor)
-    except LogUnavailable:
-        return None
-    return successor
+    async with aclosing(member_reports(cluster, names)) as reports:
+        async for report in reports:
+            if report.caught_up and is_suitable(report):
+                with suppress(LogUnavailable):
+                    await metadata.move_leader(report.member)
+                    return report.member
+                break
+    return None
 
 
-async def first_member(
-    cluster: ClusterClient, names: Sequence[str], is_suitable: Callable[[MemberHealth], bool]
-) -> str | None:
-    """Request the health of these members, and return the first one whose report is suitable, or None."""
+async def member_reports(cluster: ClusterClient, names: Sequence[str]) -> AsyncGenerator[MemberHealth, None]:
+    """Request the health of these members, and yield the reports as they arrive. Unreachable members are left out."""
     tasks = [asyncio.create_task(cluster.call(name, member_health, HealthRequest())) for name in names]
     try:
         for response in asyncio.as_completed(tasks):
             reply = await response
-            if isinstance(reply, MemberHealth) and is_suitable(reply):
-                return reply.member
+            if isinstance(reply, MemberHealth):
+                yield reply
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    return None
 
 
 def _successors(txn: ReadTxn) -> list[str]:

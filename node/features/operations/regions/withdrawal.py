@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Sequence
+from contextlib import aclosing, suppress
 from functools import partial
 
 from consensus.errors import LogUnavailable
 from consensus.system import clock
 from consensus.system.tasks import in_background
-from node.features.operations.regions.controller import first_member, hand_over
-from node.health.effects import NEEDED_FOR_CLIENTS, NEEDED_FOR_LEADERSHIP, faults, public_reason
+from node.features.operations.regions.controller import hand_over, member_reports
+from node.health.checks import Check
+from node.health.effects import NEEDED_FOR_CLIENTS, NEEDED_FOR_LEADERSHIP, failures, faults, public_reason
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.member_health import MemberHealth
 from node.management.services import Services
@@ -26,7 +26,6 @@ from node.metadata.jobs import run_with_restarts
 from node.schemas.status import CheckResult
 
 CHECK_SECONDS = 1.0
-PEER_VALID_SECONDS = 8.0  # A member counts as well for this long after its last such reply, so that one may be lost.
 HAND_OVER_AFTER_SECONDS = 2.0  # A node that has just started gets this long to confirm its store.
 
 log = logging.getLogger(__name__)
@@ -38,43 +37,51 @@ def is_well(report: MemberHealth, needed: Collection[str]) -> bool:
 
 
 class Withdrawal:
-    """The reaction of one gateway to the faults of its node. Only one gateway has `moves_leadership` set."""
+    """The reaction of one gateway to the faults of its node."""
 
-    def __init__(self, services: Services, *, moves_leadership: bool) -> None:
+    def __init__(self, services: Services) -> None:
         self._services = services
-        self._moves_leadership = moves_leadership
-        self._peer_well_at = -math.inf
-        self._fit_to_lead_at = clock.monotonic()
+        self._is_replaceable = False
 
     def reason(self) -> str:
         """Return the reason why DNS should prefer another member, or ""."""
         own_faults = faults(self._services.reported_checks(), NEEDED_FOR_CLIENTS)
-        is_peer_well = clock.monotonic() - self._peer_well_at < PEER_VALID_SECONDS
-        return public_reason(own_faults[0]) if own_faults and is_peer_well else ""
+        return public_reason(own_faults[0]) if own_faults and self._is_replaceable else ""
 
-    async def run(self) -> None:
-        """React to the checks until cancelled."""
+    async def watch_peers(self) -> None:
+        """Keep `reason` up to date until cancelled. One lost reply does not bring the member back into DNS."""
+        had_better_peer = False
         while True:
-            await self.react()
+            has_fault = bool(faults(self._services.reported_checks(), NEEDED_FOR_CLIENTS))
+            has_better_peer = has_fault and await self._has_better_peer()
+            self._is_replaceable = has_better_peer or had_better_peer
+            had_better_peer = has_better_peer
             await asyncio.sleep(CHECK_SECONDS)
 
-    async def react(self) -> None:
-        """Look for a member that is well, if this one has a fault."""
+    async def watch_leadership(self) -> None:
+        """Hand over the leadership whenever this member has it and a fault, until cancelled."""
+        fit_at = clock.monotonic()
+        while True:
+            obstacles = faults(self._services.reported_checks(), NEEDED_FOR_LEADERSHIP)
+            if not obstacles:
+                fit_at = clock.monotonic()
+            elif clock.monotonic() - fit_at >= HAND_OVER_AFTER_SECONDS:
+                with suppress(LogUnavailable):
+                    await self._give_up_leadership(obstacles)
+            await asyncio.sleep(CHECK_SECONDS)
+
+    async def _has_better_peer(self) -> bool:
+        """Return whether another member is well, or whether none responds, so that this one is probably cut off."""
         cluster = self._services.cluster
-        results = self._services.reported_checks()
-        if faults(results, NEEDED_FOR_CLIENTS):
-            peer = await first_member(cluster, cluster.others, partial(is_well, needed=NEEDED_FOR_CLIENTS))
-            if peer is not None:
-                self._peer_well_at = clock.monotonic()
+        has_response = False
+        async with aclosing(member_reports(cluster, cluster.others)) as reports:
+            async for report in reports:
+                has_response = True
+                if is_well(report, NEEDED_FOR_CLIENTS):
+                    return True
+        return bool(cluster.others) and not has_response
 
-        obstacles = faults(results, NEEDED_FOR_LEADERSHIP)
-        if not obstacles:
-            self._fit_to_lead_at = clock.monotonic()
-        elif self._moves_leadership and clock.monotonic() - self._fit_to_lead_at >= HAND_OVER_AFTER_SECONDS:
-            with suppress(LogUnavailable):
-                await self._give_up_leadership(obstacles[0])
-
-    async def _give_up_leadership(self, fault: CheckResult) -> None:
+    async def _give_up_leadership(self, obstacles: Sequence[CheckResult]) -> None:
         services = self._services
         own_name = services.config.node.name
         status = await services.metadata.status()
@@ -84,8 +91,29 @@ class Withdrawal:
 
         successors = [voter.name for voter in membership.voters if voter.name != own_name and not voter.leaving]
         is_suitable = partial(is_well, needed=NEEDED_FOR_LEADERSHIP)
-        if leader := await hand_over(services.cluster, services.metadata, successors, is_suitable):
+        leader = await hand_over(services.cluster, services.metadata, successors, is_suitable)
+        if leader is None and failures(obstacles, [Check.CLOCK]) and not await self._is_any_responding(successors):
+            leader = await self._hand_over_to_lease_holder(successors)
+        if leader:
+            fault = obstacles[0]
             log.warning("leadership_given_up", extra={"leader": leader, "check": fault.name, "reason": fault.cause})
+
+    async def _is_any_responding(self, members: Sequence[str]) -> bool:
+        async with aclosing(member_reports(self._services.cluster, members)) as reports:
+            return await anext(reports, None) is not None
+
+    async def _hand_over_to_lease_holder(self, voters: Sequence[str]) -> str | None:
+        """Hand over without a health report, because a clock that is far off prevents new TLS connections.
+
+        The open connections of the log still work, and a current lease shows that a voter is running.
+        """
+        report = await self._services.metadata.leases()
+        holders = report.leadership.holders if report and report.leadership else ()
+        for holder in holders:
+            if holder.member in voters and holder.lease_seconds > 0:
+                await self._services.metadata.move_leader(holder.member)
+                return holder.member
+        return None
 
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:
@@ -94,8 +122,14 @@ def gateway_hooks(context: HookContext) -> GatewayHooks:
 
     async def start() -> None:
         nonlocal withdrawal
-        if context.launch.config.cluster.members:
-            withdrawal = Withdrawal(context.services(), moves_leadership=context.launch.number == 0)
-            await context.stack.enter_async_context(in_background(run_with_restarts("withdrawal", withdrawal.run)))
+        if not context.launch.config.cluster.members:
+            return
+
+        withdrawal = Withdrawal(context.services())
+        jobs = [withdrawal.watch_peers]
+        if context.launch.number == 0:  # Concurrent transfers of the leadership would disturb each other.
+            jobs.append(withdrawal.watch_leadership)
+        for job in jobs:
+            await context.stack.enter_async_context(in_background(run_with_restarts("withdrawal", job)))
 
     return GatewayHooks(on_start=start, withdrawal=lambda: withdrawal.reason() if withdrawal else "")

@@ -13,13 +13,14 @@ from consensus.model.members import Member, Membership
 from consensus.system.tasks import in_background
 from node.cluster.client import UnreachableMember
 from node.config.schema import Config, NodeConfig
-from node.features.operations.regions.withdrawal import PEER_VALID_SECONDS, Withdrawal
+from node.features.operations.regions.withdrawal import Withdrawal
 from node.management.member_health import MemberHealth
 from node.schemas.status import CheckResult
 from tests.support.virtual_time import on_virtual_time
 
 STORE = CheckResult("store", "failed", "the bucket secret is down")
 DISK = CheckResult("disk", "degraded")
+CLOCK = CheckResult("clock", "failed")
 MAINTENANCE = CheckResult("maintenance", "failed")
 
 
@@ -35,6 +36,8 @@ class Leader:
         self.peers = {peer.member: peer for peer in peers}
         self.calls = 0
         self.metadata = AsyncMock(status=AsyncMock(return_value=Mock(leader="eu")))
+        holders = [Mock(member="ap", lease_seconds=0), Mock(member="us", lease_seconds=2)]
+        self.metadata.leases.return_value = Mock(leadership=Mock(holders=holders))
 
     async def call(self, member: str, *_: object) -> MemberHealth | UnreachableMember:
         self.calls += 1
@@ -52,9 +55,9 @@ class Leader:
             metadata=self.metadata,
             reported_checks=lambda: self.checks,
         )
-        withdrawal = Withdrawal(services, moves_leadership=True)
-        async with in_background(withdrawal.run()):
-            await asyncio.sleep(10)
+        withdrawal = Withdrawal(services)
+        async with in_background(withdrawal.watch_peers()), in_background(withdrawal.watch_leadership()):
+            await asyncio.sleep(30)
             yield withdrawal
 
     def successors(self) -> set[str]:
@@ -68,7 +71,9 @@ class Leader:
         ([DISK], [report("ap", STORE), report("us")], True, {"us"}),
         ([STORE], [report("ap", DISK), report("us", STORE)], False, set()),
         ([STORE], [report("us", reason="this region is drained")], False, set()),
-        ([STORE], [], False, set()),
+        ([STORE], [], True, set()),  # It cannot stream layers from any member either.
+        ([CLOCK], [], True, {"us"}),
+        ([CLOCK], [report("us", STORE)], False, set()),
         ([STORE], [report("us", MAINTENANCE)], True, set()),
         ([MAINTENANCE], [report("us")], False, {"us"}),
         ([CheckResult("disk", "warning")], [report("us")], False, set()),
@@ -99,5 +104,5 @@ async def test_member_returns_to_dns_when_it_recovers_or_the_last_peer_fails() -
 
         leader.checks = [STORE]
         leader.peers["us"] = report("us", STORE)
-        await asyncio.sleep(PEER_VALID_SECONDS + 1)
+        await asyncio.sleep(15)
         assert not withdrawal.reason()

@@ -34,7 +34,7 @@ from consensus.state.commands import (
     RegisterProposer,
 )
 from consensus.state.machine import StateMachine
-from consensus.system import clock
+from consensus.system import clock, heartbeats
 from consensus.system.tasks import first_error
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
@@ -262,7 +262,7 @@ class Replica:
                 tasks.create_task(self._take_checkpoints(checkpoint_seconds))
                 tasks.create_task(self._compact_tombstones())
                 if snapshot_sync is not None:
-                    tasks.create_task(snapshot_sync.take_on_demand(self._state, self._in_thread))
+                    tasks.create_task(snapshot_sync.take_on_demand(self._state, partial(self._long_job, "snapshot")))
                     tasks.create_task(self._install_snapshots(snapshot_sync))
         except* Exception as group:
             self._fail(first_error(group))
@@ -307,7 +307,7 @@ class Replica:
                     await snapshot_sync.install(snapshot, self._install_state)
 
     async def _install_state(self, snapshot: VerifiedSnapshot) -> Membership | None:
-        await self._in_thread(partial(self._state.install, snapshot))
+        await self._long_job("snapshot installation", partial(self._state.install, snapshot))
         applied_state = await self._in_thread(partial(_read_applied_state, self._state))
         self._applied_state = replace(applied_state, durable=applied_state.applied)
         self._unclaimed.clear()
@@ -350,7 +350,7 @@ class Replica:
             self._checkpoint_due.clear()
             self._bytes_since_checkpoint = 0
             if self.applied > self._applied_state.durable:
-                durable = await self._in_thread(self._state.checkpoint)
+                durable = await self._long_job("checkpoint", self._state.checkpoint)
                 self._applied_state = replace(self._applied_state, durable=durable)
                 await self._log.compact(durable, keep_bytes=self._keep_bytes)
 
@@ -364,7 +364,11 @@ class Replica:
                     done = upto
 
     async def _in_thread(self, call: Callable[[], _T]) -> _T:
-        return await asyncio.get_running_loop().run_in_executor(self._executor, call)
+        watched_call = heartbeats.job("apply thread")(call)
+        return await asyncio.get_running_loop().run_in_executor(self._executor, watched_call)
+
+    async def _long_job(self, activity: str, call: Callable[[], _T]) -> _T:
+        return await self._in_thread(heartbeats.long_job(activity)(call))
 
     def _check_running(self) -> None:
         if self._stopped is not None:

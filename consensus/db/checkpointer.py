@@ -13,6 +13,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 
+from consensus.system import heartbeats
+
 _ROWS_PER_CHECKPOINT = 8192  # Rows changed between two checkpoints, which amounts to a few thousand pages.
 
 _PASSES = 3  # Consecutive passes per checkpoint. Each pass leaves less for the writer.
@@ -53,6 +55,7 @@ class Checkpointer:
                 _checkpoint(connection)
 
 
+@heartbeats.long_job("checkpoint")
 def _checkpoint(connection: sqlite3.Connection) -> None:
     # Errors are safe to ignore: the pages stay in the WAL, where later commits and checkpoints find them.
     with suppress(sqlite3.Error):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from consensus.errors import StateRejected, VersionTooOld, VersionUnsupported
-from consensus.system import disk
+from consensus.system import disk, heartbeats
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
 SCHEMA_VERSION = 7  # This no longer changes. The cluster version determines the schema.
@@ -128,6 +128,7 @@ def install(directory: Path, file: Path) -> Path:
     return target
 
 
+@heartbeats.long_job("recovery of the state")
 def recover(directory: Path) -> None:
     """Make the choice of the current generation durable, and remove the other generations.
 
@@ -232,6 +233,7 @@ def check_version(directory: Path) -> None:
             read_meta(connection)
 
 
+@heartbeats.long_job("recovery of the state")
 def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
     """Open a read-write connection, for the writer or its `Checkpointer`.
 

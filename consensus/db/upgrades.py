@@ -12,6 +12,8 @@ from __future__ import annotations
 
 import sqlite3
 
+from consensus.system import heartbeats
+
 # The log index at which the tag `t` was set, in a state before version 11, or 0 if that event has been trimmed. It is
 # not the mod index if retention was undone, which gave the tag its former time less a millisecond.
 SET_INDEX_FROM_EVENTS = (
@@ -58,6 +60,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
 }
 
 
+@heartbeats.long_job("schema migration")
 def upgrade_schema(connection: sqlite3.Connection, current: int, target: int) -> None:
     """Run the upgrades from version `current` to version `target` in the caller's transaction."""
     for version in range(current + 1, target + 1):

@@ -21,6 +21,7 @@ from consensus.errors import InvalidCommand, LogError, LogFull, LogUnavailable
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LogStatus
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES, Wal
+from consensus.system import heartbeats
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 
@@ -185,7 +186,8 @@ class StandaloneLog:
     def _write(self, batch: list[_PendingAppend]) -> int:
         if self._closing:
             raise LogUnavailable("the log is closed")
-        return self._wal.append([payload for payload, _ in batch])
+        with heartbeats.job("log writer"):
+            return self._wal.append([payload for payload, _ in batch])
 
     def _next_batch(self) -> list[_PendingAppend]:
         """Wait for appends and dequeue them, up to _MAX_WRITE_BYTES.

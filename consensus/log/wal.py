@@ -30,7 +30,7 @@ from typing import Self
 from consensus.errors import LogCompacted, LogCorrupt, LogError, LogFull, LogUnavailable
 from consensus.log import segments
 from consensus.log.port import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, Entry
-from consensus.system import disk, entropy
+from consensus.system import disk, entropy, heartbeats
 from consensus.system.dirlock import lock_directory
 
 DEFAULT_SEGMENT_BYTES = 64 * 1024 * 1024
@@ -410,6 +410,7 @@ def _truncated_segment(segment: _Segment, last_index: int) -> _Segment:
     return _Segment(segment.path, segment.first_index, segment.salt, last_index, end, seek_points)
 
 
+@heartbeats.long_job("verification of the log")
 def _recover(directory: Path) -> tuple[_Segment, ...]:
     """Read and verify every segment, and truncate a torn write at the end of the last one."""
     for temp_path in directory.glob(f"*{_TEMP_SUFFIX}"):

@@ -31,7 +31,7 @@ from consensus.raft.node import POLL_SECONDS, RaftNode
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining
 from consensus.raft.storage import RaftStorage, to_entry
-from consensus.system import clock, entropy
+from consensus.system import clock, entropy, heartbeats
 from consensus.transport.port import Transport
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
@@ -405,7 +405,8 @@ class RaftLog:
         failure: LogError = LogUnavailable("the log is closed")
         try:
             while not self._closing.is_set():
-                self._step()
+                with heartbeats.job("Raft thread"):
+                    self._step()
         except LogError as error:
             failure = error
             self.halted = error if isinstance(error, MemberHalted) else None

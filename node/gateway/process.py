@@ -51,6 +51,7 @@ from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
 from node.telemetry.audit import open_auditor
+from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.requests import RequestObserver
 from node.telemetry.tracing import export_spans
@@ -81,6 +82,7 @@ async def serve(launch: ProcessSpec) -> None:
     loop = asyncio.get_running_loop()
     loop.add_signal_handler(signal.SIGTERM, stopping.set)
     loop.add_signal_handler(SUPERSEDED_SIGNAL, superseded.set)
+    start_heartbeat(stopping, drain_seconds=config.supervisor.drain_seconds)
 
     async with AsyncExitStack() as stack:
         metadata = MetadataClient(launch.metadata_socket)

@@ -43,6 +43,7 @@ from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
 from node.storage.factory import open_store, open_uploads, wait_until_initialized
 from node.telemetry.audit import open_auditor
+from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
 from replication.stores import StoreError
@@ -66,6 +67,7 @@ async def serve(launch: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    start_heartbeat(stopping)
     config = launch.config
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):

@@ -44,6 +44,7 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.schemas.leases import lease_report
 from node.telemetry import metrics
+from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 
 LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
@@ -147,6 +148,7 @@ async def serve(spec: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    start_heartbeat(stopping)
     status_writer = _reset_lease_status(spec)
 
     alarm = read_alarm(spec.config.data)

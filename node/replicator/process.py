@@ -13,6 +13,7 @@ import asyncio
 import logging
 import math
 import signal
+import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from functools import partial
@@ -48,6 +49,7 @@ from node.storage.factory import open_store, wait_until_initialized
 from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry import metrics
+from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
 from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
@@ -247,6 +249,7 @@ async def serve(spec: ProcessSpec) -> None:
     """
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
+    start_heartbeat(stopping)
     config = spec.config
     identity = NodeIdentity.from_config(config)
     if not await wait_until_initialized(config, stopping):
@@ -256,11 +259,18 @@ async def serve(spec: ProcessSpec) -> None:
         blobs = await open_store(config, identity, stack, spec.open_fault_file())
         if not await unless_stopped(_wait_for_store(spec, blobs), stopping):
             return
-        await stack.enter_async_context(run_replicator(spec, blobs, stopping.set))
+        await stack.enter_async_context(run_replicator(spec, blobs, partial(_report_and_stop, spec, stopping)))
         spec.report_ready()
         log.info("replicator_serving")
         await stopping.wait()
     log.info("replicator_stopped")
+
+
+def _report_and_stop(spec: ProcessSpec, stopping: asyncio.Event) -> None:
+    """Send the supervisor the exception that is being handled, and stop the process."""
+    if error := sys.exception():
+        spec.report_failure(error)
+    stopping.set()
 
 
 async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:

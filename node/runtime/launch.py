@@ -32,6 +32,8 @@ ACTIVITY_FILE = "last-client"
 METRICS_DIRECTORY = "metrics"
 # Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
 SUPERSEDED_SIGNAL = signal.SIGUSR1
+# Makes a process write the stacks of its threads and die. Unlike SIGABRT, it leaves no core dump with secrets.
+HUNG_SIGNAL = signal.SIGALRM
 # The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
 STARTED = b"0"
 READY = b"1"
@@ -64,6 +66,8 @@ class ProcessSpec(msgspec.Struct, frozen=True, kw_only=True):
     lease_status_descriptor: int = -1
     commit_counter_descriptor: int = -1
     health_descriptor: int = -1
+    heartbeat_descriptor: int = -1
+    native_output_descriptor: int = -1
 
     @property
     def metadata_socket(self) -> Path:

@@ -14,8 +14,9 @@ log = logging.getLogger(__name__)
 async def background(work: Coroutine[None, None, None], on_failure: Callable[[], None]) -> AsyncIterator[None]:
     """Run `work` as a background task for the duration of the block.
 
-    If the task raises, the exception is logged and `on_failure` is called, so that the process exits and is restarted.
-    Otherwise the process would keep running without the task, and the failure would go unnoticed.
+    If the task raises, the exception is logged and `on_failure` is called while it is being handled, so that the
+    process exits and is restarted. Otherwise the process would keep running without the task, and the failure would go
+    unnoticed.
     """
     task = asyncio.create_task(_run_and_report(work, on_failure))
     try:

@@ -1,24 +1,39 @@
-"""Child processes that are restarted when they die and that never outlive the supervisor."""
+"""Child processes that are restarted when they die or hang, and that never outlive the supervisor."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import mmap
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 from signal import Signals
+
+import msgspec
 
 from consensus.system import clock, linux
 from consensus.system.backoff import Backoff
+from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Pace, read_heartbeats
 from node.config.schema import SupervisorConfig
-from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
+from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, READY
+from node.supervisor import silence
 from node.supervisor.forkserver import ForkServer, Program, describe_exit
+from node.supervisor.handles import shared_memory
+from node.supervisor.health import ProcessHealth
+from node.supervisor.native_output import NativeOutput
+from node.supervisor.silence import Silence, SilenceMeter, kernel_function, sample_process
 from node.supervisor.startup import START_ATTEMPTS, StartHistory
 from node.telemetry import metrics
 
-KILL_SECONDS = 5.0
+KILL_SECONDS = 5.0  # The time after SIGKILL at which the supervisor stops waiting for a process.
+HUNG_STACKS_SECONDS = 2.0  # The time that a hung process has to write its stacks.
+STOP_STACKS_SECONDS = 0.25  # The same for a process that has not stopped in time.
+MAX_UNKILLABLE = 2  # For each supervised process. A disk that hangs would trap every further replacement too.
+
+_CRASH_SIGNALS = (Signals.SIGABRT, Signals.SIGBUS, Signals.SIGFPE, Signals.SIGILL, Signals.SIGSEGV, Signals.SIGSYS)
 
 log = logging.getLogger(__name__)
 
@@ -26,11 +41,13 @@ log = logging.getLogger(__name__)
 class ChildProcess:
     """A handle for a child of this process.
 
-    `exited` resolves to the exit status, using the convention of `subprocess` (-9 for SIGKILL).
+    `exited` resolves to the exit status, using the convention of `subprocess` (-9 after `kill`). It also resolves if
+    a killed process is stuck in the kernel. Such a process runs none of its code again, but `is_reaped` stays false.
     """
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
+        self.is_reaped = False
         self._descriptor = linux.pidfd_open(pid)
         self._loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[int] = self._loop.create_future()
@@ -44,18 +61,36 @@ class ChildProcess:
     async def stop(self, seconds: float, stop_signal: Signals = Signals.SIGTERM) -> int:
         """Send `stop_signal`, then SIGKILL after `seconds`, and return the exit status."""
         self.signal(stop_signal)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                return await asyncio.shield(self.exited)
-        log.warning("process_killed", extra={"pid": self.pid, "after_seconds": seconds})
+        self.signal(signal.SIGCONT)
+        if not await self.wait(seconds):
+            log.warning("process_killed", extra={"pid": self.pid, "after_seconds": seconds})
+            await self.kill(STOP_STACKS_SECONDS)
+        return self.exited.result()
+
+    async def kill(self, stacks_seconds: float) -> None:
+        """Give the process `stacks_seconds` to write its stacks, and send SIGKILL. `exited` is then resolved."""
+        self.signal(HUNG_SIGNAL)
+        self.signal(signal.SIGCONT)  # A stopped process handles no signal.
+        await self.wait(stacks_seconds)
+
         self.signal(signal.SIGKILL)
-        return await asyncio.shield(self.exited)
+        if not await self.wait(KILL_SECONDS):
+            log.error("process_unkillable", extra={"pid": self.pid, "waits_in": kernel_function(self.pid, self.pid)})
+            self.exited.set_result(-signal.SIGKILL)
+
+    async def wait(self, seconds: float) -> bool:
+        """Wait up to `seconds` for the exit, and return whether it has happened."""
+        await asyncio.wait([self.exited], timeout=seconds)
+        return self.exited.done()
 
     def _reap(self) -> None:
         self._loop.remove_reader(self._descriptor)
         os.close(self._descriptor)
         _, status = os.waitpid(self.pid, 0)
-        self.exited.set_result(os.waitstatus_to_exitcode(status))
+        self.is_reaped = True
+        if not self.exited.done():
+            exit_status = os.waitstatus_to_exitcode(status)
+            self.exited.set_result(-signal.SIGKILL if exit_status == -HUNG_SIGNAL else exit_status)
 
 
 class RestartBackoff:
@@ -77,7 +112,7 @@ class RestartBackoff:
 
 
 class Supervised:
-    """A process that is restarted whenever it exits, until it is stopped.
+    """A process that is restarted whenever it exits or hangs, until it is stopped.
 
     `make_program` returns the program for each start. It receives the file descriptor on which the process reports its
     progress. `on_change` is called whenever `is_started` or `ready` may have changed.
@@ -98,12 +133,17 @@ class Supervised:
         self.is_started = False  # The process responds to status requests.
         self.ready = asyncio.Event()
         self.history = StartHistory(name)
+        self.health = ProcessHealth(name, clock.monotonic())
         self.died = asyncio.Event()  # Set after the first exit and never cleared.
         self.child: ChildProcess | None = None
         self._make_program = make_program
         self._fork_server = fork_server
         self._on_change = on_change
         self._reason = ""  # The error with which the current run failed, if it is known.
+        self._has_reported_failure = False  # Whether `_reason` comes from the process itself.
+        self._unkillable: list[ChildProcess] = []
+        # A job that was killed for its use of the CPU may be valid, and would then be killed after every restart.
+        self._cpu_allowance = 1.0
         self._backoff = RestartBackoff(config)
         self._stopping = asyncio.Event()
 
@@ -122,9 +162,8 @@ class Supervised:
             self._record_failure()
             with contextlib.suppress(ImportError):  # The children report a broken metrics library.
                 metrics.metrics().restarts.labels(self.kind).inc()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay):
-                    await self._stopping.wait()
+            await self._pause(delay)
+            await self._wait_for_unkillable()
 
     def set_backoff(self, config: SupervisorConfig) -> None:
         """Use the restart delays in `config` from now on, starting again at the minimum."""
@@ -141,7 +180,21 @@ class Supervised:
             status = await self.child.stop(seconds, stop_signal)
             log.info("process_stopped", extra={"child": self.name, "pid": self.child.pid, "status": status})
 
+    async def _pause(self, seconds: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._stopping.wait()
+
+    async def _wait_for_unkillable(self) -> None:
+        """Wait until fewer than MAX_UNKILLABLE earlier runs are stuck in the kernel."""
+        while not self._stopping.is_set():
+            self._unkillable = [child for child in self._unkillable if not child.is_reaped]
+            if len(self._unkillable) < MAX_UNKILLABLE:
+                return
+            await self._pause(silence.CHECK_SECONDS)
+
     def _record_failure(self) -> None:
+        self.health.record_exit(clock.monotonic(), self._reason, is_own_report=self._has_reported_failure)
         if not self.history.was_ready:
             self.history.failures += 1
             self.history.reason = self._reason
@@ -150,38 +203,93 @@ class Supervised:
 
     async def _run_once(self) -> int | None:
         """Start the process and return its exit status, or None if it could not be started."""
-        reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        loop = asyncio.get_running_loop()
         self._reason = ""
+        self._has_reported_failure = False
+        with contextlib.ExitStack() as stack:
+            try:
+                output = stack.enter_context(contextlib.closing(NativeOutput()))
+                heartbeat_descriptor = stack.enter_context(shared_memory("heartbeats", HEARTBEAT_BYTES))
+                heartbeats = stack.enter_context(mmap.mmap(heartbeat_descriptor, HEARTBEAT_BYTES))
+                reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+                stack.callback(os.close, reader)
+                child = await self._start(writer, heartbeat_descriptor, output)
+            except OSError as error:
+                self._reason = str(error)
+                if not self._stopping.is_set():
+                    log.error("process_start_failed", extra={"child": self.name, "reason": str(error)})  # noqa: TRY400
+                return None
+
+            loop = asyncio.get_running_loop()
+            loop.add_reader(reader, self._read_reports, reader)
+            stack.callback(loop.remove_reader, reader)
+            stack.callback(self._clean_up, child)
+            await self._watch(child, heartbeats, output)
+
+            status = child.exited.result()
+            self._read_reports(reader)
+            self._reason = self._reason or f"the process {describe_exit(status)}"
+            if -status in _CRASH_SIGNALS:
+                extra = {"child": self.name, "pid": child.pid, "signal": Signals(-status).name}
+                log.error("process_crashed", extra=extra | output.take_all()._asdict())
+            self._log_output(child, output)
+            return status
+
+    async def _start(self, report_descriptor: int, heartbeat_descriptor: int, output: NativeOutput) -> ChildProcess:
+        """Fork the process, and close `report_descriptor`. Raises OSError on failure."""
         try:
-            pid = await self._fork_server.start(self._make_program(writer))
-            child = self.child = ChildProcess(pid)
-        except OSError as error:
-            self._reason = str(error)
-            if not self._stopping.is_set():
-                log.error("process_start_failed", extra={"child": self.name, "reason": str(error)})  # noqa: TRY400
-            os.close(reader)
-            return None
+            program = self._make_program(report_descriptor)
+            spec = msgspec.structs.replace(
+                program.spec, heartbeat_descriptor=heartbeat_descriptor, native_output_descriptor=output.writer
+            )
+            child = self.child = ChildProcess(await self._fork_server.start(Program(program.module, spec)))
         finally:
-            os.close(writer)
+            os.close(report_descriptor)
 
         log.info("process_started", extra={"child": self.name, "pid": child.pid})
         if self._stopping.is_set():  # `stop` was called before there was a process to signal.
             child.signal(signal.SIGKILL)
-        loop.add_reader(reader, self._read_reports, reader)
-        try:
-            status = await child.exited
-            self._read_reports(reader)
-            self._reason = self._reason or f"the process {describe_exit(status)}"
-            return status
-        finally:
-            loop.remove_reader(reader)
-            os.close(reader)
-            self.is_started = False
-            self.ready.clear()
-            self._on_change()
-            with contextlib.suppress(ImportError):
-                metrics.child_ended(child.pid)
+        return child
+
+    async def _watch(self, child: ChildProcess, heartbeats: mmap.mmap, output: NativeOutput) -> None:
+        """Wait until the process has exited, and kill it if it hangs."""
+        meter = SilenceMeter(partial(sample_process, child.pid), clock.monotonic())
+        before_first_beat = [Heartbeat(0, child.pid, Pace.JOB, "start-up")]
+        while not await child.wait(silence.CHECK_SECONDS):
+            self._log_output(child, output)
+            if self._stopping.is_set():  # `stop` has its own time limit.
+                continue
+
+            now = clock.monotonic()
+            meter.cpu_allowance = self._cpu_allowance
+            longest = self.health.silence = meter.measure(now, read_heartbeats(heartbeats) or before_first_beat)
+            if longest and longest.seconds >= silence.HUNG_SECONDS:
+                await self._kill_hung(child, longest, output)
+            elif not longest and not self.health.has_hung_recently(now):
+                self._cpu_allowance = 1.0
+
+    async def _kill_hung(self, child: ChildProcess, hang: Silence, output: NativeOutput) -> None:
+        self.health.record_hang(clock.monotonic(), hang)
+        self._reason = self._reason or f"the process was hung: {hang}"
+        if hang.condition == silence.BUSY:
+            self._cpu_allowance *= 2
+
+        waits_in = kernel_function(child.pid, hang.heartbeat.thread_id)
+        await child.kill(HUNG_STACKS_SECONDS)
+        extra = {"child": self.name, "pid": child.pid, "reason": str(hang), "waits_in": waits_in}
+        log.error("process_hung", extra=extra | output.take_all()._asdict())
+
+    def _log_output(self, child: ChildProcess, output: NativeOutput) -> None:
+        if evidence := output.take_new():
+            log.warning("process_output", extra={"child": self.name, "pid": child.pid, **evidence._asdict()})
+
+    def _clean_up(self, child: ChildProcess) -> None:
+        self.is_started = False
+        self.ready.clear()
+        self._on_change()
+        if not child.is_reaped:
+            self._unkillable.append(child)
+        with contextlib.suppress(ImportError):
+            metrics.child_ended(child.pid)
 
     def _read_reports(self, reader: int) -> None:
         try:
@@ -192,10 +300,14 @@ class Supervised:
             asyncio.get_running_loop().remove_reader(reader)
 
         progress, _, reason = content.partition(FAILED)
-        self._reason = reason.decode(errors="replace") or self._reason
+        if reason:
+            self._reason = reason.decode(errors="replace")
+            self._has_reported_failure = True
         if progress:
             self.is_started = self.history.was_started = True
             if READY in progress:
                 self.history.was_ready = True
                 self.ready.set()
+            if READY in progress or self.kind == "metadata":  # A metadata server is not ready without a quorum.
+                self.health.record_up(clock.monotonic())
             self._on_change()

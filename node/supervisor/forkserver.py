@@ -12,11 +12,13 @@ killed when the supervisor dies (PR_SET_PDEATHSIG).
 from __future__ import annotations
 
 import asyncio
+import atexit
 import contextlib
 import ctypes
 import faulthandler
 import gc
 import importlib
+import logging
 import os
 import signal
 import socket
@@ -26,23 +28,32 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import msgspec
 from setproctitle import setproctitle
 
-from consensus.system import clock
-from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
+from consensus.system import clock, heartbeats
+from consensus.system.heartbeats import Heartbeat, Pace
+from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, ProcessSpec, failure_report
 from node.runtime.majority_time import MajorityTimeFile
+from node.supervisor import silence
+from node.supervisor.silence import Silence, SilenceMeter, sample_process
+from node.telemetry.logs import divert_native_output
 
-START_TIMEOUT_SECONDS = 60.0  # The first start has to wait until all modules are imported.
-CLOSE_SECONDS = 5.0
+# The limits for the silence of the fork server, as `node.supervisor.silence` counts it.
+LOAD_SECONDS = 20.0  # While it imports the code.
+FORK_SECONDS = 6.0  # Afterwards. The replacement of a hung process may have to wait for this long too.
+CLOSE_SECONDS = 1.0
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 _MAX_REQUEST_BYTES = 192 * 1024  # Maximum size of a fork request; slightly below the socket's limit for one message.
 _MAX_DESCRIPTORS = 16
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +78,8 @@ class _ForkRequest(msgspec.Struct, frozen=True):
 class ForkServer:
     """The supervisor's handle for the fork server, which preloads `modules`.
 
-    The fork server starts on first use, and again if it has died. Its death does not affect the processes that it
-    forked.
+    The fork server starts on first use, and again if it has died or hung. Its death does not affect the processes that
+    it forked.
     """
 
     def __init__(self, name: str, modules: Sequence[str], environment: Mapping[str, str]) -> None:
@@ -79,6 +90,7 @@ class ForkServer:
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._closed = False
+        self._is_loaded = False  # Whether the current fork server has replied to a request.
         self._error: OSError | None = None
         if _prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0) != 0:
             raise OSError(ctypes.get_errno(), "cannot make the supervisor a child subreaper (PR_SET_CHILD_SUBREAPER)")
@@ -120,10 +132,7 @@ class ForkServer:
         socket.send_fds(self._socket, [request], [getattr(program.spec, name) for name in fields])
 
         try:
-            async with asyncio.timeout(START_TIMEOUT_SECONDS):
-                reply = await asyncio.get_running_loop().sock_recv(self._socket, MAX_REPORT_BYTES)
-        except TimeoutError:
-            raise TimeoutError(f"the fork server did not respond within {START_TIMEOUT_SECONDS:g} s") from None
+            reply = await self._receive(self._socket, self._process.pid)
         except ConnectionResetError:  # The fork server exited before it had read the request.
             reply = b""
 
@@ -133,7 +142,49 @@ class ForkServer:
             raise ConnectionError("the fork server closed its socket")
         if reply.startswith(FAILED):
             raise ConnectionError(f"the fork server cannot load the code: {reply[1:].decode(errors='replace')}")
+        self._is_loaded = True
         return int(reply)
+
+    async def _receive(self, connection: socket.socket, pid: int) -> bytes:
+        """Return the reply to a request. Raises TimeoutError if the fork server is hung."""
+        limit_seconds = FORK_SECONDS if self._is_loaded else LOAD_SECONDS
+        request = [Heartbeat(0, pid, Pace.JOB, "fork" if self._is_loaded else "start-up")]
+        meter = SilenceMeter(partial(sample_process, pid), clock.monotonic())
+        receiving = asyncio.ensure_future(asyncio.get_running_loop().sock_recv(connection, MAX_REPORT_BYTES))
+        try:
+            while not receiving.done():
+                longest = meter.measure(clock.monotonic(), request)
+                if longest and longest.seconds >= limit_seconds:
+                    _log_hang(pid, longest)
+                    raise TimeoutError(f"the fork server was hung: {longest}")
+                await asyncio.wait([receiving], timeout=silence.CHECK_SECONDS)
+            return receiving.result()
+        finally:
+            receiving.cancel()
+            await asyncio.wait([receiving])
+
+    async def watch(self) -> None:
+        """Until cancelled, replace a fork server that is stopped or frozen while it waits for a request."""
+        while True:
+            await asyncio.sleep(silence.CHECK_SECONDS)
+            if self._process and (hang := await self._idle_hang(self._process.pid)):
+                _log_hang(self._process.pid, hang)
+                self._terminate()
+                with contextlib.suppress(OSError):  # The next `start` tries again, and reports the error.
+                    self._open()
+
+    async def _idle_hang(self, pid: int) -> Silence | None:
+        """Return the silence of an idle fork server once it is hung, or None as soon as it is able to run."""
+        waiting = [Heartbeat(0, pid, Pace.JOB, "main thread")]
+        meter = SilenceMeter(partial(sample_process, pid), clock.monotonic())
+        while self._process and self._process.pid == pid and not self._lock.locked():
+            if not any(thread.state in "TtD" for thread in sample_process(pid).values()):
+                break
+            longest = meter.measure(clock.monotonic(), waiting)
+            if longest and longest.seconds >= silence.HUNG_SECONDS:
+                return longest
+            await asyncio.sleep(silence.CHECK_SECONDS)
+        return None
 
     def close(self) -> None:
         """Stop the fork server. The processes that it started keep running."""
@@ -149,8 +200,10 @@ class ForkServer:
             self._socket = None
         if self._process:
             self._process.kill()
-            self._process.wait(CLOSE_SECONDS)
+            with contextlib.suppress(subprocess.TimeoutExpired):  # It is stuck in the kernel, and is reaped later.
+                self._process.wait(CLOSE_SECONDS)
             self._process = None
+        self._is_loaded = False
 
     def _open(self) -> None:
         parent_socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -181,6 +234,11 @@ class ForkServer:
         self._socket = parent_socket
 
 
+def _log_hang(pid: int, hang: Silence) -> None:
+    extra = {"child": "forkserver", "pid": pid, "reason": str(hang), "waits_in": silence.kernel_function(pid, pid)}
+    log.error("process_hung", extra=extra)
+
+
 def describe_exit(status: int) -> str:
     """Describe an exit status in the convention of `subprocess`, for example as "exited with status 1"."""
     if status < 0:
@@ -202,18 +260,39 @@ def main() -> None:
     name, descriptor, *modules = sys.argv[1:]
     setproctitle(f"meridian: forkserver of {name}")
     supervisor_pid = os.getppid()
-    faulthandler.enable()  # A crash in native code prints the Python stack, here and in the children.
-    with socket.socket(fileno=int(descriptor)) as connection:
-        _preload(modules, connection)
-        program = _serve_fork_requests(connection, supervisor_pid, name)
-    if program is not None:
-        try:
-            if program.spec.config.cluster.members:
-                clock.follow_majority(MajorityTimeFile(Path(program.spec.runtime)).now_ms)
-            importlib.import_module(program.module).main(program.spec)
-        except BaseException as error:
-            program.spec.report_failure(error)
-            raise
+    faulthandler.enable(2)  # A crash in native code prints the Python stacks, here and in the children.
+    signal.signal(HUNG_SIGNAL, signal.SIG_DFL)
+    faulthandler.register(HUNG_SIGNAL, 2, chain=True)
+
+    # This handler runs last, after the threads have been joined. It skips the teardown of the interpreter, which aborts
+    # the process if a daemon thread holds the lock of a stream, or returns from some native code.
+    status = 1
+    atexit.register(lambda: os._exit(status))
+    try:
+        with socket.socket(fileno=int(descriptor)) as connection:
+            _preload(modules, connection)
+            program = _serve_fork_requests(connection, supervisor_pid, name)
+        if program is not None:
+            _run_program(program)
+        status = 0
+    except SystemExit as error:
+        status = error.code if isinstance(error.code, int) else int(error.code is not None)
+        raise
+
+
+def _run_program(program: Program) -> None:
+    spec = program.spec
+    try:
+        if spec.native_output_descriptor >= 0:
+            divert_native_output(spec.native_output_descriptor)
+        if spec.heartbeat_descriptor >= 0:
+            heartbeats.attach(spec.heartbeat_descriptor)
+        if spec.config.cluster.members:
+            clock.follow_majority(MajorityTimeFile(Path(spec.runtime)).now_ms)
+        importlib.import_module(program.module).main(spec)
+    except BaseException as error:
+        spec.report_failure(error)
+        raise
 
 
 def _preload(modules: Sequence[str], connection: socket.socket) -> None:

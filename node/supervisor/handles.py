@@ -109,8 +109,8 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         if peer_api and config.cluster.congestion_control:
             _set_congestion_control(peer_api, config.cluster.congestion_control)
 
-        lease_status_descriptor = -1 if standalone else stack.enter_context(_shared_memory("leases"))
-        commit_counter_descriptor = stack.enter_context(_shared_memory("commit-counter"))
+        lease_status_descriptor = -1 if standalone else stack.enter_context(shared_memory("leases"))
+        commit_counter_descriptor = stack.enter_context(shared_memory("commit-counter"))
         yield NodeHandles(
             identity,
             runtime,
@@ -121,7 +121,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
             lease_status_descriptor,
             commit_counter_descriptor,
             has_data,
-            stack.enter_context(_shared_memory("health", TABLE_BYTES)),
+            stack.enter_context(shared_memory("health", TABLE_BYTES)),
         )
 
 
@@ -168,7 +168,8 @@ def _listening_on_path(path: Path) -> Iterator[socket.socket]:
 
 
 @contextlib.contextmanager
-def _shared_memory(name: str, size_bytes: int = SHARED_STATUS_BYTES) -> Iterator[int]:
+def shared_memory(name: str, size_bytes: int = SHARED_STATUS_BYTES) -> Iterator[int]:
+    """Yield the descriptor of zeroed memory that other processes can map. Raises OSError on failure."""
     descriptor = linux.memfd_create(f"meridian-{name}")
     try:
         os.ftruncate(descriptor, size_bytes)

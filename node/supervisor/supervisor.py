@@ -6,6 +6,8 @@ little as possible.
 
 - Start: the node exits if it cannot become able to serve (`node.supervisor.startup`).
 - systemd is told that the node is ready once it can serve (`node.supervisor.systemd`).
+- A hung process is replaced (`node.supervisor.silence`), and the health of each process is published
+  (`node.supervisor.health`). systemd's watchdog and `/livez` cover the supervisor itself.
 - While no gateway is up, connections are refused (`node.supervisor.refusal`).
 - SIGTERM or SIGINT: the gateways stop accepting connections and finish the requests in flight. The other processes then
   stop, and finally the supervisor exits.
@@ -16,6 +18,7 @@ little as possible.
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import logging
 import os
 import signal
@@ -31,6 +34,8 @@ from consensus.system import clock, entropy
 from node.config import loader
 from node.config.loader import ConfigError
 from node.config.schema import Config
+from node.health.checks import PASSED, Check
+from node.health.table import HealthTable
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.identity import IdentityError
@@ -39,6 +44,7 @@ from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
 from node.supervisor.handles import HandleUnavailable, NodeHandles, acquire_handles, bound_address
+from node.supervisor.health import combine_gateways
 from node.supervisor.refusal import Refuser
 from node.supervisor.reload import plan_reload
 from node.supervisor.startup import can_serve, start_failure
@@ -51,6 +57,10 @@ PROCESS_STOP_SECONDS = 4.0
 RELOAD_SECONDS = 30.0
 ABORT_SECONDS = 1.0  # The time that each process has to exit after a failed start.
 START_POLL_SECONDS = 0.1
+REPORT_SECONDS = 1.0
+SUPERVISOR_VALID_SECONDS = 10.0
+# The children keep working while the supervisor hangs, so their checks expire much later than its own.
+CHILD_VALID_SECONDS = 300.0
 
 # Settings for gRPC's C core. It needs no fork handlers, because no process forks after it has started to use gRPC, and
 # it must not write its own lines to the log.
@@ -81,6 +91,7 @@ def run(config: Config, config_path: Path | None) -> int:
     The status is 0 after a normal stop. If the node cannot start, the reason is logged and the status is 1.
     """
     configure_logging("supervisor", config.telemetry)
+    faulthandler.enable(2)  # systemd's watchdog sends SIGABRT, and the log then shows where the supervisor hung.
     try:
         load_tls_context(config.listen)
         with acquire_handles(config) as handles:
@@ -133,6 +144,7 @@ class NodeSupervisor:
         self._config_path = config_path
         self._handles = handles
         self._fork_server = ForkServer(config.node.name, modules_to_preload(config), environment)
+        self._health = HealthTable(handles.health_descriptor)
         self._incarnation = entropy.token_bytes(16).hex()
         self._started_ms = clock.wall_ms()
         self._tasks = asyncio.TaskGroup()
@@ -164,6 +176,10 @@ class NodeSupervisor:
             names = ("maintenance", "replicator") if self._config.cluster.members else ("maintenance",)
             self._auxiliary = {name: self._start_auxiliary(self._config, name) for name in names}
 
+            self._report_health()  # No child has been forked yet.
+            health_task = self._tasks.create_task(self._keep_reporting_health())
+            fork_server_task = self._tasks.create_task(self._fork_server.watch())
+
             processes = [self._metadata, *self._auxiliary.values(), *self._gateways]
             announce_task = self._tasks.create_task(self._log_when_ready(processes))
             start_task = self._tasks.create_task(self._stop_if_start_fails())
@@ -172,8 +188,27 @@ class NodeSupervisor:
 
             announce_task.cancel()
             start_task.cancel()
+            fork_server_task.cancel()
             await self._drain()
+            health_task.cancel()
         return self._start_failure
+
+    async def _keep_reporting_health(self) -> None:
+        while True:
+            await asyncio.sleep(REPORT_SECONDS)
+            self._report_health()
+
+    def _report_health(self) -> None:
+        now = clock.monotonic()
+        outcomes = {
+            Check(process.kind): process.health.outcome(now) for process in (self._metadata, *self._auxiliary.values())
+        }
+        outcomes[Check.GATEWAYS] = combine_gateways([gateway.health.outcome(now) for gateway in self._gateways])
+        for check, outcome in outcomes.items():
+            self._health.report(check, outcome, valid_seconds=CHILD_VALID_SECONDS)
+
+        self._health.report(Check.SUPERVISOR, PASSED, valid_seconds=SUPERVISOR_VALID_SECONDS)
+        systemd.notify_watchdog()
 
     async def _stop_if_start_fails(self) -> None:
         has_data = self._handles.has_data

@@ -8,6 +8,12 @@ from contextlib import suppress
 from node.config.loader import environment
 
 
+def notify_watchdog() -> None:
+    """Reset the service manager's watchdog, if the unit has `WatchdogSec`."""
+    if environment().get("WATCHDOG_USEC"):
+        notify("WATCHDOG=1")
+
+
 def notify(*assignments: str) -> None:
     """Send assignments such as "READY=1" to the service manager, if there is one. Never blocks or fails."""
     address = environment().get("NOTIFY_SOCKET")

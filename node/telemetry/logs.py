@@ -30,6 +30,8 @@ FLUSH_BYTES = 65536
 
 request_id: ContextVar[str] = ContextVar("request_id", default="")
 
+_log_descriptor = 2
+
 _EVENT = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)+")
 _STANDARD_ATTRIBUTES = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", "color_message"}
 
@@ -106,6 +108,18 @@ def configure_logging(process: str, telemetry: TelemetryConfig) -> None:
     logging.captureWarnings(True)
 
 
+def divert_native_output(descriptor: int) -> None:
+    """Make `descriptor` the standard error of native code and of subprocesses, and close it.
+
+    `sys.stderr` and the access log keep writing to the original. Call this before `configure_logging`.
+    """
+    global _log_descriptor  # noqa: PLW0603
+    _log_descriptor = os.dup(2)
+    sys.stderr = os.fdopen(_log_descriptor, "w", buffering=1, encoding="utf-8", errors="backslashreplace")
+    os.dup2(descriptor, 2)
+    os.close(descriptor)
+
+
 class Debounce:
     """A timer that merges all triggers within `seconds` into a single call of `callback`.
 
@@ -136,8 +150,8 @@ class Debounce:
 class AccessLog:
     """An access log that buffers lines for up to 100 ms or 64 KiB. Use it from one event loop's thread only."""
 
-    def __init__(self, descriptor: int = 2) -> None:
-        self._descriptor = descriptor
+    def __init__(self, descriptor: int | None = None) -> None:
+        self._descriptor = _log_descriptor if descriptor is None else descriptor
         self._encoder = msgspec.json.Encoder()
         self._buffer = bytearray()
         self._debounce = Debounce(self._write_out)

@@ -18,12 +18,14 @@ import logging
 import math
 import os
 import struct
+import time
 from collections.abc import Collection, Iterator, Mapping
 from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from consensus.system import clock
 from node.config import loader
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
@@ -46,6 +48,10 @@ _DIRECTORY_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 # sparse file raises SIGBUS when the disk is full.
 _FILE_SIZES = {"counter": 1 << 19, "histogram": 1 << 20, "gauge_livesum": 1 << 16, "gauge_livemostrecent": 1 << 16}
 _EXITED_PID = 0  # The placeholder pid under which the totals of exited processes are stored.
+GAUGE_SECONDS = 10.0  # The gauges of a process expire this long after its last heartbeat.
+_HEARTBEAT_GAUGE = "meridian_heartbeat"  # The time of that heartbeat on the monotonic clock. It is not exported.
+_LOCK_SECONDS = 0.5
+_LOCK_POLL_SECONDS = 0.01
 
 
 class PolicyMetrics:
@@ -422,22 +428,43 @@ def prepare_metrics(directory: Path) -> dict[str, str]:
     return {_DIRECTORY_VARIABLE: str(directory)}
 
 
-def child_ended(pid: int) -> None:
-    """Merge the counters and histograms of an exited process into the totals, and drop its gauges.
+@cache
+def _heartbeat_gauge() -> Gauge:
+    metrics()
+    from prometheus_client import Gauge
 
-    As a result, restarts use no extra disk space and counters never decrease. Only the supervisor calls this.
+    return Gauge(_HEARTBEAT_GAUGE, "", registry=None, multiprocess_mode="livemostrecent")
+
+
+def renew_gauges() -> None:
+    """Keep the gauges of this process for another GAUGE_SECONDS. Before the first call, they do not expire."""
+    _heartbeat_gauge().set(clock.monotonic())
+
+
+def child_ended(pid: int) -> None:
+    """Drop the gauges of an exited process, and merge its counters and histograms into the totals.
+
+    As a result, restarts use no extra disk space and counters never decrease. If the disk is full or another process
+    holds the lock, the files still count, and a later call merges them. Only the supervisor calls this.
     """
     metrics()
-    directory = loader.environment().get(_DIRECTORY_VARIABLE)
-    if not directory:
+    name = loader.environment().get(_DIRECTORY_VARIABLE)
+    if not name:
         return
+    directory = Path(name)
 
-    with contextlib.suppress(OSError, struct.error, RuntimeError), _locked(Path(directory), fcntl.LOCK_EX):
-        for prefix in _FILE_SIZES:
-            file = Path(directory, f"{prefix}_{pid}.db")
-            if file.exists() and not prefix.startswith("gauge"):
-                _merge_into(file, Path(directory, f"{prefix}_{_EXITED_PID}.db"))
-            file.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        for file in directory.glob(f"gauge_*_{pid}.db"):
+            file.unlink()
+
+    with contextlib.suppress(OSError, struct.error, RuntimeError), _try_lock(directory, fcntl.LOCK_EX, 0) as is_locked:
+        for file in directory.glob("*.db") if is_locked else ():
+            prefix, _, owner = file.stem.rpartition("_")
+            if int(owner) == _EXITED_PID or Path("/proc", owner).exists():
+                continue
+            if not prefix.startswith("gauge") and _has_values(file):
+                _merge_into(file, directory / f"{prefix}_{_EXITED_PID}.db")
+            file.unlink()
 
 
 def render_metrics() -> tuple[bytes, str]:
@@ -453,8 +480,9 @@ def render_metrics() -> tuple[bytes, str]:
 
     class SharedCollector:
         def collect(self) -> Any:
-            with _locked(directory, fcntl.LOCK_SH):
-                files = [str(file) for file in directory.glob("*.db") if _has_values(file)]
+            # The lock only keeps a merge from being counted twice, so a stopped supervisor is not waited for.
+            with _try_lock(directory, fcntl.LOCK_SH, _LOCK_SECONDS):
+                files = [str(file) for file in _current_files(directory)]
                 merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
 
             families = {}
@@ -464,6 +492,7 @@ def render_metrics() -> tuple[bytes, str]:
             for family in merged:
                 family.samples = [sample for sample in family.samples if not math.isnan(sample.value)]
                 families[family.name] = family
+            families.pop(_HEARTBEAT_GAUGE, None)
             return families.values()
 
     registry = CollectorRegistry()
@@ -477,9 +506,32 @@ def _allocate(directory: Path, pid: int) -> None:
             os.posix_fallocate(file.fileno(), 0, size_bytes)
 
 
+def _current_files(directory: Path) -> list[Path]:
+    """Return the files that have values, without the gauges of silent processes."""
+    files = {file for file in directory.glob("*.db") if _has_values(file)}
+    for file in directory.glob("gauge_livemostrecent_*.db"):
+        if file in files and _has_expired(file):
+            _, _, pid = file.stem.rpartition("_")
+            files -= {file, directory / f"gauge_livesum_{pid}.db"}
+    return sorted(files)
+
+
+def _has_expired(file: Path) -> bool:
+    from prometheus_client.mmap_dict import MmapedDict
+
+    with contextlib.suppress(FileNotFoundError):
+        for key, value, _, _ in MmapedDict.read_all_values_from_file(str(file)):  # type: ignore[no-untyped-call]
+            if key.startswith(f'["{_HEARTBEAT_GAUGE}"'):
+                return bool(clock.monotonic() - value > GAUGE_SECONDS)
+    return False
+
+
 def _has_values(file: Path) -> bool:
-    with file.open("rb") as stream:
-        return stream.read(4) not in {b"", b"\0\0\0\0"}
+    try:
+        with file.open("rb") as stream:
+            return stream.read(4) not in {b"", b"\0\0\0\0"}
+    except FileNotFoundError:  # The supervisor removes gauges without the lock.
+        return False
 
 
 def _merge_into(file: Path, totals_file: Path) -> None:
@@ -496,7 +548,21 @@ def _merge_into(file: Path, totals_file: Path) -> None:
 
 
 @contextlib.contextmanager
-def _locked(directory: Path, mode: int) -> Iterator[None]:
-    with Path(directory, "lock").open("ab") as file:
-        fcntl.flock(file, mode)
-        yield
+def _try_lock(directory: Path, mode: int, seconds: float) -> Iterator[bool]:
+    """Yield whether the directory was locked within `seconds`. The holder of the lock may be stopped for good."""
+    deadline = clock.monotonic() + seconds
+    descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)  # A lock file could not be created on a full disk.
+    try:
+        while not (is_locked := _flock(descriptor, mode)) and clock.monotonic() < deadline:
+            time.sleep(_LOCK_POLL_SECONDS)
+        yield is_locked
+    finally:
+        os.close(descriptor)
+
+
+def _flock(descriptor: int, mode: int) -> bool:
+    try:
+        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

@@ -31,7 +31,7 @@ class RequestObserver:
     every 100 ms.
     """
 
-    def __init__(self, process: str, telemetry: TelemetryConfig, *, descriptor: int = 2) -> None:
+    def __init__(self, process: str, telemetry: TelemetryConfig, *, descriptor: int | None = None) -> None:
         self._process = process
         self._metrics = metrics()
         self._access_log = AccessLog(descriptor) if telemetry.access_log else None

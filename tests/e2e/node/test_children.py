@@ -15,7 +15,7 @@ from chaos.harness.procfs import descendants, is_alive
 from node.config.schema import Config, SupervisorConfig
 from node.runtime.launch import ProcessSpec
 from node.supervisor.children import ChildProcess, RestartBackoff, Supervised
-from node.supervisor.forkserver import ForkServer, Program
+from node.supervisor.forkserver import LOAD_SECONDS, ForkServer, Program
 from tests.support.waiting import eventually, until
 
 SHORT_BACKOFF = SupervisorConfig(restart_backoff_min_seconds=0.05, restart_backoff_max_seconds=0.2)
@@ -39,7 +39,8 @@ def program(ready: int) -> Program:
 def fork_server(directory: Path, source: str) -> Iterator[ForkServer]:
     """Yield a fork server that preloads a module with this source."""
     (directory / "child_module.py").write_text(source)
-    server = ForkServer("test", ["child_module"], os.environ | {"PYTHONPATH": str(directory)})
+    path = os.pathsep.join(filter(None, (str(directory), os.environ.get("PYTHONPATH"))))
+    server = ForkServer("test", ["child_module"], os.environ | {"PYTHONPATH": path})
     try:
         yield server
     finally:
@@ -118,7 +119,7 @@ async def test_shutdown_does_not_wait_for_a_slow_fork_server(tmp_path: Path, cap
         for supervised in waiting:
             await supervised.stop(1)
         server.close()
-        await asyncio.wait_for(asyncio.gather(*running), 45)  # Less than the fork server's start timeout.
+        await asyncio.wait_for(asyncio.gather(*running), LOAD_SECONDS * 0.75)
     assert "process_start_failed" not in caplog.text
 
 

@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from threading import Barrier
 
@@ -18,8 +18,11 @@ import pytest
 from bench.harness import servers
 from chaos.harness.access import call
 from chaos.harness.images import digest_of
+from chaos.harness.node import NodeProcess
+from consensus.system import clock
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.features.registries.upstreams.messages import POLL_SECONDS
+from node.runtime.faults import Fault, FaultFile, FaultType
 from tests.clients.containerd import Ctr
 from tests.clients.containerd import ctr as ctr
 from tests.clients.layouts import Layout
@@ -28,7 +31,7 @@ from tests.support.content import MIB
 from tests.support.distribution.origin import ALLOW_LOOPBACK, Origin, get_manifest, is_stored, new_image, pull
 from tests.support.distribution.proxy import faulty_proxy
 from tests.support.distribution.servers import PASSWORD, USERNAME, distribution_with_tokens, running_registry
-from tests.support.nodes import blobs_at
+from tests.support.nodes import blobs_at, wait_until_ready
 from tests.support.oci_client import read_at_least
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.security.remote import apply_resource
@@ -142,6 +145,41 @@ def test_layers_stay_out_of_a_denied_region(regions: IsolatedRegions, origin: Or
     pull(regions.clients[EU], origin.cached, "v1")
     eventually(lambda: layer in blobs_at(regions.nodes[EU]))  # A client gets verified bytes before they are synced.
     assert [layer in blobs_at(node) for node in regions.nodes] == [True, False, True]
+
+
+@contextmanager
+def injected(node: NodeProcess, fault_type: FaultType) -> Iterator[None]:
+    file = FaultFile(node.runtime_dir)
+    deadline = clock.boottime() + 300
+    file.write(Fault(faults=(fault_type,), seconds=300, delay_ms=0, actor="test", members=(), deadline=deadline))
+    try:
+        yield
+    finally:
+        file.write(None)
+
+
+def test_another_member_fetches_while_the_store_of_the_first_fails(regions: IsolatedRegions, origin: Origin) -> None:
+    ap = regions.nodes[AP]
+    origin.apply(regions.nodes[EU], regions=["ap", "us"])
+    image = origin.publish("v1")
+    with injected(ap, "store-outage"):
+        eventually(lambda: ap.admin("/readyz").json()["store"] != "ok")
+        assert pull(regions.clients[EU], origin.cached, "v1") == image.digest
+    eventually(lambda: ap.admin("/readyz").json()["store"] == "ok")
+
+
+@pytest.mark.slow
+def test_member_without_a_quorum_gives_that_as_the_reason(regions: IsolatedRegions, origin: Origin) -> None:
+    eu = regions.nodes[EU]
+    origin.apply(eu, regions=["eu"])
+    origin.publish("v1")
+    with injected(eu, "isolate"):
+        eventually(lambda: regions.clients[EU].get("/healthz").status_code == 503)
+        response = get_manifest(regions.clients[EU], origin.cached, "v1")
+        assert response.status_code == 503
+        assert "no quorum" in response.text
+    wait_until_ready(*regions.nodes)
+    assert not eu.events("rpc_failed")
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """A gateway's side of the pull-through cache.
 
 One member at a time fetches from an upstream, so that the upstream sees each request once. Every gateway ranks the
-members in the same way, and uses the first one that responds.
+members in the same way, and uses the first one that responds and can store the content.
 """
 
 from __future__ import annotations
@@ -284,14 +284,25 @@ class UpstreamCache(UpstreamAccess):
             members = [self._services.this_member.member]
 
         reason = "its regions have no member that may store this repository"
+        own_reason = ""  # If this member has no quorum, that also explains why the others are unreachable.
         now = clock.monotonic()
         for member in sorted(members, key=lambda name: self._unreachable_until.get(name, 0) > now):
-            reply = await self._follow(member, request)
-            if isinstance(reply, JobReply):
-                return reply
+            try:
+                reply = await self._follow(member, request)
+            except UpstreamUnavailable as error:
+                reason = f"member {member}: {error}"
+            else:
+                if isinstance(reply, UnreachableMember):
+                    reason = f"member {member} is unreachable ({reply.reason})"
+                elif reply.failure and reply.failure.is_member_fault:
+                    reason = f"member {member}: {reply.failure.message}"
+                else:
+                    return reply
+
             self._unreachable_until[member] = clock.monotonic() + RETRY_SECONDS
-            reason = f"member {member} is unreachable ({reply.reason})"
-        raise UpstreamUnavailable(f"no member can fetch from upstream {route.name}: {reason}")
+            if member == self._services.this_member.member:
+                own_reason = reason
+        raise UpstreamUnavailable(f"no member can fetch from upstream {route.name}: {own_reason or reason}")
 
     async def _call(self, member: str, request: JobRequest) -> JobReply | UnreachableMember:
         if member == self._services.this_member.member:

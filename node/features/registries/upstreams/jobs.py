@@ -23,7 +23,14 @@ from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
-from node.errors import ContentTooLarge, RegionDenied, RegistryError, RuleViolated, UpstreamUnavailable
+from node.errors import (
+    ContentTooLarge,
+    RegionDenied,
+    RegistryError,
+    RuleViolated,
+    StateUnconfirmed,
+    UpstreamUnavailable,
+)
 from node.features.registries.distribution.session import RemoteError
 from node.features.registries.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
 from node.features.registries.upstreams.messages import (
@@ -36,6 +43,8 @@ from node.features.registries.upstreams.messages import (
 )
 from node.features.registries.upstreams.metrics import FETCHES
 from node.features.registries.upstreams.transfer import UpstreamTransfers
+from node.health.checks import Check
+from node.health.effects import faults, public_reason
 from node.http.errors import RequestError
 from node.management.services import Services
 from node.runtime.ipc import IpcClient
@@ -92,7 +101,13 @@ class UpstreamJobs:
         """Start or join a job, and return its state within POLL_SECONDS."""
         this_member = self._services.this_member
         reply = partial(JobReply, member=this_member.member, region=this_member.region)
-        routes = await self._services.read(upstream_routes)
+        try:
+            routes = await self._services.read(upstream_routes)
+            obstacle = self._obstacle_to(request)
+        except StateUnconfirmed as error:
+            obstacle = str(error)
+        if obstacle:
+            return reply(is_done=True, failure=JobFailure(status=503, message=obstacle, is_member_fault=True))
         await self._close_unused(routes)
 
         route = next((route for route in routes if route.name == request.upstream), None)
@@ -121,6 +136,13 @@ class UpstreamJobs:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._close_unused([])
+
+    def _obstacle_to(self, request: JobRequest) -> str:
+        """Return the reason why this member cannot store the content of a new job, or ""."""
+        if request.job or request.type in ("tags", "ping"):
+            return ""
+        store_faults = faults(self._services.reported_checks(), [Check.STORE, Check.DISK])
+        return public_reason(store_faults[0]) if store_faults else ""
 
     def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
         """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
@@ -306,7 +328,7 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
         case RuleViolated() | RegionDenied() | ContentTooLarge():
             status = 403
         case StoreError() | sqlite3.Error() | OSError():
-            reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "a disk has failed"
+            reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "its store has failed"
 
     name = request.repository
     if request.reference:

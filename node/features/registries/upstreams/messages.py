@@ -44,11 +44,15 @@ class EarlyContent(Schema, frozen=True):
 
 
 class JobFailure(Schema, frozen=True):
-    """The reason for a failure, with the status that clients get."""
+    """The reason for a failure, with the status that clients get.
+
+    `is_member_fault` means that the member has not started the job because of its own state, so another one may.
+    """
 
     status: int
     message: str
     retry_seconds: int = 0
+    is_member_fault: bool = False
 
     def error(self) -> UpstreamUnavailable:
         """Return the exception for a client."""

@@ -110,7 +110,7 @@ def _command_paths(command: click.Command, path: str) -> Iterator[str]:
 
 
 def _declared_metrics() -> set[str]:
-    text = "".join(file.read_text() for file in (ROOT / "node").rglob("metrics.py"))
+    text = "".join(file.read_text() for file in (ROOT / "node").rglob("*metrics.py"))
     return set(re.findall(r'"(meridian_\w+)"', text))
 
 

@@ -20,7 +20,7 @@ from replication.peers import client
 from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
-from tests.support.member_certificates import CertificateAuthority
+from tests.support.membership.member_certificates import CertificateAuthority
 
 
 @pytest.fixture(scope="session")

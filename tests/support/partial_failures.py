@@ -27,8 +27,8 @@ from chaos.harness.images import Descriptor, digest_of, image_manifest
 from chaos.harness.node import NodeProcess, Settings
 from tests.support.certificates import make_certificate
 from tests.support.cli import meridian
+from tests.support.deploy.prometheus import Prometheus, running_prometheus
 from tests.support.nodes import running_cluster
-from tests.support.prometheus import Prometheus, running_prometheus
 from tests.support.waiting import eventually
 
 REGIONS = ("eu", "us", "ap")

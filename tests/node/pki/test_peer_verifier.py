@@ -11,7 +11,7 @@ import pytest
 from consensus.model.members import Membership
 from node.config.schema import ClusterConfig, Config
 from node.pki.peer_tls import PeerVerifier, client_context, server_context
-from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority
+from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority
 
 MEMBERS = ("eu=127.0.0.1:1", "us=127.0.0.1:2")
 

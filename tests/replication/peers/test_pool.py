@@ -22,7 +22,7 @@ from replication.peers.directory import DISTANT_SECONDS, PeerUnreachable
 from replication.peers.pool import MAX_HANDSHAKES
 from tests.support.gateway.fake_peer import FakePeer, never_respond
 from tests.support.http_server import on_uvloop
-from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority
+from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority
 from tests.support.replication.fetching import STORE
 from tests.support.waiting import until
 

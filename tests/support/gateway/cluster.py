@@ -51,7 +51,7 @@ from replication.peers.client import PeerClient
 from tests.support.gateway.controllers import watching
 from tests.support.gateway.node import CLUSTER_ID as STATE_CLUSTER_ID
 from tests.support.gateway.node import RequestRecorder, gateway_spec, healthy, remember
-from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
+from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
 REPOSITORY = "team/app"

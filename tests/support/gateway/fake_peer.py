@@ -16,7 +16,7 @@ from node.http.request import Receive, Scope, Send
 from node.http.server import HttpServer
 from replication.peers.inventory import INVENTORY_PATH
 from tests.support.gateway.cluster import InProcessCluster
-from tests.support.member_certificates import CLUSTER_ID
+from tests.support.membership.member_certificates import CLUSTER_ID
 
 NODE_ID = "f" * 32
 

@@ -19,7 +19,7 @@ from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import RequestRecorder, remember
 from tests.support.gateway.policy import replace_policy
-from tests.support.member_certificates import CertificateFiles
+from tests.support.membership.member_certificates import CertificateFiles
 from tests.support.waiting import until
 
 REPLICATION_PATH = "/api/v1/replication"

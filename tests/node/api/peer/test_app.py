@@ -14,7 +14,7 @@ from tests.support.gateway.fake_peer import fake_peer
 from tests.support.gateway.node import error_code
 from tests.support.gateway.replication import peer_api_client
 from tests.support.http_server import CLOSE_SECONDS, on_uvloop
-from tests.support.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
+from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
 
 IDENTITY = "/meridian/peer/v1/identity"
 BLOBS = "/meridian/peer/v1/blobs/"

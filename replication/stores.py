@@ -10,7 +10,7 @@ The implementations are in `node.storage`. All of them must pass the shared test
     ├── DigestMismatch        the received bytes do not match the client's digest; the upload is removed
     ├── StoreFull             no space, or below the free-space watermark; no partial data is left, reads still work
     ├── StoreFailed           a disk error, such as EIO; no partial data is visible
-    │   └── StoreUnavailable  a storage service failed or is unreachable; the local data is intact
+    │   └── StoreUnavailable  the storage service or the whole disk does not work; no blob counts as lost
     └── InvalidStore          at startup: the directory belongs to another store, or cannot be used as a store
 """
 
@@ -71,7 +71,7 @@ class StoreFailed(StoreError):
 
 
 class StoreUnavailable(StoreFailed):
-    """The storage service is unreachable or rejected the request. The data on this node is intact."""
+    """The storage service or the whole disk does not work. This does not show that any data is lost."""
 
 
 class InvalidStore(StoreError):

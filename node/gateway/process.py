@@ -33,6 +33,8 @@ from node.config.schema import Config, LimitsConfig
 from node.features.loaded import OPERATIONS
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.gateway.initial_metrics import initialize_metrics
+from node.health.checks import Check
+from node.health.probing import keep_probing
 from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
@@ -50,6 +52,7 @@ from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, ProcessSpec
 from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
+from node.storage.probe import StoreProbe
 from node.telemetry.audit import open_auditor
 from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
@@ -226,12 +229,17 @@ def _create_lease_reader(
 
 
 async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: AsyncExitStack) -> NodeStore:
-    """Open the blob store, and keep checking whether it is this cluster's. Requests are refused until it is."""
-    blobs = await open_store(health.launch.config, identity, stack, health.launch.open_fault_file())
+    """Open the blob store, and keep checking that it works and is this cluster's. A foreign one refuses requests."""
+    faults = health.launch.open_fault_file()
+    blobs = await open_store(health.launch.config, identity, stack, faults, for_gateway=True)
     guard = StoreGuard(health.launch.config, blobs)
     await guard.inspect()
     stack.push_async_callback(_cancel, asyncio.create_task(guard.watch()))
     health.store_guard = guard
+
+    probe = StoreProbe(blobs, guard.refusal)
+    stack.push_async_callback(probe.close)
+    stack.push_async_callback(_cancel, asyncio.create_task(keep_probing(health.table, Check.STORE, probe)))
     return blobs
 
 

@@ -12,7 +12,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -20,13 +20,22 @@ from pathlib import Path
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, linux
 from node.runtime.threads import run as run_in_thread
-from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreFull, StoreUnavailable
+from replication.stores import (
+    BlobNotFound,
+    BlobReader,
+    BlobStore,
+    InvalidStore,
+    StoreFailed,
+    StoreFull,
+    StoreUnavailable,
+)
 
 CACHED_READ_MAX_BYTES = 1024 * 1024  # The longest read that is attempted on the event loop.
 LISTING_MAX_AGE_SECONDS = 3600.0
 ERASE_DELAY_SECONDS = 1.0  # The time in which a push that has just found its blob here records that in the log.
 THREADS = 8
 MAX_RECORD_BYTES = 1024 * 1024
+PROBE_CONTENT = b"Meridian writes this object to check the store. It is not a blob.\n"
 MAX_UNKNOWN_OBJECTS = 100_000  # Per scan.
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NOT_CACHED_ERRNOS = {errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
@@ -95,6 +104,7 @@ class NodeStore(ABC):
 
     # Runs `confirm` and `adopt`, which may wait for a remote service and must not block other work.
     committers: Executor
+    is_prepared = True  # False while a store that was opened during an outage of its disk has not been checked.
     stores_locally = True  # A committed file stays on the local disk, so it must be synced before the commit.
     # Safety margin: a blob counts as old only if it predates the caller's cutoff by this much.
     age_margin_seconds = 0.0
@@ -106,6 +116,8 @@ class NodeStore(ABC):
         self._min_free_bytes = min_free_bytes
         self._scratch = memoryview(bytearray(CACHED_READ_MAX_BYTES))
         self._nowait_supported = True
+        # Whether opening, reading or closing a local file can wait for a server, even if the file is cached.
+        self.has_file_server = False
         # Separate pools, so that reads continue while every writer thread is waiting for the disk.
         self.readers = ThreadPoolExecutor(threads, thread_name_prefix="blob-read")
         self.writers = self.committers = ThreadPoolExecutor(threads, thread_name_prefix="blob-write")
@@ -123,6 +135,28 @@ class NodeStore(ABC):
     @abstractmethod
     def store_id(self) -> StoreId:
         """The id that identifies this store as a blob location in the log."""
+
+    @property
+    @abstractmethod
+    def location(self) -> str:
+        """The store as an operator knows it, such as "the bucket images"."""
+
+    @abstractmethod
+    async def probe_read(self, seconds: float) -> None:
+        """Read the store's marker, bypassing caches. A bucket gives up after `seconds`, and a disk may hang.
+
+        Raises:
+            StoreError: the read failed, or the marker is missing or belongs to another store.
+        """
+
+    @abstractmethod
+    async def probe_write(self, seconds: float) -> None:
+        """Write PROBE_CONTENT durably to this node's probe object, and read it back. `seconds` is as for `probe_read`.
+
+        Raises:
+            StoreFull: the disk is full.
+            StoreFailed: the disk or service failed.
+        """
 
     @abstractmethod
     async def stat(self, digest: Digest) -> int:
@@ -335,6 +369,21 @@ class NodeStore(ABC):
             StoreFailed: the service failed.
         """
 
+    def prepare_staging(self, directory: Path, purpose: str) -> None:
+        """Create the directory for "uploads" or "downloads", unless the store's disk is down. Blocks.
+
+        Raises:
+            InvalidStore: `directory` is not on the same file system as the blobs.
+            StoreFull: the disk is full.
+            StoreFailed: the disk failed.
+        """
+        if not self.is_prepared:
+            return
+        with disk_errors(f"opening the {purpose} directory {directory}"):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if directory.stat().st_dev != self.directory.stat().st_dev:
+                raise InvalidStore(f"{directory} must be on the same file system as {self.directory}")
+
     def require_free_space(self, size_bytes: int = 0) -> None:
         """Check that `size_bytes` more can be written without falling below the minimum free space. Blocks.
 
@@ -352,12 +401,20 @@ class NodeStore(ABC):
     def _statvfs(self) -> os.statvfs_result:
         return os.statvfs(self.directory)
 
+    def close_file(self, descriptor: int) -> None:
+        """Close a file that was open for reading, without waiting for a file server."""
+        if self.has_file_server:
+            with suppress(RuntimeError):  # The store has been closed.
+                self.readers.submit(os.close, descriptor)
+                return
+        os.close(descriptor)
+
     def read_cached(self, descriptor: int, offset: int, length: int) -> bytes:
         """Read the prefix of a byte range that is in the page cache, without waiting for the disk.
 
         Returns at most CACHED_READ_MAX_BYTES.
         """
-        if not self._nowait_supported:
+        if not self._nowait_supported or self.has_file_server:
             return b""
         try:
             count = linux.read_nowait(descriptor, self._scratch[:length], offset)

@@ -28,7 +28,7 @@ from node.storage.reader import FileReader
 from node.storage.upload_session import discard
 from replication.fetch.verify import PartDigests
 from replication.pieces import piece_size_for
-from replication.stores import BlobNotFound, InvalidStore, StoreError, StoreFailed, UploadBusy, UploadNotFound
+from replication.stores import BlobNotFound, StoreError, StoreFailed, UploadBusy, UploadNotFound
 
 DOWNLOADS_DIRECTORY = "downloads"
 UPLOAD_PREFETCH_DIRECTORY = "upload-mirrors"
@@ -176,10 +176,7 @@ class FilesystemDownloads:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        with disk_errors(f"opening the downloads directory {directory}"):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if directory.stat().st_dev != store.directory.stat().st_dev:
-                raise InvalidStore(f"{directory} must be on the same file system as {store.directory}")
+        store.prepare_staging(directory, "downloads")
         return cls(directory, store, incarnation, uploads, check_allowed)
 
     async def open_download(self, digest: Digest, size_bytes: int, parts: bytes = b"") -> FilesystemDownload:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -19,27 +21,36 @@ from consensus.db import files
 from consensus.model.names import Digest, StoreId
 from consensus.state.view import StateReader
 from node.config.schema import Config
+from node.runtime import threads
 from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
+from node.storage.downloads import DOWNLOADS_DIRECTORY
 from node.storage.filesystem import FilesystemStore
 from node.storage.s3 import MAX_OBJECT_PARTS
 from node.storage.uploads import FilesystemUploads
-from replication.stores import InvalidStore, UploadStore
+from replication.stores import InvalidStore, StoreFailed, StoreUnavailable, UploadStore
 
 POLL_SECONDS = 0.1
+PREPARE_SECONDS = 5.0  # How long the gateway of a member waits for the disk before it starts without it.
 BUCKET_RECORD_FILE = "bucket"  # A file in the data directory that marks a node whose blobs are in a bucket.
 
 log = logging.getLogger(__name__)
 
 
 async def open_store(
-    config: Config, identity: NodeIdentity, stack: AsyncExitStack, faults: FaultFile | None = None
+    config: Config,
+    identity: NodeIdentity,
+    stack: AsyncExitStack,
+    faults: FaultFile | None = None,
+    *,
+    for_gateway: bool = False,
 ) -> NodeStore:
     """Open the node's blob store, creating it if necessary. The store is closed with `stack`.
 
-    The operations of the open store fail while `faults` has a store outage. Errors from `StateReader` propagate.
+    The operations of the open store fail while `faults` has a store outage. The gateway of a member can stream
+    from other nodes, so it also opens a store whose disk is down. Errors from `StateReader` propagate.
 
     Raises:
         StoreError: the store cannot be opened.
@@ -47,16 +58,19 @@ async def open_store(
     if config.s3.bucket:
         return await _open_bucket(config, identity, stack, faults)
 
-    directory = config.data / "blobs"
-    await asyncio.to_thread(_check_blobs_not_missing, config, directory, identity.store_id)
-    blobs = await asyncio.to_thread(
-        FilesystemStore.at,
-        directory,
-        store_id=identity.store_id,
-        min_free_bytes=config.storage.min_free_bytes,
+    _require_no_bucket(config)
+    blobs = FilesystemStore(
+        config.data / "blobs",
+        identity.store_id,
+        config.storage.min_free_bytes,
         recreate_if_deleted=bool(config.cluster.members),
     )
     stack.callback(blobs.close)
+    if for_gateway and config.cluster.members and _has_served_before(config):
+        await _prepare_unless_down(config, blobs)
+    else:
+        await asyncio.to_thread(_check_blobs_not_missing, config, blobs.directory, blobs.store_id)
+        await asyncio.to_thread(blobs.prepare)
     if faults:
         blobs.injected_outage = faults.store_outage
     return blobs
@@ -85,7 +99,8 @@ def url_presigner(config: Config, blobs: NodeStore) -> Callable[[Digest], Awaita
     from node.storage.s3.store import S3Store
 
     assert isinstance(blobs, S3Store)
-    return blobs.presign_url
+    # A member can stream from another region, so it never sends a client to a bucket that has just stopped responding.
+    return partial(blobs.presign_url, check_object=bool(config.cluster.members))
 
 
 def is_initialized(config: Config) -> bool:
@@ -152,6 +167,39 @@ async def _open_bucket(
     return blobs
 
 
+def _require_no_bucket(config: Config) -> None:
+    if (config.data / BUCKET_RECORD_FILE).exists():
+        raise InvalidStore(
+            f"this node stores its blobs in an S3 bucket, but s3.bucket is not set: set it again. If the blobs are "
+            f"lost, remove {config.data / BUCKET_RECORD_FILE} to start with an empty store"
+        )
+
+
+def _has_served_before(config: Config) -> bool:
+    """Return whether the staging directories exist. They may be symlinks to the store's disk, which is not touched."""
+    return all(os.path.lexists(config.data / name) for name in ("uploads", DOWNLOADS_DIRECTORY))
+
+
+async def _prepare_unless_down(config: Config, blobs: FilesystemStore) -> None:
+    """Prepare the store, or leave that to its probe if the disk fails, hangs or is not mounted."""
+
+    def prepare() -> None:
+        try:
+            _check_blobs_not_missing(config, blobs.directory, blobs.store_id)
+        except InvalidStore as error:
+            raise StoreUnavailable(str(error)) from error
+        blobs.prepare()
+
+    blobs.is_prepared = False
+    blobs.has_file_server = True  # The event loop must not touch the disk until that is known to be safe.
+    try:
+        async with asyncio.timeout(PREPARE_SECONDS):
+            await threads.run(blobs.readers, prepare)
+    except (StoreFailed, OSError) as error:  # TimeoutError is an OSError.
+        reason = str(error) or f"no response within {PREPARE_SECONDS:g} s"
+        log.warning("store_check_failed", extra={"reason": f"starting without {blobs.location}: {reason}"})
+
+
 def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId) -> None:
     """Refuse to create an empty store in place of one that used to contain blobs.
 
@@ -159,13 +207,8 @@ def _check_blobs_not_missing(config: Config, directory: Path, store_id: StoreId)
     from `StateReader` propagate.
 
     Raises:
-        InvalidStore: the node's blobs are in a bucket, or are missing from `directory`.
+        InvalidStore: the node's blobs are missing from `directory`.
     """
-    if (config.data / BUCKET_RECORD_FILE).exists():
-        raise InvalidStore(
-            f"this node stores its blobs in an S3 bucket, but s3.bucket is not set: set it again. If the blobs are "
-            f"lost, remove {config.data / BUCKET_RECORD_FILE} to start with an empty store"
-        )
     if FilesystemStore.is_initialized(directory) or files.current(config.data / "state") is None:
         return
     with contextlib.closing(StateReader(config.data / "state")) as state_reader:

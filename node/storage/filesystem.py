@@ -12,6 +12,7 @@ import fcntl
 import logging
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby
@@ -20,26 +21,32 @@ from typing import Self, TypeVar
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, StoreId
-from consensus.system import atomic_file, clock, entropy
+from consensus.system import atomic_file, clock
 from consensus.system.directories import remove_file
-from consensus.system.disk import sync_directory, sync_file
+from consensus.system.disk import sync_directory
 from node.runtime import threads
-from node.storage.base import ERASE_DELAY_SECONDS, MAX_RECORD_BYTES, NodeStore, StillUnused, StoreRecord, disk_errors
+from node.storage.base import (
+    ERASE_DELAY_SECONDS,
+    MAX_RECORD_BYTES,
+    NodeStore,
+    StillUnused,
+    StoreRecord,
+    disk_errors,
+)
 from node.storage.hashing import ALGORITHMS
-from node.storage.reader import FileReader
-from node.storage.syscalls import open_cached
-from replication.stores import BlobNotFound, InvalidStore, StoreFailed, StoreUnavailable
+from node.storage.layout import MARKER_FILE, SHARD_NAMES, initialize, write_probe_file
+from node.storage.reader import FileReader, read_uncached
+from node.storage.syscalls import has_file_server, open_cached
+from replication.stores import BlobNotFound, StoreFailed, StoreUnavailable
 
-_SHARDS = tuple((algorithm, f"{number:02x}") for algorithm in ALGORITHMS for number in range(256))
-SHARDS = len(_SHARDS)
-SHARD_PREFIXES = tuple(Digest(algorithm, prefix).packed for algorithm, prefix in _SHARDS)  # Of the packed digests.
+SHARDS = len(SHARD_NAMES)
+SHARD_PREFIXES = tuple(Digest(algorithm, prefix).packed for algorithm, prefix in SHARD_NAMES)  # Of the packed digests.
 _TIME_RESOLUTION_SECONDS = 2.0  # The coarsest timestamps of any file system.
 QUARANTINE_DIRECTORY = "quarantine"
 _MAX_FUTURE_SECONDS = 300.0  # A file time that is further ahead comes from a wrong clock.
 _LIST_BATCH_SIZE = 1000
 _MAX_LOCK_SECONDS = 0.005  # How long a removal keeps a shard locked. Pushes to that shard wait meanwhile.
 _MAX_UNREADABLE_SHARDS = 8  # If more directories than this cannot be listed, the disk itself is considered faulty.
-_MARKER_FILE = "STORE"
 _GC_CHECKPOINT_FILE = "gc-checkpoint"
 _BLOB_OPEN_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 
@@ -63,6 +70,8 @@ class FilesystemStore(NodeStore):
         self._root = str(directory)
         self._store_id = store_id
         self._recreate_if_deleted = recreate_if_deleted
+        self._device: int | None = None  # That of the directory, once `prepare` has succeeded.
+        self._probers = ThreadPoolExecutor(2, thread_name_prefix="blob-probe")  # Not queued behind other work.
 
     @classmethod
     def at(cls, directory: Path, *, store_id: StoreId, min_free_bytes: int, recreate_if_deleted: bool = False) -> Self:
@@ -76,14 +85,27 @@ class FilesystemStore(NodeStore):
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        with disk_errors(f"opening the blob store in {directory}"):
-            _initialize(directory, store_id)
-        return cls(directory, store_id, min_free_bytes, recreate_if_deleted=recreate_if_deleted)
+        store = cls(directory, store_id, min_free_bytes, recreate_if_deleted=recreate_if_deleted)
+        store.prepare()
+        return store
+
+    def prepare(self) -> None:
+        """Check the directory, and create the store in it if necessary. Blocks, and raises the errors of `at`."""
+        with disk_errors(f"opening the blob store in {self.directory}"):
+            initialize(self.directory, self._store_id)
+            self._device = self.directory.stat().st_dev
+        self.has_file_server = has_file_server(self._root)
+        self.is_prepared = True
+
+    def close(self) -> None:
+        """Wait for running jobs and shut down the thread pools. Idempotent."""
+        self._probers.shutdown()
+        super().close()
 
     @staticmethod
     def is_initialized(directory: Path) -> bool:
         """Return whether `at` has ever succeeded for this directory. Blocks."""
-        return (directory / _MARKER_FILE).exists()
+        return (directory / MARKER_FILE).exists()
 
     @staticmethod
     def was_deleted(directory: Path) -> bool:
@@ -99,9 +121,36 @@ class FilesystemStore(NodeStore):
         """The id that identifies this store as a blob location in the log."""
         return self._store_id
 
+    @property
+    def location(self) -> str:
+        """The store as an operator knows it."""
+        return f"the directory {self.directory}"
+
+    async def probe_read(self, seconds: float) -> None:
+        """Read the marker file from the disk, and prepare the store if the disk did not work at the start."""
+        await threads.run(self._probers, self._probe_read)
+
+    async def probe_write(self, seconds: float) -> None:
+        """Overwrite the probe file, sync it, and read it back from the disk."""
+        await threads.run(self._probers, self._probe_write)
+
+    def require_readable(self) -> None:
+        """Check that the disk as a whole works, and still holds this store, by reading the marker file. Blocks.
+
+        Raises:
+            StoreUnavailable: the marker file cannot be read, is missing, or belongs to another store.
+        """
+        marker = f"{self._root}/{MARKER_FILE}"
+        try:
+            stored_id = self._with_directory(marker, read_uncached).decode("ascii", "replace").strip()
+        except OSError as error:
+            raise StoreUnavailable(f"reading {marker}: {error.strerror}") from error
+        if stored_id != self._store_id:
+            raise StoreUnavailable(f"{marker} names another store: check that the right disk is mounted")
+
     async def stat(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, using a thread only if the path is not cached."""
-        descriptor = open_cached(self._path_string(digest), _BLOB_OPEN_FLAGS)
+        descriptor = self._open_cached(digest)
         if descriptor is None:
             return await threads.run(self.readers, partial(self.size_of, digest))
         try:
@@ -117,7 +166,7 @@ class FilesystemStore(NodeStore):
 
     def open_if_cached(self, digest: Digest) -> FileReader | None:
         """Open a blob without waiting for the disk. Return None if that is impossible or fails."""
-        descriptor = open_cached(self._path_string(digest), _BLOB_OPEN_FLAGS)
+        descriptor = self._open_cached(digest)
         return None if descriptor is None else FileReader(self, descriptor)
 
     async def delete(self, digest: Digest) -> None:
@@ -184,10 +233,11 @@ class FilesystemStore(NodeStore):
 
     def size_of(self, digest: Digest) -> int:
         """Return the size of a blob in bytes. This is the blocking variant of `stat`."""
-        with disk_errors(f"looking up {digest}"):
+        with self._read_errors(f"looking up {digest}"):
             try:
                 return self.path(digest).stat().st_size
             except FileNotFoundError:
+                self._require_present()
                 raise BlobNotFound(str(digest)) from None
 
     def confirm(self, digest: Digest, size_bytes: int) -> bool:
@@ -219,9 +269,9 @@ class FilesystemStore(NodeStore):
         Raises:
             StoreFailed: the directory cannot be listed.
         """
-        algorithm, prefix = _SHARDS[shard]
+        algorithm, prefix = SHARD_NAMES[shard]
         directory = f"{self._root}/{algorithm}/{prefix}"
-        with disk_errors(f"listing {directory}"):
+        with self._read_errors(f"listing {directory}"):
             names = self._with_directory(directory, os.listdir)
 
         found = []
@@ -233,7 +283,11 @@ class FilesystemStore(NodeStore):
 
     def accessible_blobs(self, shard: int) -> list[Digest]:
         """Return the result of `list_shard` without the files that the disk cannot look up. Blocks."""
-        return [digest for digest in self.list_shard(shard) if os.access(self._path_string(digest), os.F_OK)]
+        listed = self.list_shard(shard)
+        accessible = [digest for digest in listed if os.access(self._path_string(digest), os.F_OK)]
+        if len(accessible) < len(listed):
+            self.require_readable()
+        return accessible
 
     def shard_version(self, shard: int) -> int | None:
         """Return a number that changes whenever a file enters or leaves the shard. Blocks.
@@ -241,7 +295,7 @@ class FilesystemStore(NodeStore):
         The result is None if the directory is inaccessible, or has changed so recently that a further change could get
         the same timestamp.
         """
-        algorithm, prefix = _SHARDS[shard]
+        algorithm, prefix = SHARD_NAMES[shard]
         try:
             directory = os.stat(f"{self._root}/{algorithm}/{prefix}")
         except OSError:
@@ -335,6 +389,42 @@ class FilesystemStore(NodeStore):
         if outage := self.injected_outage():
             raise StoreUnavailable(outage)
 
+    def _open_cached(self, digest: Digest) -> int | None:
+        return None if self.has_file_server else open_cached(self._path_string(digest), _BLOB_OPEN_FLAGS)
+
+    @contextmanager
+    def _read_errors(self, operation: str) -> Iterator[None]:
+        """Translate errors as `disk_errors` does, but raise StoreUnavailable if the whole disk is affected."""
+        with disk_errors(operation):
+            try:
+                yield
+            except OSError:
+                self.require_readable()
+                raise
+
+    def _require_present(self) -> None:
+        """Raise StoreUnavailable if the store has vanished, in which case a missing file proves nothing."""
+        self._check_injected_outage()
+        if not os.path.exists(f"{self._root}/{MARKER_FILE}") and not self._may_recreate_store():
+            raise StoreUnavailable(f"{self.directory / MARKER_FILE} is missing: check that the disk is mounted")
+
+    def _may_recreate_store(self) -> bool:
+        """Return whether a store without its marker file was deleted from a disk that is still mounted."""
+        with suppress(OSError):
+            nearest = self.directory if self.directory.exists() else self.directory.parent
+            is_same_disk = nearest.stat().st_dev == self._device
+            return self._recreate_if_deleted and is_same_disk and self.was_deleted(self.directory)
+        return False
+
+    def _probe_read(self) -> None:
+        self.require_readable()
+        if not self.is_prepared:
+            self.prepare()
+
+    def _probe_write(self) -> None:
+        self._require_present()
+        write_probe_file(self.directory)
+
     @contextmanager
     def _lock_shard(self, shard: Path | str) -> Iterator[None]:
         """Lock a shard, so that only one commit or delete runs in it at a time on the whole node."""
@@ -346,29 +436,24 @@ class FilesystemStore(NodeStore):
             os.close(descriptor)
 
     def _with_directory(self, directory: str, action: Callable[[str], T]) -> T:
-        """Call `action` on the store directory or a shard directory, recreating it if it is missing.
+        """Call `action` on the store directory, a shard directory or the marker file, recreating it if it is missing.
 
-        The directory is not recreated if the disk may have disappeared, because the store must not look empty in that
-        case.
+        Nothing is recreated if the disk may have disappeared, because the store must not look empty in that case.
         """
         self._check_injected_outage()
         try:
             return action(directory)
         except FileNotFoundError:
-            may_recreate = self.is_initialized(self.directory) or (
-                self._recreate_if_deleted and self.was_deleted(self.directory)
-            )
-            if not may_recreate:
-                raise
+            self._require_present()
             log.warning("blobs_removed", extra={"directory": directory})
-            _initialize(self.directory, self._store_id)
+            initialize(self.directory, self._store_id)
             return action(directory)
 
     def _statvfs(self) -> os.statvfs_result:
         return self._with_directory(self._root, os.statvfs)
 
     def _read_record(self, record: StoreRecord) -> bytes:
-        self._check_injected_outage()
+        self._require_present()
         path = self.directory / record
         with disk_errors(f"reading {path}"), suppress(FileNotFoundError), path.open("rb") as file:
             return file.read(MAX_RECORD_BYTES)
@@ -379,6 +464,7 @@ class FilesystemStore(NodeStore):
 
     def _change_times(self, digest: Digest) -> dict[Path, int]:
         """Return the ctime in nanoseconds of each file that holds the blob."""
+        self._require_present()
         times = {}
         for path in (self.path(digest), self._quarantine_path(digest)):
             with disk_errors(f"looking up {digest}"), suppress(FileNotFoundError):
@@ -407,6 +493,7 @@ class FilesystemStore(NodeStore):
 
     def _replace_file(self, path: Path, content: bytes) -> None:
         """Replace a file under the store directory's lock, because several of the node's processes write it."""
+        self._require_present()
         with self._lock_shard(self.directory):
             atomic_file.put(path, content)
 
@@ -415,6 +502,7 @@ class FilesystemStore(NodeStore):
             try:
                 return FileReader(self, os.open(self.path(digest), _BLOB_OPEN_FLAGS))
             except FileNotFoundError:
+                self._require_present()
                 raise BlobNotFound(str(digest)) from None
 
     def _delete(self, digest: Digest) -> None:
@@ -482,44 +570,3 @@ def _confirm(path: Path, size_bytes: int) -> bool:
         return False
     sync_directory(path.parent)  # A process may have died after the rename and before syncing the directory.
     return True
-
-
-def _initialize(directory: Path, store_id: StoreId) -> None:
-    """Create and sync the directories, then write the marker file that holds the store id.
-
-    The marker file also shows that initialization is complete.
-    """
-    marker = directory / _MARKER_FILE
-    with suppress(FileNotFoundError):
-        stored_id = marker.read_text("ascii", "replace").strip()
-        if stored_id != store_id:
-            raise InvalidStore(
-                f"{directory} holds the blobs of store {stored_id or '(empty marker file)'}, not of {store_id}: check "
-                f"that the right disk is mounted. If these are this node's blobs, write {store_id} into {marker}"
-            )
-        if all(os.path.isdir(f"{directory}/{algorithm}/{shard}") for algorithm, shard in _SHARDS):
-            return  # Otherwise an operator wrote the marker file, or some shard directories were deleted.
-
-    directory.mkdir(parents=True, exist_ok=True)
-    for algorithm, shard in _SHARDS:
-        (directory / algorithm / shard).mkdir(parents=True, exist_ok=True)
-    for algorithm in ALGORITHMS:
-        sync_directory(directory / algorithm)
-    sync_directory(directory)
-    sync_directory(directory.parent)
-    _write_marker(marker, store_id)
-
-
-def _write_marker(marker: Path, store_id: StoreId) -> None:
-    temporary = marker.with_name(f"{_MARKER_FILE}.{entropy.new_uuid()}")
-    try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640)
-        try:
-            os.write(descriptor, f"{store_id}\n".encode("ascii"))
-            sync_file(descriptor)
-        finally:
-            os.close(descriptor)
-        temporary.rename(marker)
-        sync_directory(marker.parent)
-    finally:
-        temporary.unlink(missing_ok=True)

@@ -5,6 +5,7 @@ Bytes in the page cache are read directly, and the rest is read in a thread.
 
 from __future__ import annotations
 
+import mmap
 import os
 from functools import partial
 
@@ -23,7 +24,8 @@ class FileReader:
     def __init__(self, store: NodeStore, descriptor: int, size_bytes: int | None = None) -> None:
         self._store = store
         self._descriptor = descriptor
-        self._size_bytes = os.fstat(descriptor).st_size if size_bytes is None else size_bytes
+        self._status = os.fstat(descriptor)
+        self._size_bytes = self._status.st_size if size_bytes is None else size_bytes
 
     @property
     def size_bytes(self) -> int:
@@ -33,6 +35,10 @@ class FileReader:
     def fileno(self) -> int:
         """Return the file descriptor, for sendfile and similar calls. It is valid until `close`."""
         return self._descriptor
+
+    def is_same_file(self, other: FileReader) -> bool:
+        """Return whether both readers have the same file open."""
+        return os.path.samestat(self._status, other._status)
 
     def is_cached(self, offset: int, length: int) -> bool:
         """Return whether this range can be sent from the file without waiting for the disk.
@@ -73,7 +79,7 @@ class FileReader:
         descriptor = self._descriptor
         self._descriptor = -1
         if descriptor >= 0:
-            os.close(descriptor)
+            self._store.close_file(descriptor)
 
 
 def _read_and_close(descriptor: int, offset: int, length: int) -> bytes:
@@ -85,3 +91,13 @@ def _read_and_close(descriptor: int, offset: int, length: int) -> bytes:
     if not content:
         raise StoreFailed("a blob's file was truncated after it was opened")
     return content
+
+
+def read_uncached(path: str) -> bytes:
+    """Return the first page of a file, from the disk and not from the page cache. Blocks, and raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        return os.read(descriptor, mmap.PAGESIZE)
+    finally:
+        os.close(descriptor)

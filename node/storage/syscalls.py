@@ -25,6 +25,10 @@ _RANGE = struct.Struct("QQ")  # struct cachestat_range: offset, length
 _CacheStat = ctypes.c_uint64 * 5  # struct cachestat, whose first field is the number of cached pages
 _UNSUPPORTED_ERRNOS = {errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP}
 
+_StatFs = ctypes.c_uint32 * 64  # Larger than struct statfs. The first field is the type, on a little-endian machine.
+# FUSE, NFS, CIFS, SMB2, Ceph, 9P and Lustre (see statfs(2)).
+_SERVED_FILE_SYSTEMS = {0x65735546, 0x6969, 0xFF534D42, 0xFE534D42, 0x00C36400, 0x01021997, 0x0BD00BD0}
+
 _libc = ctypes.CDLL(None, use_errno=True)
 _syscall = _libc.syscall
 _syscall.restype = ctypes.c_long
@@ -33,10 +37,20 @@ if _has_write_back:
     _libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
 
 
+def has_file_server(path: str) -> bool:
+    """Return whether a path is on a network or FUSE file system, or may be. Blocks.
+
+    There, even opening or closing a cached file can wait for the server.
+    """
+    result = _StatFs()
+    failed = _libc.statfs(os.fsencode(path), result)
+    return bool(failed) or result[0] in _SERVED_FILE_SYSTEMS
+
+
 def open_cached(path: str, flags: int) -> int | None:
     """Open a file only if its whole path is in the kernel's cache (openat2, Linux 5.12).
 
-    This never waits for the disk. It returns None on any failure. Call `os.open` in a thread to find out the reason.
+    This never waits for a local disk. It returns None on any failure. Call `os.open` in a thread to find the reason.
     """
     descriptor: int = _syscall(
         _OPENAT2, _AT_FDCWD, os.fsencode(path), _OPEN_HOW.pack(flags, 0, _RESOLVE_CACHED), _OPEN_HOW_BYTES

@@ -24,7 +24,7 @@ from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors
 from node.storage.hashing import ALGORITHMS
 from node.storage.upload_session import LockedUpload, discard
-from replication.stores import NO_OWNER, InvalidStore, ReceivedBody, StoreError, UploadBusy, UploadNotFound, owner_of
+from replication.stores import NO_OWNER, ReceivedBody, StoreError, UploadBusy, UploadNotFound, owner_of
 
 BATCH_BYTES = 1024 * 1024
 BATCH_CHUNKS = 512  # Limits the per-chunk overhead, which for tiny chunks is many times their size.
@@ -256,10 +256,7 @@ class FilesystemUploads:
             StoreFull: the disk is full.
             StoreFailed: the disk failed.
         """
-        with disk_errors(f"opening the uploads directory {directory}"):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            if directory.stat().st_dev != store.directory.stat().st_dev:
-                raise InvalidStore(f"{directory} must be on the same file system as {store.directory}")
+        store.prepare_staging(directory, "uploads")
         return cls(directory, store, incarnation)
 
     @property

@@ -12,8 +12,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import hashlib
+import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
+from contextvars import ContextVar
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -48,6 +50,8 @@ OTHER_CREDENTIAL_PROVIDERS = ("env", "ec2-credentials-file", "boto-config", "con
 CONFLICT_STATUSES = {409, 412}
 
 T = TypeVar("T")
+
+_last_attempt = ContextVar("last_attempt", default="")  # Why the latest attempt of this task's call has failed.
 
 
 class S3ErrorResponse(StoreUnavailable):
@@ -141,10 +145,12 @@ class S3Connection:
         if outage := self.injected_outage():
             raise StoreUnavailable(outage)
 
+        _last_attempt.set("")
         status = "no_response"
         encryption = self._encryption if operation in CREATE_OPERATIONS else {}
+        deadline = asyncio.timeout(seconds)
         try:
-            async with asyncio.timeout(seconds):
+            async with deadline:
                 response: dict[str, Any] = await getattr(self._client, operation)(
                     Bucket=self.settings.bucket, **parameters, **encryption
                 )
@@ -155,6 +161,8 @@ class S3Connection:
             status = str(error_response.status)
             raise error_response from error
         except (BotoCoreError, aiohttp.ClientError, OSError, TimeoutError) as error:
+            if deadline.expired():
+                raise StoreUnavailable(f"{operation}: {describe_timeout(seconds)}"[:300]) from error
             raise StoreUnavailable(f"{operation}: {type(error).__name__}: {error}"[:300]) from error
         finally:
             metrics.metrics().s3_requests.labels(operation, status).inc()
@@ -229,6 +237,7 @@ class S3Connection:
         )
         client = await client_context.__aenter__()
         client.meta.events.register("before-call.s3.DeleteObjects", _add_md5)
+        client.meta.events.register("needs-retry.s3", _remember_attempt)
         for operation in DATA_OPERATIONS:
             # This handler wraps each part in a file object, which costs a copy and is read in small chunks.
             client.meta.events.unregister(
@@ -281,6 +290,25 @@ def _use_only_credentials_file(session: AioSession, file: str) -> None:
     resolver = session.get_component("credential_provider")
     for method in OTHER_CREDENTIAL_PROVIDERS:
         resolver.remove(method)
+
+
+def describe_timeout(seconds: float) -> str:
+    """Return the reason why this task's latest call has not succeeded within `seconds`."""
+    return _last_attempt.get() or f"no response within {seconds:g} s"
+
+
+def _remember_attempt(response: Any, caught_exception: Exception | None, **_: Any) -> None:
+    """Record the failure of one attempt, which would otherwise be lost if the call times out during its retries."""
+    if caught_exception:
+        cause = getattr(caught_exception, "kwargs", {}).get("error") or caught_exception
+        number = getattr(cause, "errno", None) or 0
+        is_socket_error = isinstance(cause, aiohttp.ClientOSError) and not isinstance(cause, aiohttp.ClientSSLError)
+        _last_attempt.set(os.strerror(number) if is_socket_error and number > 0 else str(cause))
+    elif response and "Error" in response[1]:
+        details = response[1]["Error"]
+        _last_attempt.set(f"{details.get('Code')}: {details.get('Message')}")
+    else:
+        _last_attempt.set("")
 
 
 def _add_md5(params: dict[str, Any], **_: Any) -> None:

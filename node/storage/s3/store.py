@@ -28,20 +28,22 @@ from node.storage.base import (
     LISTING_MAX_AGE_SECONDS,
     MAX_RECORD_BYTES,
     MAX_UNKNOWN_OBJECTS,
+    PROBE_CONTENT,
     NodeStore,
     StillUnused,
     StoreRecord,
     disk_errors,
 )
 from node.storage.s3 import objects
-from node.storage.s3.client import S3Connection, S3ErrorResponse
+from node.storage.s3.client import S3Connection, S3ErrorResponse, describe_timeout
+from node.storage.s3.identity import MARKER_KEY
 from node.storage.s3.key_set import KeySet
 from node.storage.s3.lease import MaintenanceLease
 from node.storage.s3.links import Link, all_links, data_key, delete_objects, link_key, links_of
 from node.storage.s3.multipart import MultipartUpload, PartMemoryBudget
 from node.storage.s3.reader import BucketReader, ReadAheadBudget
 from node.storage.syscalls import check_write_back
-from replication.stores import BlobNotFound, BlobReader
+from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreUnavailable
 
 AGE_MARGIN_SECONDS = 3600.0
 LINK_CACHE_SECONDS = 5.0  # How long a link stays cached. The data object outlives its link by at least this long.
@@ -78,6 +80,7 @@ class S3Store(NodeStore):
         self.lease = MaintenanceLease(s3, node_id)
         self._store_id = store_id
         self._gc_checkpoint_key = f"{s3.settings.prefix}gc-checkpoints/{node_id}"
+        self._probe_key = f"{s3.settings.prefix}probes/{node_id}"
         self.age_margin_seconds = age_margin_seconds
         self._part_budget = PartMemoryBudget(s3.settings.part_bytes)
         self._read_ahead_budget = ReadAheadBudget()
@@ -92,6 +95,20 @@ class S3Store(NodeStore):
     def store_id(self) -> StoreId:
         """The id of the store, which is shared by all nodes that use the bucket."""
         return self._store_id
+
+    @property
+    def location(self) -> str:
+        """The store as an operator knows it."""
+        settings = self.s3.settings
+        return f"the bucket {settings.bucket}/{settings.prefix}".removesuffix("/")
+
+    async def probe_read(self, seconds: float) -> None:
+        """List and read the marker object, because a pull needs both kinds of request."""
+        await self._run(_within(seconds, self._check_marker()))
+
+    async def probe_write(self, seconds: float) -> None:
+        """Replace this node's probe object, and read it back."""
+        await self._run(_within(seconds, self._write_probe_object()))
 
     async def stat(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, from its link."""
@@ -250,8 +267,10 @@ class S3Store(NodeStore):
         content = text.ljust(GC_CHECKPOINT_BYTES).encode("ascii")
         await self._run(self.s3.call("put_object", Key=self._gc_checkpoint_key, Body=content))
 
-    async def presign_url(self, digest: Digest) -> str:
+    async def presign_url(self, digest: Digest, *, check_object: bool = False) -> str:
         """Return a presigned URL that allows reading the blob without credentials for a limited time.
+
+        With `check_object`, the bucket must respond to a request for the object first, even if the link is cached.
 
         Raises:
             BlobNotFound: the blob is not in the store.
@@ -259,6 +278,8 @@ class S3Store(NodeStore):
         """
         link = await self._cached_link(digest)
         key = self.s3.settings.prefix + data_key(link.name)
+        if check_object:
+            await self._run(self.s3.call("head_object", Key=key))
         return await self._run(self.s3.presign_url(key, PRESIGNED_URL_SECONDS))
 
     def contains(self, digest: Digest) -> bool:
@@ -362,6 +383,20 @@ class S3Store(NodeStore):
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self.s3.submit(work))
 
+    async def _check_marker(self) -> None:
+        key = self.s3.settings.prefix + MARKER_KEY
+        response = await self.s3.call("list_objects_v2", Prefix=key, MaxKeys=1)
+        sizes = [entry["Size"] for entry in response.get("Contents", ()) if entry["Key"] == key]
+        if not any(sizes):
+            raise StoreUnavailable(f"the object {key} is missing")
+        if self._store_id.encode() not in await self.s3.read(key, 0, min(sizes[0], MAX_RECORD_BYTES)):
+            raise StoreUnavailable(f"the object {key} names another store")
+
+    async def _write_probe_object(self) -> None:
+        await self.s3.call("put_object", Key=self._probe_key, Body=PROBE_CONTENT)
+        if await self.s3.read(self._probe_key, 0, len(PROBE_CONTENT)) != PROBE_CONTENT:
+            raise StoreFailed(f"the object {self._probe_key} does not contain the bytes that were just written")
+
     async def _cached_link(self, digest: Digest) -> Link:
         link, expires_at = self._link_cache.get(digest, (None, 0.0))
         if link is None or expires_at < clock.monotonic():
@@ -419,3 +454,12 @@ class S3Store(NodeStore):
             multipart = self.new_multipart_upload(directory)
             multipart.load_progress(size_bytes)  # Reuse the progress of an earlier attempt.
         return await multipart.finish(size_bytes)
+
+
+async def _within(seconds: float, requests: Coroutine[Any, Any, None]) -> None:
+    """Run requests to the bucket, and raise StoreUnavailable if together they take longer than `seconds`."""
+    try:
+        async with asyncio.timeout(seconds):
+            await requests
+    except TimeoutError:
+        raise StoreUnavailable(describe_timeout(seconds)) from None

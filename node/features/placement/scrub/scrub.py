@@ -158,6 +158,8 @@ class Scrub:
         try:
             size_bytes = os.fstat(descriptor).st_size
             reason = self._find_corruption(descriptor, digest)
+            if reason:
+                self._blobs.require_readable()  # An outage of the whole disk does not show that this blob is corrupt.
             self._consecutive_failures = self._consecutive_failures + 1 if reason else 0
             if self._consecutive_failures > MAX_CONSECUTIVE_FAILURES:
                 raise StoreFailed(f"too many corrupt blobs in a row, check the disk and memory: {digest}: {reason}")

@@ -149,6 +149,7 @@ def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Re
         uploads=inputs.uploads,
         upload_ids=UploadIds(inputs.identity.node_id, inputs.identity.upload_secret),
         config=inputs.launch.config,
+        health=inputs.health.table,
         admission=admission,
         upstreams=only_hook(hook.upstreams for hook in hooks) or NO_UPSTREAMS,
         consistency=inputs.consistency,

@@ -8,14 +8,12 @@ authorize the request (`node.registry.checks`).
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer
 from consensus.state import reachability
@@ -31,10 +29,9 @@ from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, Stat
 from consensus.system import clock
 from node.access import ReadGrant
 from node.cluster.settings import current_settings
-from node.cluster.stores import is_leaving, member_stores
+from node.cluster.stores import is_leaving
 from node.config.schema import Config
 from node.errors import (
-    BlobNotOnNode,
     BlobUnknown,
     ConditionFailed,
     ManifestInUse,
@@ -47,14 +44,16 @@ from node.errors import (
     TagConflict,
     TooManyReferences,
 )
+from node.health.table import HealthTable
 from node.http.errors import Overloaded
 from node.metadata.consistency import Consistency, StandaloneConsistency
-from node.metadata.lease_reads import LeaseReader, ReadMode, read_options
+from node.metadata.lease_reads import LeaseReader, read_options
 from node.metadata.outcomes import propose
 from node.metadata.watch import StateWatch
 from node.registry import queries
 from node.registry.admission import AdmissionCheck
 from node.registry.artifacts import ArtifactWriter
+from node.registry.blob_access import BlobAccess, RemoteBlobSource
 from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
@@ -66,41 +65,15 @@ from node.registry.rules import check_tags_deletable
 from node.registry.upload_ids import UploadIds
 from node.registry.uploads import UploadLimits, UploadListener, UploadService
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
-from replication.fetch.sources import BlobRequest, HoldersUnreachable, SourcesUnreachable
+from replication.fetch.sources import BlobRequest
 from replication.placement.scan import build_blob_request, is_allowed, is_denied
-from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable, UploadStore
-
-log = logging.getLogger(__name__)
+from replication.stores import BlobReader, BlobStore, StoreUnavailable, UploadStore
 
 LINK_WAIT_SECONDS = 2.0  # How long to wait for a newly uploaded blob to be linked to its repository.
 MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
 _MAX_CHECKED_BLOBS = 512
 _MAX_SIBLING_LAYERS = 64  # Blobs of the same image that are prefetched when one of them is pulled.
-
-
-class RemoteBlobSource(Protocol):
-    """Access to blobs that are stored on other nodes."""
-
-    async def open(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
-        """Open a byte range of a remote blob, with the behavior described in `Registry.open_blob`.
-
-        Raises:
-            TransferError: the blob could not be fetched.
-            StoreError: the local store failed.
-        """
-
-    def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Start fetching blobs that clients will probably pull soon. Some of them may already be local."""
-
-    def is_prefetch_requested(self, digest: Digest) -> bool:
-        """Return whether the blob was recently passed to `prefetch`."""
-
-    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
-        """Return whether another store has a recorded or cached copy of the blob and, with `probe`, is reachable."""
-
-    def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
-        """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
 
 
 class UploadAnnouncements(Protocol):
@@ -141,6 +114,7 @@ class Registry:
         uploads: UploadStore,
         upload_ids: UploadIds,
         config: Config,
+        health: HealthTable,
         admission: AdmissionCheck,
         upstreams: UpstreamAccess = NO_UPSTREAMS,
         consistency: Consistency | None = None,
@@ -155,6 +129,8 @@ class Registry:
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
+        self._access = BlobAccess(views, blobs, self._remote_blobs, health, config.node)
+        self.redirect_url = self._access.redirect_url
         self._config = config.registry
         self._read_settings = partial(current_settings, config)
         self._name = config.node.name
@@ -162,7 +138,7 @@ class Registry:
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
 
         self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
-        self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._is_available).mount
+        self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._access.is_available).mount
         self._pushes = ManifestPusher(
             views,
             self._consistency,
@@ -178,18 +154,21 @@ class Registry:
             self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
         )
         self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
+        self.uploads = self._create_upload_service(uploads, upload_ids, config)
 
+    def _create_upload_service(self, uploads: UploadStore, upload_ids: UploadIds, config: Config) -> UploadService:
         limits = UploadLimits(config.limits.uploads, config.limits.uploads_per_client, config.limits.blob_bytes)
-        self.uploads = UploadService(
+        return UploadService(
             uploads,
-            blobs,
-            proposer,
+            self._blobs,
+            self._proposer,
             mount=self.mount_blob,
             upload_ids=upload_ids,
             limits=limits,
             checks=self.checks,
             listener_for=self._upload_listener,
             check_accepting=self._check_accepting,
+            check_store=self._access.require_writable,
         )
 
     async def default_repository(self, repository: RepositoryName) -> RepositoryName:
@@ -334,7 +313,7 @@ class Registry:
                 a reachable one has it.
         """
         is_expiring = self._views.read(partial(self._is_expiring, repository, digest))
-        if is_expiring or not await self._is_available(digest, size_bytes):
+        if is_expiring or not await self._access.is_available(digest, size_bytes):
             raise BlobUnknown(repository, digest)
 
     async def require_pullable(self, repository: RepositoryName, digest: Digest) -> None:
@@ -347,46 +326,16 @@ class Registry:
             return
         for blob in self._views.read(lambda txn: queries.own_blobs(txn, repository, digest, _MAX_CHECKED_BLOBS)):
             with suppress(StoreUnavailable):
-                if not await self._is_available(blob.digest, blob.size_bytes):
+                if not await self._access.is_available(blob.digest, blob.size_bytes):
                     raise ManifestUnknown(repository, digest)
 
     async def open_blob(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
         """Open the bytes [start, stop) of a blob that was just looked up, for sequential reading.
 
-        The caller closes the reader. A blob that is not local is fetched from another node, and the reader is returned
-        as soon as the first bytes are available. Its `read` then waits for more data, and raises TransferError if the
-        fetch or the verification fails.
-
-        Raises:
-            BlobNotOnNode: the blob is not local and this node is standalone.
-            TransferError: the blob could not be fetched.
+        See `BlobAccess.open` for the reader and the errors.
         """
-        digest = grant.digest
-        self.record_pull(grant.repository, digest)
-        with suppress(BlobNotFound):
-            reader = await self._blobs.open(digest)
-            if reader.size_bytes == size_bytes:
-                return reader
-            reader.close()
-            log.error(
-                "blob_size_mismatch", extra={"digest": str(digest), "bytes": reader.size_bytes, "expected": size_bytes}
-            )
-        if self._remote_blobs is None:
-            raise BlobNotOnNode(digest)
-
-        local_store = self._blobs.store_id
-        request = self._views.read(lambda txn: build_blob_request(txn, digest, size_bytes, local_store))
-        try:
-            return await self._remote_blobs.open(request, start, stop)
-        except SourcesUnreachable as error:
-            names = {record.member for record in self._views.read(member_stores) if record.store in request.sources}
-            if not names:
-                raise
-            raise HoldersUnreachable(
-                f"blob {digest} is stored on {', '.join(sorted(names))} and could not be fetched from there. "
-                "If that node is down, retry when it is back. If it is gone, push the image again.",
-                digest,
-            ) from error
+        self.record_pull(grant.repository, grant.digest)
+        return await self._access.open(grant, size_bytes, start, stop)
 
     def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
         """Record that a client pulled the blob. `open_blob` already does this."""
@@ -413,7 +362,7 @@ class Registry:
                     await self._watch.until(reader_of(self._views), is_decided)
             if not self._views.read(lambda txn: is_allowed(txn, region, digest)):
                 raise RegionDenied(digest, region)
-        return await self._blobs.open(digest)
+        return await self._access.open_for_member(digest)
 
     async def delete_blob(
         self, repository: RepositoryName, digest: Digest, condition: Condition = UNCONDITIONAL
@@ -498,32 +447,10 @@ class Registry:
             blobs = [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
             return [build_blob_request(txn, blob, size_bytes, local_store) for blob, size_bytes in blobs]
 
-        try:
-            await self._blobs.stat(digest)
-        except BlobNotFound:
-            if self._views.read(lambda txn: self.checks.pullable_until(txn, repository)) is None:
-                self._remote_blobs.prefetch(self._views.read(locate))
-
-    async def _is_available(self, digest: Digest, size_bytes: int) -> bool:
-        """Return whether the blob is stored locally or on another node that is reachable.
-
-        A partitioned node cannot accept a push that would repair the blob, so there any known copy counts.
-        """
-        try:
-            if await self._blobs.stat(digest) == size_bytes:
-                return True
-        except StoreUnavailable:
-            raise
-        except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
-            pass
-
-        recorded = self._views.read(lambda txn: txn.blob_locations(digest))
-        if self._remote_blobs is None:
-            return any(store != self._blobs.store_id for store in recorded)
-        options = read_options.get()
-        traces = options.traces if options else ()
-        is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
-        return await self._remote_blobs.can_fetch(digest, recorded, probe=not is_partitioned)
+        if not await self._access.is_missing(digest):
+            return
+        if self._views.read(lambda txn: self.checks.pullable_until(txn, repository)) is None:
+            self._remote_blobs.prefetch(self._views.read(locate))
 
     def _check_accepting(self) -> None:
         if self._remote and self._views.read(lambda txn: is_leaving(txn, self._name)):

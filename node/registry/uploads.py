@@ -111,8 +111,12 @@ class UploadService:
         checks: ContentChecks,
         listener_for: Callable[[RepositoryName], UploadListener | None] = lambda repository: None,
         check_accepting: Callable[[], None] = lambda: None,
+        check_store: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the service. `mount` is `Registry.mount_blob`, and `check_accepting` raises to refuse an upload."""
+        """Create the service. `mount` is `Registry.mount_blob`.
+
+        `check_accepting` raises to refuse a new upload, and `check_store` raises to refuse any request to an upload.
+        """
         self._sessions = sessions
         self._blobs = blobs
         self._proposer = proposer
@@ -122,6 +126,7 @@ class UploadService:
         self._checks = checks
         self._listener_for = listener_for
         self._check_accepting = check_accepting
+        self._check_store = check_store
         self._lock_waiters = 0
 
     async def begin(
@@ -279,6 +284,7 @@ class UploadService:
 
         The order matters. A full disk must be reported immediately, and with a full disk the state may never catch up.
         """
+        self._check_store()
         owner = self._upload_ids.owner(client)
         count = await self._sessions.count()
         if count.total() >= self._limits.uploads:
@@ -299,6 +305,7 @@ class UploadService:
     async def _locked(
         self, repository: RepositoryName, signed_id: str, wait_seconds: float | None = None
     ) -> AsyncIterator[Upload]:
+        self._check_store()
         try:
             upload = await self._lock(self._upload_ids.verify(signed_id, repository), wait_seconds or LOCK_WAIT_SECONDS)
         except UploadNotFound as error:

@@ -22,6 +22,7 @@ from consensus.errors import InvalidCommand
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import valid_part_digests
 from consensus.system import clock
+from consensus.system.tasks import first_result
 from node.metadata.rpc import STATUS_TIMEOUT_SECONDS
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, ipc_stream, serve_calls
@@ -38,9 +39,8 @@ from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 CONNECT_TIMEOUT_SECONDS = 6.0  # Long enough for a crashed replicator to be restarted.
 SILENCE_SECONDS = 3 * HEARTBEAT_SECONDS
 UNLIMITED_CACHE_SECONDS = 1.0  # How long not to ask for bandwidth after finding no limit or getting no response.
-# After this many failed status checks, the replicator is considered hung. Each check, and each interval between checks,
-# takes STATUS_TIMEOUT_SECONDS.
-MAX_FAILED_CHECKS = 3
+MAX_FAILED_CHECKS = 3  # After this many failed status checks in a row, the replicator is considered hung or dead.
+CHECK_INTERVAL_SECONDS = 1.0  # The pause before the first status check, and after one that has succeeded.
 TIMEOUT_STEPS = 6  # The number of steps into which `_timeout_in_steps` divides a timeout.
 MAX_PREFETCH_BLOBS = 256  # Per call.
 MAX_PREFETCH_PARTS_BYTES = 256 * 1024  # Bytes of part digests per message.
@@ -224,9 +224,14 @@ async def serve_replicator(
 
 
 class ReplicatorClient:
-    """A gateway's client for the replicator. It reconnects automatically."""
+    """A gateway's client for the replicator. It reconnects automatically.
+
+    `is_unresponsive` is true from the end of `until_unresponsive` to the next successful call.
+    """
 
     def __init__(self, socket: Path) -> None:
+        self.is_unresponsive = False
+        self._responded_at = float("-inf")
         self._ipc = IpcClient(socket)
         self._unlimited_until: dict[StoreId, float] = {}
 
@@ -269,10 +274,10 @@ class ReplicatorClient:
     async def acquire_bandwidth(self, store: StoreId, count: int) -> None:
         """Wait until the bandwidth limits allow `count` bytes of pass-through traffic from the store.
 
-        This returns immediately if there was no limit a moment ago, and within a few seconds if the replicator does not
-        respond.
+        This returns immediately if there was no limit a moment ago. The limits do not apply while the replicator is
+        unresponsive, which takes a few seconds to find out.
         """
-        if clock.monotonic() < self._unlimited_until.get(store, 0.0):
+        if self.is_unresponsive or clock.monotonic() < self._unlimited_until.get(store, 0.0):
             return
         is_limited = False
         with suppress(OSError, InvalidCommand):
@@ -284,7 +289,7 @@ class ReplicatorClient:
         """Wait for bandwidth, and return whether a limit applies.
 
         Raises:
-            OSError: the replicator is not running, or is hung.
+            OSError: the replicator is not running.
         """
 
         async def acquire() -> bool:
@@ -292,17 +297,17 @@ class ReplicatorClient:
             async with aclosing(responses):
                 return await anext(responses)
 
-        task = asyncio.get_running_loop().create_task(acquire())
+        return bool(await first_result(acquire(), self.until_unresponsive()))
+
+    async def until_unresponsive(self) -> None:
+        """Keep checking the replicator's status, and return once MAX_FAILED_CHECKS checks in a row have failed."""
         failed_checks = 0
-        try:
-            while failed_checks < MAX_FAILED_CHECKS:
-                await asyncio.wait({task}, timeout=STATUS_TIMEOUT_SECONDS)
-                if task.done():
-                    return task.result()
-                failed_checks = 0 if await self.status() else failed_checks + 1
-            raise TimeoutError
-        finally:
-            task.cancel()
+        while failed_checks < MAX_FAILED_CHECKS and not self.is_unresponsive:
+            if not failed_checks:
+                await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            has_just_responded = clock.monotonic() - self._responded_at < CHECK_INTERVAL_SECONDS
+            failed_checks = 0 if has_just_responded or await self.status() else failed_checks + 1
+        self.is_unresponsive = True
 
     async def prefetch_upload(self, upload: RemoteUpload, blob: BlobRequest | None) -> bool:
         """Prefetch an upload on another member, or finish the prefetch if the upload was committed as `blob`.
@@ -338,9 +343,12 @@ class ReplicatorClient:
     async def _try_send(self, request: CallRequest[T], *, wait_for_server: bool = False) -> T | None:
         """Return the result of a call, or None if it fails or takes longer than STATUS_TIMEOUT_SECONDS."""
         try:
-            return await request.send(self._ipc, STATUS_TIMEOUT_SECONDS, wait_for_server=wait_for_server)
+            result = await request.send(self._ipc, STATUS_TIMEOUT_SECONDS, wait_for_server=wait_for_server)
         except (OSError, InvalidCommand):
             return None
+        self.is_unresponsive = False
+        self._responded_at = clock.monotonic()
+        return result
 
 
 @asynccontextmanager

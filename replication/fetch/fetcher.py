@@ -76,7 +76,7 @@ class TransferRecord:
     `outcome` is one of:
 
     - "stored".
-    - "passthrough": the blob was streamed to a client because the disk was full.
+    - "passthrough": the blob was streamed to a client without being stored.
     - "suspended": the transfer had no readers and made way for others.
     - The name that `failure_outcome` returns for the error.
 

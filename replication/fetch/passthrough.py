@@ -1,4 +1,7 @@
-"""Streams a blob from another node to a single client without storing it. Used when the disk is full."""
+"""Streams a blob from another node to a single client without storing it.
+
+A gateway does this while the node's disk is full, or while its store or its replicator does not work.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from functools import partial
 from typing import TypeVar
 
 from consensus.model.names import StoreId
+from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.system import clock
 from replication.fetch.fetcher import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.scheduler import STALL_RATE, STALL_SECONDS
@@ -30,7 +34,9 @@ from replication.peers.directory import PeerBlobNotFound, PeerError, PeerProtoco
 from replication.stores import StoreFull
 
 AcquireBandwidth = Callable[[StoreId, int], Awaitable[None]]
-MAX_PASSTHROUGHS = 8
+MAX_PASSTHROUGHS = 32  # Per process. Each holds up to three parts in memory.
+MAX_SMALL_PASSTHROUGHS = 64  # In addition, for blobs that are too small to have parts.
+QUEUE_SECONDS = 60.0  # How long a further pull waits for one of those streams to end.
 MAX_ROUNDS = 4  # The maximum number of passes over the sources. A pass without progress is the last.
 
 T = TypeVar("T")
@@ -239,26 +245,29 @@ class PassthroughManager:
         self._acquire = acquire
         self._observe = observe
         self._blocklist = SourceBlocklist()
-        self._open_count = 0
+        self._slots = asyncio.Semaphore(MAX_PASSTHROUGHS)
+        self._small_slots = asyncio.Semaphore(MAX_SMALL_PASSTHROUGHS)
         self._closing: set[asyncio.Task[None]] = set()
 
     async def open(self, request: BlobRequest, start: int, stop: int) -> Passthrough:
         """Return a reader for the bytes from `start` to `stop` (exclusive), once the first bytes are available.
 
         Raises:
-            TransferError: the blob could not be fetched, or too many streams are open.
+            TransferError: the blob could not be fetched, or too many streams stay open for QUEUE_SECONDS.
             StoreFull: the blob has no part digests, so nothing can be verified until all of it has been stored.
         """
         digests = request.part_digests
         if digests is None:
             raise StoreFull("no space to store the blob, and it cannot be streamed because it has no part digests")
-        if self._open_count >= MAX_PASSTHROUGHS:
-            raise TooManyTransfers(
-                f"{MAX_PASSTHROUGHS} blobs are already being streamed without storing; retry later", request.digest
-            )
-
         request = self._blocklist.without_blocked(request, clock.monotonic())
-        self._open_count += 1
+        try:
+            async with asyncio.timeout(QUEUE_SECONDS):
+                await self._slots_for(request).acquire()
+        except TimeoutError:
+            raise TooManyTransfers(
+                "too many blobs are already being streamed without storing; retry later", request.digest
+            ) from None
+
         parts_end = digests.stop(stop - 1) if start < stop else digests.start(start)
         part_stream = PartStream(self._source, request, digests, digests.start(start), parts_end, acquire=self._acquire)
         on_close = partial(self._on_close, clock.monotonic())
@@ -275,8 +284,11 @@ class PassthroughManager:
         """Wait until the closed streams have released their source connections."""
         await asyncio.gather(*self._closing, return_exceptions=True)
 
+    def _slots_for(self, request: BlobRequest) -> asyncio.Semaphore:
+        return self._small_slots if request.size_bytes < MIN_MULTIPART_BYTES else self._slots
+
     def _on_close(self, started_at: float, passthrough: Passthrough) -> None:
-        self._open_count -= 1
+        self._slots_for(passthrough.request).release()
         task = asyncio.get_running_loop().create_task(passthrough.release())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)

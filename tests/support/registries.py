@@ -17,6 +17,7 @@ from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
 from node.features.security.admission.gate import AdmissionGate
+from node.health.table import HealthTable
 from node.metadata.consistency import Consistency, StandaloneConsistency
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
@@ -81,6 +82,7 @@ def make_registry(
         views=state_reader,
         watch=watch,
         proposer=proposer,
+        health=HealthTable(),
         admission=AdmissionGate(read, this_member, proposer, watch),
         blobs=blobs,
         uploads=MemoryUploads(blobs),

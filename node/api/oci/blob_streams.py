@@ -13,6 +13,7 @@ from node.api.oci.ranges import ByteRange
 from node.http.errors import ClientClosedRequest
 from node.http.request import SEND_FILE, Message, Request
 from node.http.response import Header
+from node.registry.remote.failover import FailoverReader
 from node.registry.remote.reader import DownloadReader
 from node.registry.remote.unverified import UnverifiedReader
 from node.storage.reader import FileReader
@@ -69,9 +70,14 @@ class BlobBody:
             await self._send(request)
 
     @property
+    def _source(self) -> BlobReader:
+        """The reader that currently delivers the bytes. It can change with each read."""
+        return self._reader.current if isinstance(self._reader, FailoverReader) else self._reader
+
+    @property
     def _is_remote(self) -> bool:
         """Whether the reader waits for another node, and can read only the range for which it was opened."""
-        return isinstance(self._reader, DownloadReader | Passthrough | UnverifiedReader)
+        return isinstance(self._source, DownloadReader | Passthrough | UnverifiedReader)
 
     @property
     def _ending(self) -> bytes:
@@ -100,16 +106,18 @@ class BlobBody:
         for number, (start, stop) in enumerate(zip(self._starts, self._stops, strict=True)):
             if number and offset == read_stop:
                 # A pass-through fetches whole parts of the blob, and would fetch one again for each of its ranges.
-                max_gap_bytes = PART_BYTES if isinstance(self._reader, Passthrough) else MAX_GAP_BYTES
+                max_gap_bytes = PART_BYTES if isinstance(self._source, Passthrough) else MAX_GAP_BYTES
                 offset = start
                 read_stop = self._stop_of_nearby(number, max_gap_bytes)
                 if self._is_remote:
                     self._reader.close()
                     self._reader = await self._open_reader(offset, read_stop)
 
-            if isinstance(self._reader, BucketReader):
-                self._reader.read_ahead_stop = read_stop
-            while offset < start and not isinstance(self._reader, FileReader):
+            if isinstance(self._reader, FailoverReader):
+                self._reader.stop = read_stop
+            if isinstance(self._source, BucketReader):
+                self._source.read_ahead_stop = read_stop
+            while offset < start and not isinstance(self._source, FileReader):
                 offset += len(await self._read(offset, start - offset))
 
             if self._boundary:
@@ -122,13 +130,12 @@ class BlobBody:
 
     async def _send_range(self, request: Request, part: ByteRange, *, use_sendfile: bool) -> None:
         """Send one range. Only data that is in the page cache is sent with SEND_FILE."""
-        reader = self._reader
         offset = part.start
         is_sent = False
-        file = reader if use_sendfile and isinstance(reader, FileReader) else None
         while not is_sent:
+            file = self._source
             length = min(FILE_CHUNK_BYTES, part.stop - offset)
-            if file and file.is_cached(offset, length):
+            if use_sendfile and isinstance(file, FileReader) and _is_cached(file, offset, length):
                 message: Message = {"type": SEND_FILE, "file": file.fileno(), "offset": offset, "count": length}
             else:
                 chunk = await self._read(offset, length)
@@ -144,6 +151,13 @@ class BlobBody:
         if length and not chunk:
             raise StoreFailed("the blob file was truncated while it was being read")
         return chunk
+
+
+def _is_cached(file: FileReader, offset: int, length: int) -> bool:
+    try:
+        return file.is_cached(offset, length)
+    except StoreFailed:  # The read that follows reports the error, or fails over to another node.
+        return False
 
 
 async def _cancel_on_disconnect(sending: Coroutine[Any, Any, None], request: Request) -> None:

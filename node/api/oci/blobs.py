@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -22,7 +21,7 @@ from node.registry.checks import record_read
 from node.registry.purposes import Exemption, Purpose
 from node.registry.upstreams import UnstoredBlob
 from replication.peers.messages import REGION_HEADER
-from replication.stores import BlobNotFound, BlobReader
+from replication.stores import BlobReader
 
 
 async def get_blob(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
@@ -57,11 +56,10 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
 
     # S3 sends the whole object if several ranges are requested.
     if context.redirect_url and b"," not in request.headers.get(b"range", b""):
-        with suppress(BlobNotFound):  # Without a local copy, fall through and fetch from another node.
-            url = await context.redirect_url(digest)
-            if _can_follow(request, url):
-                context.registry.record_pull(repository, digest)
-                return _redirect(digest, url)
+        url = await context.registry.redirect_url(digest, context.redirect_url)
+        if url and _can_follow(request, url):
+            context.registry.record_pull(repository, digest)
+            return _redirect(digest, url)
 
     ranges = _requested_ranges(request, digest, view.size_bytes)
     open_reader = partial(context.registry.open_blob, grant, view.size_bytes)

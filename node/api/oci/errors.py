@@ -16,6 +16,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── UploadNotFound          404 BLOB_UPLOAD_UNKNOWN
     ├── UploadBusy              409 BLOB_UPLOAD_INVALID, Retry-After
     ├── DigestMismatch          400 DIGEST_INVALID
+    ├── StoreUnavailable        503 UNAVAILABLE, Retry-After: the bucket or the whole disk does not work
     └── StoreFull               507 STORAGE_FULL
     TransferError               replication.fetch.sources; 503 UNAVAILABLE, Retry-After, names the missing blob
     ├── HoldersUnreachable      503 UNAVAILABLE, Retry-After, names the members that have the blob
@@ -159,6 +160,9 @@ RULES: dict[type[BaseException], ErrorRule] = {
     ),
     stores.DigestMismatch: ErrorRule(400, "DIGEST_INVALID"),
     stores.StoreFull: _FULL,
+    stores.StoreUnavailable: ErrorRule(
+        503, "UNAVAILABLE", 5, "the blob store of this node is unavailable. Retry shortly.", logged=True
+    ),
     sources.TransferError: ErrorRule(
         503, "UNAVAILABLE", 2, "the blob is not on this node and could not be fetched from another. Retry shortly."
     ),

@@ -68,7 +68,7 @@ MAX_ATTEMPTS = 4  # A retry happens only after a source has sent corrupt data.
 
 
 class RemoteBlobs:
-    """One gateway's implementation of `node.registry.service.RemoteBlobSource`."""
+    """One gateway's implementation of `node.registry.blob_access.RemoteBlobSource`."""
 
     def __init__(
         self,
@@ -115,15 +115,25 @@ class RemoteBlobs:
                 # Pass-through needs part digests. Without them, report the real cause: the store is unreachable.
                 if isinstance(error, StoreUnavailable) and request.part_digests is None:
                     raise
-                return await self._passthroughs.open(
-                    request.with_sources(self._cached_locations(request.digest)), start, stop
-                )
+                return await self.pass_through(request, start, stop)
             except BaseException:
                 reader.close()
                 raise
             else:
                 return reader
         raise AssertionError
+
+    async def pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
+        """Open the bytes [start, stop) on another node, with the errors of `PassthroughManager.open`."""
+        return await self._passthroughs.open(request.with_sources(self._cached_locations(request.digest)), start, stop)
+
+    def is_replicator_unresponsive(self) -> bool:
+        """Return whether the replicator has stopped responding. The next pull report that it accepts ends that."""
+        return self._replicator.is_unresponsive
+
+    async def until_replicator_unresponsive(self) -> None:
+        """Keep checking the replicator, and return once it has stopped responding."""
+        await self._replicator.until_unresponsive()
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
         """Have the replicator fetch blobs that clients will probably pull soon. Best effort, in the background."""

@@ -8,7 +8,6 @@ downloads, because one of them may have been corrupt.
 from __future__ import annotations
 
 import asyncio
-import os
 from contextlib import aclosing
 
 from consensus.system import clock
@@ -176,4 +175,4 @@ def _is_same_file(first: BlobReader, second: BlobReader) -> bool:
     """Return whether both readers have the same file open. On disk, a finished download is renamed into place."""
     if not (isinstance(first, FileReader) and isinstance(second, FileReader)):
         return False
-    return os.path.samestat(os.fstat(first.fileno()), os.fstat(second.fileno()))
+    return first.is_same_file(second)

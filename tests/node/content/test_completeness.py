@@ -89,13 +89,14 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/placement/residency/enforcer.py": (1, "records locations, and adds nothing to a repository"),
     "features/placement/scrub/scrub.py": (2, "verifies files within the store"),
     "registry/artifacts.py": (4, "Purpose.OWN_ARTIFACT"),
+    "registry/blob_access.py": (1, "continues Registry.open_blob"),
     "registry/checks.py": (1, "creates the ReadGrant"),
     "registry/durability/gate.py": (1, "records locations, and adds nothing to a repository"),
     "registry/fast_pull.py": (1, "ContentChecks.pullable_until"),
     "registry/manifest_push.py": (1, "continues a push"),
     "registry/mounts.py": (2, "Purpose.MOUNT"),
     "registry/remote/reader.py": (1, "continues Registry.open_blob"),
-    "registry/service.py": (7, "needs a ReadGrant, or its callers are listed here"),
+    "registry/service.py": (6, "needs a ReadGrant, or its callers are listed here"),
     "registry/uploads.py": (1, "continues a push"),
 }
 # These packages implement the stores, or move blobs between members, or are clients of the OCI API.
@@ -105,6 +106,7 @@ _ADDING_COMMANDS = "RecordBlobs|PutManifest|MountBlob\\w*|PromoteImages|MoveTags
 _CONTENT_CALL = re.compile(
     rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|S3Store)"
     r"|.*(blobs|store)\.(open|path|adopt)|.*uploads\.(begin|push|append|finish)|.*(txn|registry)\.manifest"
+    r"|.*_access\.open\w*"
 )
 _CONTENT_METHOD = re.compile(
     "read_blob|stream_blob|open_blob|open_local|open_if_cached|mount_blob|push_manifest|put_blob|put_artifact"

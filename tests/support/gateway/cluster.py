@@ -35,6 +35,7 @@ from node.config.schema import Config
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.gateway.cluster_wiring import ClusterServices, connect
 from node.gateway.peer_api import serve_peer_api
+from node.health.table import HealthTable
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.metadata.consistency import StandaloneConsistency
@@ -94,6 +95,7 @@ class ClusterNode:
     peer_server: HttpServer = field(init=False)
     management: Services = field(init=False)
     client: httpx.AsyncClient = field(init=False)
+    health_table: HealthTable = field(init=False)
 
     async def record_blob(self, content: bytes, *stores: StoreId, parts: bytes | None = None) -> str:
         """Record in this node's state that the given stores have the blob, and return its digest.
@@ -279,6 +281,7 @@ class InProcessCluster:
 async def _serve_http(gateway: Gateway, region: ClusterNode) -> AsyncIterator[ClusterNode]:
     listener = socket.create_server(("127.0.0.1", 0), backlog=256)
     region.port = listener.getsockname()[1]
+    region.health_table = gateway.inputs.health.table
     forwarder = region.services.upload_proxy
     app = create_app(region.registry, config=region.config, observe=region.recorder, upload_proxy=forwarder)
     server = HttpServer(app, region.config.limits, fast_path=app.fast_path)

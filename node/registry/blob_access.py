@@ -1,0 +1,278 @@
+"""Decides where a gateway reads a blob's data: in the node's store, through the replicator, or on another node.
+
+A member whose store or replicator does not work streams from other nodes (`node.registry.remote.failover`). Callers
+must authorize the read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Protocol
+
+from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.state.view import StateReader
+from consensus.system.tasks import first_result
+from node.access import ReadGrant
+from node.cluster.stores import member_stores
+from node.config.schema import NodeConfig
+from node.errors import BlobNotOnNode
+from node.health.checks import Check
+from node.health.table import HealthTable
+from node.http.errors import Overloaded
+from node.metadata.lease_reads import ReadMode, read_options
+from node.registry.remote import failover
+from node.registry.remote.failover import FailoverReader, LocalSource
+from replication.fetch.sources import BlobLost, BlobRequest, HoldersUnreachable, SourcesUnreachable
+from replication.placement.scan import build_blob_request, is_denied
+from replication.stores import BlobDenied, BlobNotFound, BlobReader, BlobStore, StoreFailed, StoreUnavailable
+
+LOOKUP_SECONDS = 1.0  # How long a pull waits for a lookup that only decides on a prefetch.
+POLL_SECONDS = 0.5  # The pause between looks at the health table, while a pull waits for a download.
+
+log = logging.getLogger(__name__)
+
+
+class RemoteBlobSource(Protocol):
+    """Access to blobs that are stored on other nodes."""
+
+    async def open(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
+        """Open a byte range of a remote blob through the replicator, as described in `BlobAccess.open`.
+
+        Raises:
+            TransferError: the blob could not be fetched.
+            StoreError: the local store failed.
+        """
+
+    async def pass_through(self, request: BlobRequest, start: int, stop: int) -> BlobReader:
+        """Open a byte range of a remote blob without this node's store and replicator.
+
+        Raises:
+            TransferError: the blob could not be fetched.
+            StoreFull: the blob cannot be verified without storing it.
+        """
+
+    def is_replicator_unresponsive(self) -> bool:
+        """Return whether the replicator has stopped responding."""
+
+    async def until_replicator_unresponsive(self) -> None:
+        """Keep checking the replicator, and return once it has stopped responding."""
+
+    def prefetch(self, requests: Sequence[BlobRequest]) -> None:
+        """Start fetching blobs that clients will probably pull soon. Some of them may already be local."""
+
+    def is_prefetch_requested(self, digest: Digest) -> bool:
+        """Return whether the blob was recently passed to `prefetch`."""
+
+    async def can_fetch(self, digest: Digest, recorded: Collection[StoreId], *, probe: bool) -> bool:
+        """Return whether another store has a recorded or cached copy of the blob and, with `probe`, is reachable."""
+
+    def record_pull(self, repository: RepositoryName, digest: Digest) -> None:
+        """Record that a client pulled the blob, whether or not it is local. Pulls are used to predict later pulls."""
+
+
+class BlobAccess:
+    """One gateway's access to the data of blobs. `remote` is None on a standalone node, which has only its store."""
+
+    def __init__(
+        self,
+        views: StateReader,
+        blobs: BlobStore,
+        remote: RemoteBlobSource | None,
+        health: HealthTable,
+        node: NodeConfig,
+    ) -> None:
+        self._views = views
+        self._blobs = blobs
+        self._remote = remote
+        self._health = health
+        self._node = node
+        self._store = LocalSource(partial(health.has_reported_failure, Check.STORE), _hedge_delay)
+
+    async def open(self, grant: ReadGrant, size_bytes: int, start: int, stop: int) -> BlobReader:
+        """Open the bytes [start, stop) of a blob for sequential reading. The caller closes the reader.
+
+        A blob that is not local is fetched from another node, and the reader is returned as soon as the first bytes are
+        available. Its `read` then waits for more data, and raises TransferError if the fetch or the verification fails.
+
+        Raises:
+            BlobNotOnNode: the blob is not local and this node is standalone.
+            TransferError: the blob could not be fetched.
+            StoreError: the store failed, and no other node can deliver the blob.
+        """
+        digest = grant.digest
+        open_stored = partial(self._open_stored, digest, size_bytes)
+        if self._remote is None:
+            with suppress(BlobNotFound):
+                return await open_stored()
+            raise BlobNotOnNode(digest)
+
+        pass_through = partial(self._pass_through, self._remote, digest, size_bytes)
+        with suppress(BlobNotFound):
+            reader = await self._store.run(open_stored, partial(pass_through, start, stop), _close)
+            return FailoverReader(reader, self._store, pass_through, stop)
+
+        request = self._request(digest, size_bytes)
+        replicator = LocalSource(self._remote.is_replicator_unresponsive, partial(self._until_stuck, self._remote))
+        try:
+            download = partial(self._remote.open, request, start, stop)
+            reader = await replicator.run(download, partial(pass_through, start, stop), _close)
+        except SourcesUnreachable as error:
+            names = {record.member for record in self._views.read(member_stores) if record.store in request.sources}
+            if not names:
+                raise
+            raise HoldersUnreachable(
+                f"blob {digest} is stored on {', '.join(sorted(names))} and could not be fetched from there. "
+                "If that node is down, retry when it is back. If it is gone, push the image again.",
+                digest,
+            ) from error
+        return FailoverReader(reader, replicator, pass_through, stop)
+
+    async def open_for_member(self, digest: Digest) -> BlobReader:
+        """Open a blob in this node's store for another member.
+
+        A failing store refuses at once if another one has the blob, so that the member uses that source.
+
+        Raises:
+            BlobNotFound: the blob is not in the store.
+            Overloaded, StoreFailed: the store does not work.
+        """
+
+        async def refuse_if_stored_elsewhere() -> BlobReader:
+            if await self._is_stored_elsewhere(digest, probe=False):
+                raise Overloaded(f"the blob store of member {self._node.name} is failing. Use another source.")
+            raise SourcesUnreachable("no other store is known to have the blob", digest)
+
+        return await self._store.run(partial(self._blobs.open, digest), refuse_if_stored_elsewhere, _close)
+
+    async def redirect_url(self, digest: Digest, presign: Callable[[Digest], Awaitable[str]]) -> str:
+        """Return the blob's URL in the bucket, or "" if the gateway must send the blob itself.
+
+        Raises:
+            StoreFailed: the bucket of a standalone node failed.
+        """
+        if self._remote is None:
+            with suppress(BlobNotFound):
+                return await presign(digest)
+        elif not self._store.has_failed():
+            with suppress(BlobNotFound, StoreFailed, TimeoutError):
+                async with asyncio.timeout(failover.HEDGE_SECONDS):
+                    return await presign(digest)
+        return ""
+
+    async def is_missing(self, digest: Digest) -> bool:
+        """Return whether the store promptly reports that it lacks the blob."""
+        if self._store.has_failed():
+            return False
+        try:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                await self._blobs.stat(digest)
+        except BlobNotFound:
+            return True
+        except (StoreFailed, TimeoutError):
+            pass
+        return False
+
+    async def is_available(self, digest: Digest, size_bytes: int) -> bool:
+        """Return whether the blob is stored locally or on another node that is reachable.
+
+        A partitioned node cannot accept a push that would repair the blob, so there any known copy counts.
+
+        Raises:
+            StoreUnavailable: this node's store is unavailable, and no other one can deliver the blob.
+        """
+        is_stored = partial(self._is_stored, digest, size_bytes)
+        if self._remote is None:
+            return await is_stored() or await self._is_stored_elsewhere(digest, probe=False)
+
+        async def is_reachable() -> bool:
+            options = read_options.get()
+            traces = options.traces if options else ()
+            is_partitioned = any(trace.mode in (ReadMode.STALE, ReadMode.REFUSED) for trace in traces)
+            return await self._is_stored_elsewhere(digest, probe=not is_partitioned)
+
+        async def require_reachable() -> bool:
+            if not await is_reachable():
+                raise SourcesUnreachable("no other store that has the blob is reachable", digest)
+            return True
+
+        return await self._store.run(is_stored, require_reachable) or await is_reachable()
+
+    def require_writable(self) -> None:
+        """Raise Overloaded if this node is a member whose store has failed its check, so that a push goes elsewhere."""
+        if self._remote and self._has_store_fault():
+            raise Overloaded(
+                f"the blob store of member {self._node.name} in region {self._node.region} is failing, so it accepts "
+                "no uploads. Push to another region, or retry later."
+            )
+
+    def _has_store_fault(self) -> bool:
+        record = self._health.record(Check.STORE)
+        return record is not None and record.outcome.is_fault
+
+    async def _until_stuck(self, remote: RemoteBlobSource) -> None:
+        """Return once a download cannot be expected to continue, because of the replicator or of the store."""
+
+        async def until_store_fault() -> None:
+            while True:
+                await asyncio.sleep(POLL_SECONDS)
+                if self._has_store_fault():
+                    return
+
+        await first_result(remote.until_replicator_unresponsive(), until_store_fault())
+
+    async def _open_stored(self, digest: Digest, size_bytes: int) -> BlobReader:
+        reader = await self._blobs.open(digest)
+        if reader.size_bytes == size_bytes:
+            return reader
+        reader.close()
+        log.error(
+            "blob_size_mismatch", extra={"digest": str(digest), "bytes": reader.size_bytes, "expected": size_bytes}
+        )
+        raise BlobNotFound(str(digest))
+
+    async def _pass_through(
+        self, remote: RemoteBlobSource, digest: Digest, size_bytes: int, start: int, stop: int
+    ) -> BlobReader:
+        if self._views.read(lambda txn: is_denied(txn, self._node.region, digest)):
+            raise BlobDenied(f"a residency rule does not allow {digest} in region {self._node.region}")
+
+        request = self._request(digest, size_bytes)
+        try:
+            return await remote.pass_through(request, start, stop)
+        except (SourcesUnreachable, BlobLost):
+            # This node learns of cached copies through its replicator, and only after a delay.
+            stores = {StoreId(record.store) for record in self._views.read(member_stores)}
+            untried = stores - {self._blobs.store_id, *request.sources}
+            if not untried:
+                raise
+        return await remote.pass_through(replace(request, sources=tuple(sorted(untried))), start, stop)
+
+    def _request(self, digest: Digest, size_bytes: int) -> BlobRequest:
+        return self._views.read(lambda txn: build_blob_request(txn, digest, size_bytes, self._blobs.store_id))
+
+    async def _is_stored(self, digest: Digest, size_bytes: int) -> bool:
+        try:
+            return await self._blobs.stat(digest) == size_bytes
+        except StoreUnavailable:
+            raise
+        except (BlobNotFound, StoreFailed):  # A file that cannot be examined counts as missing.
+            return False
+
+    async def _is_stored_elsewhere(self, digest: Digest, *, probe: bool) -> bool:
+        recorded = self._views.read(lambda txn: txn.blob_locations(digest))
+        if self._remote is None:
+            return any(store != self._blobs.store_id for store in recorded)
+        return await self._remote.can_fetch(digest, recorded, probe=probe)
+
+
+async def _hedge_delay() -> None:
+    await asyncio.sleep(failover.HEDGE_SECONDS)
+
+
+def _close(reader: BlobReader) -> None:
+    reader.close()

@@ -1,0 +1,168 @@
+"""Failover of a pull to a pass-through, when this node's store or replicator fails or stalls.
+
+A slow attempt is hedged and not abandoned, because this node may have the only copy of the blob. Both sources deliver
+verified bytes, so a response can continue from another node at any offset.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+from node.storage.reader import FileReader
+from replication.fetch.passthrough import Passthrough
+from replication.fetch.sources import ReplicatorUnavailable, TransferAborted, TransferError
+from replication.stores import BlobReader, StoreFailed, StoreFull, StoreUnavailable
+
+HEDGE_SECONDS = 3.0  # How long a pull waits for this node's store before it also asks another node.
+LAST_RESORT_SECONDS = 5.0  # How long it waits for a store that has failed its check, if no other node can help.
+
+# The errors of this node that do not affect other nodes. A residency rule's BlobDenied must never be among them.
+LOCAL_FAILURES = (StoreFailed, StoreFull, ReplicatorUnavailable, TransferAborted)
+_PEER_FAILURES = (TransferError, StoreFull, StoreUnavailable)
+
+T = TypeVar("T")
+Attempt = Callable[[], Coroutine[Any, Any, T]]
+
+
+@dataclass(frozen=True, slots=True)
+class LocalSource:
+    """The state of this node's store or replicator, as the source of a pull.
+
+    Attributes:
+        has_failed: Returns whether the source is known not to work.
+        until_stalled: Returns once an operation that has just started on the source should be hedged.
+    """
+
+    has_failed: Callable[[], bool]
+    until_stalled: Callable[[], Coroutine[Any, Any, None]]
+
+    async def run(self, local: Attempt[T], remote: Attempt[T], discard: Callable[[T], None] = lambda _: None) -> T:
+        """Return the result of `local`, or that of `remote` if `local` fails or stalls.
+
+        If the source is known to have failed, `remote` goes first. If both attempts succeed, `discard` gets the unused
+        result. If both fail, the error of `local` is raised.
+        """
+        tasks: list[asyncio.Task[T]] = []
+        winner = None
+        try:
+            winner = await self._race(local, remote, tasks)
+            return winner.result()
+        finally:
+            for task in tasks:
+                if task is not winner:
+                    task.cancel()
+                    task.add_done_callback(partial(_discard_result, discard))
+
+    async def _race(self, local: Attempt[T], remote: Attempt[T], tasks: list[asyncio.Task[T]]) -> asyncio.Task[T]:
+        """Return the finished attempt that decides the outcome. Every attempt that is started is added to `tasks`."""
+
+        def start(attempt: Attempt[T]) -> asyncio.Task[T]:
+            tasks.append(asyncio.create_task(attempt()))
+            return tasks[-1]
+
+        local_task = None
+        if not self.has_failed():
+            local_task = start(local)
+            await self._until_done_or_stalled(local_task)
+            if _is_decisive(local_task, LOCAL_FAILURES):
+                return local_task
+
+        remote_task = start(remote)
+        while not remote_task.done():
+            await asyncio.wait([task for task in tasks if not task.done()], return_when=asyncio.FIRST_COMPLETED)
+            if local_task and _is_decisive(local_task, LOCAL_FAILURES):
+                return local_task
+        if _is_decisive(remote_task, _PEER_FAILURES):
+            return remote_task
+
+        local_task = local_task or start(local)
+        while not local_task.done():
+            await asyncio.wait([local_task], timeout=LAST_RESORT_SECONDS)
+            if not local_task.done() and self.has_failed():
+                raise StoreUnavailable(f"this node does not deliver the blob: {remote_task.exception()}")
+        return local_task
+
+    async def _until_done_or_stalled(self, task: asyncio.Task[T]) -> None:
+        await asyncio.sleep(0)  # A result that comes from a cache needs no timer.
+        if task.done():
+            return
+        stalled = asyncio.create_task(self.until_stalled())
+        try:
+            await asyncio.wait([task, stalled], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stalled.cancel()
+
+
+def _is_decisive(task: asyncio.Task[Any], failures: tuple[type[Exception], ...]) -> bool:
+    """Return whether an attempt has ended with a result, or with an error that another attempt must not override."""
+    return task.done() and not isinstance(task.exception(), failures)
+
+
+def _discard_result(discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
+    if not task.cancelled() and task.exception() is None:
+        discard(task.result())
+
+
+class FailoverReader:
+    """A BlobReader that continues with a pass-through if `current`, which reads from `source`, fails or stalls.
+
+    `pass_through` opens a range `[start, stop)` on another node. Reads must be sequential once `current` is remote.
+    """
+
+    def __init__(
+        self,
+        current: BlobReader,
+        source: LocalSource,
+        pass_through: Callable[[int, int], Awaitable[BlobReader]],
+        stop: int,
+    ) -> None:
+        self.current = current
+        self.stop = stop  # The end of the range that is being read. The caller may move it while `current` is local.
+        self._source = source
+        self._pass_through = pass_through
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the whole blob."""
+        return self.current.size_bytes
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read up to `length` bytes at `offset`.
+
+        Raises:
+            TransferError, StoreError: neither this node nor another one can deliver the bytes.
+        """
+        if isinstance(self.current, FileReader):
+            with suppress(StoreFailed):
+                cached = self.current.read_cached(offset, length)
+                if len(cached) == length:
+                    return cached
+
+        if not isinstance(self.current, Passthrough):
+            read_locally = partial(self._read_locally, offset, length)
+            result = await self._source.run(read_locally, partial(self._reopen, offset), _close)
+            if isinstance(result, bytes):
+                return result
+            self.current.close()
+            self.current = result
+        return await self.current.read(offset, length)
+
+    def close(self) -> None:
+        """Close the reader. Idempotent."""
+        self.current.close()
+
+    async def _read_locally(self, offset: int, length: int) -> bytes | BlobReader:
+        return await self.current.read(offset, length)
+
+    async def _reopen(self, offset: int) -> bytes | BlobReader:
+        return await self._pass_through(offset, self.stop)
+
+
+def _close(result: bytes | BlobReader) -> None:
+    if not isinstance(result, bytes):
+        result.close()

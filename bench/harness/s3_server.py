@@ -32,10 +32,16 @@ class SeaweedServer:
 
 @contextmanager
 def seaweed_server(directory: Path, *, port: int = 0) -> Iterator[SeaweedServer]:
-    """Run a SeaweedFS server that stores its data in `directory` until the context exits."""
+    """Run a SeaweedFS server that stores its data in `directory` until the context exits.
+
+    A server that is started again in the same directory has the same objects and credentials.
+    """
     directory.mkdir(parents=True, exist_ok=True)
     access_key = "meridian"
-    secret_key = entropy.token_bytes(16).hex()
+    secret_file = directory / "secret-key"
+    if not secret_file.exists():
+        secret_file.write_text(entropy.token_bytes(16).hex())
+    secret_key = secret_file.read_text()
     actions = ["Admin", "Read", "Write", "List", "Tagging"]
     identity = {
         "name": "tests",

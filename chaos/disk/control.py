@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from ctypes.util import find_library
 from pathlib import Path
 from types import TracebackType
@@ -58,6 +60,16 @@ class LossyMount:
             self._process.wait()
         finally:
             self._process.stdout.close()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """Stop the file system for the duration of the block, so that every operation on it hangs."""
+        assert self._process is not None
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
 
     def crash(self, *, survival_probability: float = 0.0, seed: int = 0) -> None:
         """Simulate a power failure and restore power, discarding unsynced data.

@@ -131,6 +131,20 @@ async def test_unreadable_blob_is_quarantined_but_not_a_whole_failing_disk(tmp_p
         assert len(await stored_digests(store)) == len(digests) - 1 - scrub.MAX_CONSECUTIVE_FAILURES
 
 
+@pytest.mark.e2e
+async def test_outage_of_the_disk_quarantines_nothing(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    if missing := fuse_unavailable_reason():
+        pytest.skip(f"no lossy file system: {missing}")
+    with LossyMount(tmp_path / "disk") as mount, FileStores(mount.directory) as files:
+        digest = await push(files.stores(), b"content")
+        store = files.store()
+        mount.set_faults([Fault("read", "EIO")])
+        with scrubbing(store, tmp_path / "scrub"):
+            await asyncio.to_thread(eventually, lambda: {"scrub_failed", "blob_corrupt"} & {*caplog.messages})
+        mount.set_faults([])
+        assert await stored_digests(store) == {digest}
+
+
 async def test_unlistable_directory_does_not_stop_the_pass(files: FileStores, tmp_path: Path) -> None:
     digests, store = await push_blobs(files), files.store()
     flip_bit(store.path(digests[-1]), 0)

@@ -24,7 +24,7 @@ class FaultyS3Proxy:
 
     The next `busy_requests` requests get a 503 response. While `is_down` is set, all connections are dropped. PUT
     requests whose path contains `drop_path` are dropped too. While `denies_deletes` is set, batch deletes fail.
-    Response dates are `ahead_seconds` in the future.
+    Each request waits for `delay_seconds`. Response dates are `ahead_seconds` in the future.
 
     `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
     the Range header of each request that has one.
@@ -35,6 +35,7 @@ class FaultyS3Proxy:
         self.is_down = False
         self.denies_deletes = False
         self.ahead_seconds = 0
+        self.delay_seconds = 0.0
         self.endpoint = ""
         self.drop_path = ""
         self.sent_bytes = 0
@@ -49,6 +50,7 @@ class FaultyS3Proxy:
             request.transport.abort()
             return web.Response()
         content = await request.read()
+        await asyncio.sleep(self.delay_seconds)
         self.sent_bytes += len(content)
         self.ranges += request.headers.getall("Range", ())
         if self.busy_requests:

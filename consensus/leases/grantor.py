@@ -100,6 +100,7 @@ class _MemberState:
     incarnation: int
     nonce: int = 0
     wants_lease: bool = False
+    is_overloaded: bool = False
     applied: int = 0
     requested_at: float = 0.0
     round_trip: float = 0.0
@@ -315,6 +316,10 @@ class Grantor:
         member.round_trip = request.round_trip
         member.wants_lease = request.wants_lease
         member.applied = max(member.applied, request.applied)
+        member.is_overloaded = request.is_overloaded
+        local_member = self._members.get(self._local_name, member)  # An overloaded grantor makes others look slow.
+        self._penalty(request.node).on_load(now, is_overloaded=member.is_overloaded or local_member.is_overloaded)
+
         if member.lease_until > now:
             releases_late = request.releases_lease and self._is_blocking(now, member)
             if was_stalled or self._is_slow(now, request) or releases_late:

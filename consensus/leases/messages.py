@@ -32,6 +32,7 @@ class LeaseRequest:
         wants_lease: Whether the node requests a lease.
         releases_lease: The node holds no lease at all, and will not accept a grant for an earlier request.
         round_trip: The seconds that the last reply took to arrive.
+        is_overloaded: Whether the node has recently lacked CPU time. Release 0.10 does not send this.
     """
 
     node: _Text
@@ -42,6 +43,7 @@ class LeaseRequest:
     wants_lease: bool
     releases_lease: bool
     round_trip: _Seconds = 0.0
+    is_overloaded: bool = False
 
 
 @dataclass(frozen=True, slots=True)

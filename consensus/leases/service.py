@@ -29,6 +29,7 @@ from consensus.proposer import Proposer
 from consensus.replica import Replica
 from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
+from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
 from consensus.transport.faults import CUT
 from consensus.transport.inbound import PeerAuthenticator
@@ -266,6 +267,7 @@ class LeaseService:
             transfer_leadership=self._start_transfer,
             on_lease_change=self._log_lease_change,
             on_expired=self._record_expiry,
+            is_overloaded=OverloadDetector(clock.boottime()).is_overloaded,
         )
 
     def _set_leader(self, leader: str | None) -> None:

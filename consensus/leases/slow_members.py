@@ -62,16 +62,30 @@ class Penalty:
     The first suspension lasts 10 s, and each further one doubles, up to 10 min. A suspension is extended if needed, so
     that the node cannot delay the others more than four times in ten minutes. The length returns to 10 s after an hour
     without a penalty, counted from the end of the last suspension.
+
+    When an overload in which the node was suspended ends, its suspension is shortened to 10 s, and the doubling starts
+    again.
     """
 
     def __init__(self) -> None:
         self.suspended_until = 0.0
         self._suspensions = Backoff(MIN_SUSPENSION_SECONDS, _MAX_SUSPENSION_SECONDS)
         self._penalty_times: deque[float] = deque(maxlen=_BUDGET)
+        self._was_suspended_in_overload = False
 
     def is_suspended(self, now: float) -> bool:
         """Return whether the node is suspended and must not get a lease."""
         return now < self.suspended_until
+
+    def on_load(self, now: float, *, is_overloaded: bool) -> None:
+        """Record whether the node or the grantor currently lacks CPU time."""
+        if is_overloaded:
+            self._was_suspended_in_overload = self._was_suspended_in_overload or self.is_suspended(now)
+        elif self._was_suspended_in_overload:
+            self._was_suspended_in_overload = False
+            self.suspended_until = min(self.suspended_until, self._penalty_times[-1] + MIN_SUSPENSION_SECONDS)
+            self._suspensions.reset()
+            self._penalty_times.clear()
 
     def penalize(self, now: float) -> None:
         """Suspend the node for having delayed the others. This has no effect while it is already suspended."""

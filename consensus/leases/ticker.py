@@ -11,7 +11,7 @@ confirmed again, or a timer expires. Each tick handles all pending events, in an
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from consensus.leases import LEASE_SECONDS, NEVER, read_rules
@@ -73,6 +73,7 @@ class TickerIo:
     transfer_leadership: Callable[[str], None]
     on_lease_change: Callable[[bool], None]  # Called with whether this node has a lease now.
     on_expired: Callable[[str], None]  # See `Grantor.on_expired`.
+    is_overloaded: Callable[[float], bool] = lambda _: False  # See `OverloadDetector.is_overloaded`.
 
 
 class LeaseTicker:
@@ -188,7 +189,8 @@ class LeaseTicker:
             return None
         self._last_request = (now, state.applied)
         self._next_request_at = now + REQUEST_INTERVAL_SECONDS
-        return self.holder.next_request(now, state.applied, term)
+        request = self.holder.next_request(now, state.applied, term)
+        return replace(request, is_overloaded=True) if self._io.is_overloaded(now) else request
 
     def _run_grantor(self, now: float, state: AppliedState, own_request: LeaseRequest | None) -> None:
         """Do the grantor's work for this tick, if this node's leadership is confirmed."""

@@ -334,6 +334,27 @@ def test_releasing_node_is_penalized_only_if_it_was_lagging(grantor: Grantor, se
     assert ("slow" in grantor.on_request(1001.5, started).reason) == is_slow
 
 
+@pytest.mark.parametrize(("overloaded", "is_forgiven"), [("us", True), ("eu", True), ("ap", False)])
+def test_suspension_ends_with_an_overload_of_the_node_or_the_grantor(
+    grantor: Grantor, overloaded: str, is_forgiven: bool
+) -> None:
+    def tick(second: int, *, lag: int = 0, is_loaded: bool) -> float | None:
+        """Commit one entry, and return the lease of `us`."""
+        now = 1001.0 + second
+        commit = 101 + second
+        grantor.on_leader_proof(now, Proof(confirmed_at=now, commit=commit))
+        grantor.on_applied(now, commit, Roster(NAMES, 50, 10.0))
+        for name, applied in (("eu", commit), ("ap", commit), ("us", commit - lag)):
+            request = _request(name, second + 1, applied, is_overloaded=is_loaded and name == overloaded)
+            grant = grantor.on_request(now + 0.9, request)
+        return grant.lease_seconds
+
+    for second in range(100):  # The node stalls whenever it has had a lease for a few seconds.
+        tick(second, lag=int(second % 5 == 4), is_loaded=True)
+    assert tick(100, is_loaded=True) is None
+    assert (tick(101, is_loaded=False) is not None) == is_forgiven
+
+
 def test_node_that_blocked_writes_until_expiry_is_suspended(grantor: Grantor) -> None:
     _grant_all(grantor)
     grantor.on_leader_proof(1000.5, Proof(commit=120))

@@ -40,3 +40,19 @@ def test_member_is_penalized_at_most_four_times_in_ten_minutes() -> None:
         now += 1
     assert all(sum(start <= each < start + 600 for each in penalized_at) <= 4 for start in penalized_at)
     assert penalty.suspended_until - penalized_at[-1] == 600
+
+
+def test_suspension_ends_with_an_overload_but_lasts_ten_seconds() -> None:
+    penalty = Penalty()
+    for now in (0, 10, 30, 70):
+        penalty.penalize(now)
+    penalty.on_load(71, is_overloaded=False)
+    penalty.on_load(72, is_overloaded=True)
+    assert penalty.suspended_until == 600
+
+    penalty.on_load(73, is_overloaded=False)
+    assert penalty.suspended_until == 80
+    penalty.penalize(100)
+    penalty.on_load(101, is_overloaded=False)
+    penalty.penalize(110)
+    assert penalty.suspended_until == 130

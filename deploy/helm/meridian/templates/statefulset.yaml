@@ -83,9 +83,10 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 150
-          livenessProbe:
+          livenessProbe:  # It is patient, because an overloaded node responds slowly, and a restart does not help it.
             httpGet: {port: admin, path: /livez}
-            timeoutSeconds: 5
+            periodSeconds: 20
+            timeoutSeconds: 20
             failureThreshold: 6
           readinessProbe:  # It passes without a quorum, so that a partitioned region keeps serving pulls.
             httpGet: {port: registry, path: "/healthz?scope=local", scheme: {{ ternary "HTTP" "HTTPS" .Values.tls.allowPlaintext }}}

@@ -18,6 +18,7 @@ from typing import Any
 
 import httpx
 
+from chaos.harness import procfs
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
@@ -195,3 +196,14 @@ class Killer:
             with contextlib.suppress(ProcessLookupError, IndexError):
                 os.kill(node.child_pid(name), signal.SIGKILL)
                 self.kills.append(f"{node.directory.name} {name}")
+
+
+@contextmanager
+def frozen_child(pid: int) -> Iterator[None]:
+    """Stop a child of a node during the block. Its supervisor is stopped too, so that it does not replace the child."""
+    supervisor = int(procfs.stat(pid)[1])
+    with contextlib.ExitStack() as stack:
+        for process in (supervisor, pid):
+            os.kill(process, signal.SIGSTOP)
+            stack.callback(os.kill, process, signal.SIGCONT)
+        yield

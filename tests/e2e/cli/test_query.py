@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +17,7 @@ from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.local.cluster import LocalCluster, LocalRegion, stop
 from tests.support.cli import meridian, succeeds
+from tests.support.nodes import frozen_child
 from tests.support.oci_client import push_manifest
 from tests.support.waiting import eventually
 
@@ -145,8 +144,7 @@ def test_status_reports_a_ready_node(region: LocalRegion) -> None:
 
 def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None:
     metadata = json.loads(run_command(region, "node", "status", "--json"))["metadata_pid"]
-    os.kill(metadata, signal.SIGSTOP)
-    try:
+    with frozen_child(metadata):
         config = str(region.directory.config_file)
         eventually(
             lambda: meridian("node", "status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3
@@ -156,5 +154,3 @@ def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None
             assert result.returncode == 3, result
             status = json.loads(result.stdout)
             assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")
-    finally:
-        os.kill(metadata, signal.SIGCONT)

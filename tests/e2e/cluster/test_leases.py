@@ -23,6 +23,7 @@ from node.config.schema import RegistryConfig
 from node.metadata.lease_reads import READ_TIMEOUT_SECONDS
 from node.metadata.service import CAUGHT_UP_TTL_SECONDS
 from tests.support.cli import meridian
+from tests.support.nodes import frozen_child
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
 
@@ -198,7 +199,7 @@ def test_gateway_rejects_reads_after_its_lease_expires(regions: IsolatedRegions)
     remote = regions.leader()
     regions.push(remote, b"old")
     eventually(lambda: serves_under_lease(regions, local, b"old"))
-    with frozen(*regions.nodes[local].pids_of("metadata")):
+    with frozen_child(regions.nodes[local].child_pid("metadata")):
         with frozen(*regions.nodes[local].pids_of("gateway")):
             regions.push(remote, b"new")
         for headers in (STRICT, EXPLAIN):

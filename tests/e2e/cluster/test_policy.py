@@ -23,6 +23,7 @@ from tests.support.nodes import (
     apply_command,
     blobs_at,
     fetched_bytes,
+    frozen_child,
     policy_command,
     replication_status,
     running_cluster,
@@ -105,16 +106,12 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
         locations = [upload_path(upload) for upload in uploads]
         for location in locations:
             assert at_ap.patch(location, content=b"before").status_code == 202
-        metadata = ap.child_pid("metadata")
-        os.kill(metadata, signal.SIGSTOP)
-        try:
+        with frozen_child(ap.child_pid("metadata")):
             set_policy(eu, residency=[RESIDENCY_RULE])
             assert at_ap.patch(locations[0], content=b"through ap").status_code in {403, 503}
             # An upload that began at ap may continue, but must not become a blob.
             commit_params = {"digest": digest_of(b"before")}
             assert at_ap.put(locations[1], params=commit_params).status_code in {403, 503}
-        finally:
-            os.kill(metadata, signal.SIGCONT)
         assert at_eu.get(locations[0]).headers["range"] == "0-5"
         for location in locations:
             eventually(lambda: at_ap.patch(location, content=b"through ap").status_code == 403)  # noqa: B023

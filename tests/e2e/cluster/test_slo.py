@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 from chaos.harness.cluster import ProcessCluster
 from tests.support.cli import meridian
 from tests.support.content import MIB
-from tests.support.nodes import blobs_at, replication_status, running_cluster, set_policy
+from tests.support.nodes import blobs_at, frozen_child, replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 
@@ -79,10 +78,9 @@ def test_image_delayed_by_a_frozen_region_counts_as_late(tmp_path: Path) -> None
 
         set_policy(eu, rules=[rule])
         eventually(lambda: replication_status(us)["backlog"]["slos"])
-        os.kill(us.child_pid("metadata"), signal.SIGSTOP)
-        set_policy(eu, rules=[rule], prefetch=["other/*"])  # This retries until there is a leader.
-        with eu.client() as client:
-            push_layers(client, "v1", os.urandom(1000))
-        time.sleep(6)  # Keeps the region frozen past the deadline.
-        os.kill(us.child_pid("metadata"), signal.SIGCONT)
+        with frozen_child(us.child_pid("metadata")):
+            set_policy(eu, rules=[rule], prefetch=["other/*"])  # This retries until there is a leader.
+            with eu.client() as client:
+                push_layers(client, "v1", os.urandom(1000))
+            time.sleep(6)  # Keeps the region frozen past the deadline.
         eventually(lambda: images() == (1, 1))

@@ -264,6 +264,7 @@ def test_old_build_that_missed_the_upgrade_stops_applying(tmp_path: Path, next_b
         outdated = push_image(at_ap, "v1")
         push_manifest(at_ap, "unchanged", outdated)
         # The gateway still reports that the member supports the next version, but the member receives no more entries.
+        ap.signal(signal.SIGSTOP)  # The supervisor would replace the metadata server.
         os.kill(ap.child_pid("metadata"), signal.SIGSTOP)
         set_hold(eu, hold=False)
         wait_for_version(NEXT_VERSION, eu, us)

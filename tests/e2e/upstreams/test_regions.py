@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -31,7 +29,7 @@ from tests.support.content import MIB
 from tests.support.distribution.origin import ALLOW_LOOPBACK, Origin, get_manifest, is_stored, new_image, pull
 from tests.support.distribution.proxy import faulty_proxy
 from tests.support.distribution.servers import PASSWORD, USERNAME, distribution_with_tokens, running_registry
-from tests.support.nodes import blobs_at, wait_until_ready
+from tests.support.nodes import blobs_at, frozen_child, wait_until_ready
 from tests.support.oci_client import read_at_least
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.security.remote import apply_resource
@@ -93,11 +91,8 @@ def test_response_survives_a_late_reply_of_the_fetching_member(regions: Isolated
     with regions.clients[EU].stream("GET", f"/v2/{origin.cached}/blobs/{digest_of(layer)}") as response:
         chunks = response.iter_raw()
         start = read_at_least(chunks, MIB)
-        os.kill(fetching_gateway, signal.SIGSTOP)
-        try:
+        with frozen_child(fetching_gateway):
             time.sleep(POLL_SECONDS + REQUEST_TIMEOUT_SECONDS + 1)  # The length of the fault: one call times out.
-        finally:
-            os.kill(fetching_gateway, signal.SIGCONT)
         origin.proxy.resume.set()
         assert digest_of(start + b"".join(chunks)) == digest_of(layer)
 

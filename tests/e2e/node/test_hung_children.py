@@ -22,7 +22,7 @@ from tests.support.waiting import until
 
 # The child runs the function that has its name. Only the first run of a child misbehaves.
 CHILD = """
-import asyncio, ctypes, io, os, resource, sys, threading, time
+import asyncio, ctypes, io, os, resource, subprocess, sys, threading, time
 from consensus.system import heartbeats
 from node.telemetry import heartbeat
 
@@ -82,6 +82,19 @@ async def long_jobs():
     with heartbeats.long_job("verification of the log"):
         time.sleep(4)
     await migration
+    os.write(2, b"finished\\n")
+    await healthy()
+
+async def starved():
+    os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
+    os.nice(19)
+    until = time.monotonic() + 5
+    rivals = [subprocess.Popen(["setpriv", "--pdeathsig=KILL", "sh", "-c", "while :; do :; done"]) for _ in range(8)]
+    while time.monotonic() < until:
+        pass
+    for rival in rivals:
+        rival.kill()
+        rival.wait()
     os.write(2, b"finished\\n")
     await healthy()
 
@@ -194,6 +207,14 @@ async def test_every_kind_of_hang_is_logged_with_its_stack_and_replaced_but_long
 
         await until(lambda: any(event["stderr"] == "finished" for event in node.events("process_output", "long_jobs")))
         assert len(node.pids("long_jobs")) == 1
+
+
+async def test_silent_child_that_waits_for_the_cpu_is_not_replaced(supervising: Any) -> None:
+    async with supervising as node:
+        node.start("starved")
+        await until(lambda: node.events("process_output") or node.events("process_hung"))
+        assert not node.events("process_hung")
+        assert node.events("process_output")[0]["stderr"] == "finished"
 
 
 async def test_abort_leaves_its_signal_stacks_and_native_output_in_the_log(supervising: Any) -> None:

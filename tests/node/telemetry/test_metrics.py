@@ -338,3 +338,43 @@ def test_supervisor_counts_restarts_on_a_full_disk(full_from_the_start: bool, tm
         tmp_path,
     )
     assert sample(out.encode(), 'meridian_process_restarts_total{process="metadata"}') == 1
+
+
+def test_gauges_of_a_silent_process_expire_and_its_counters_stay(tmp_path: Path) -> None:
+    script = """
+from consensus.system import clock
+metrics().is_leader.set(1)
+metrics().uploads.set(5)
+metrics().compactions.inc()
+renewed_at = clock.monotonic()
+clock.monotonic = lambda: renewed_at
+renew_gauges()
+for age in (GAUGE_SECONDS - 1, GAUGE_SECONDS + 1):
+    clock.monotonic = lambda: renewed_at + age
+    print(render_metrics()[0].decode(), "---")
+"""
+    current, expired, _ = run_script(script, tmp_path).split("---")
+    for line in ("\nmeridian_is_leader 1", "\nmeridian_uploads_open 5"):
+        assert (line in current, line in expired) == (True, False)
+    assert sample(expired.encode(), "meridian_log_compactions_total") == 1
+    assert "meridian_heartbeat" not in current
+
+
+HOLD_LOCK = "import fcntl\nfcntl.flock(os.open(os.environ['PROMETHEUS_MULTIPROC_DIR'], 0), fcntl.LOCK_EX)\n"
+FILL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))\n"
+
+
+@pytest.mark.parametrize("obstacle", [FILL_DISK, HOLD_LOCK], ids=["full disk", "stopped lock holder"])
+def test_gauges_of_a_dead_process_go_at_once_and_its_counters_are_merged_later(obstacle: str, tmp_path: Path) -> None:
+    work = "import os\nmetrics().is_leader.set(1)\nmetrics().compactions.inc()\nprint(os.getpid())"
+    pid = int(run_script(work, tmp_path))
+    end_child = f"child_ended({pid})\nprint(render_metrics()[0].decode())"
+
+    body = run_script(f"import os\nmetrics()\n{obstacle}{end_child}", tmp_path)
+    assert "\nmeridian_is_leader 1" not in body
+    assert sample(body.encode(), "meridian_log_compactions_total") == 1
+    assert (tmp_path / f"counter_{pid}.db").exists()
+
+    body = run_script("child_ended(1)\nprint(render_metrics()[0].decode())", tmp_path)
+    assert sample(body.encode(), "meridian_log_compactions_total") == 1
+    assert not list(tmp_path.glob(f"*_{pid}.db"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -14,13 +15,14 @@ import msgspec
 import pytest
 
 from bench.harness.s3_server import SeaweedServer, seaweed_server
+from bench.harness.servers import ServerFailed
 from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import OPERATIONS, Fault
-from chaos.harness.cluster import ProcessCluster
+from chaos.harness.node import NodeProcess
 from consensus.system import entropy
 from node.registry.remote.failover import HEDGE_SECONDS
 from tests.support.content import MIB
-from tests.support.nodes import blobs_at, replication_status
+from tests.support.nodes import blobs_at, replication_status, wait_until_ready
 from tests.support.partial_failures import Image, MonitoredCluster, RequestFailed, monitored_cluster
 from tests.support.storage.buckets import BUCKET, node_settings, settings, with_bucket
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
@@ -65,7 +67,7 @@ def check_outage(
             problem = regions.wait_for_finding("us", "eu", "store", causes[0])["problem"]
             assert all(cause in problem for cause in causes), problem
             regions.wait_for_alert("MeridianStoreFailing", "eu")
-            with pytest.raises(RequestFailed, match=r"503 .* the blob store of member eu in region eu is failing"):
+            with pytest.raises(RequestFailed, match=r"503 .*the blob store of member eu in region eu is failing"):
                 regions.push("eu", "team/refused")
 
             assert fastest_pull_seconds(regions, "eu", images[0]) < HEDGE_SECONDS
@@ -109,6 +111,16 @@ def stopped(pid: int) -> Iterator[None]:
         os.kill(pid, signal.SIGCONT)
 
 
+def move_store(node: NodeProcess, disk: Path) -> None:
+    """Move the empty store of a node, and the directories that must be on the same file system, to another disk."""
+    node.stop()
+    for name in ("blobs", "uploads", "downloads", "upload-mirrors"):
+        shutil.move(node.data_dir / name, disk / name, shutil.copyfile)
+        (node.data_dir / name).symlink_to(disk / name)
+    node.start()
+    wait_until_ready(node)
+
+
 def test_bucket_hangs_and_then_dies(tmp_path: Path) -> None:
     with ExitStack() as servers:
         server = servers.enter_context(with_bucket(tmp_path / "s3"))
@@ -117,7 +129,8 @@ def test_bucket_hangs_and_then_dies(tmp_path: Path) -> None:
         def killed() -> Iterator[None]:
             os.kill(server.pid, signal.SIGKILL)
             yield
-            servers.close()
+            with pytest.raises(ServerFailed):
+                servers.close()
             servers.enter_context(seaweed_server(tmp_path / "s3", port=httpx.URL(server.endpoint).port or 0))
 
         with monitored_cluster(tmp_path, settings={"eu": node_settings(settings(server))}) as regions:
@@ -169,20 +182,14 @@ def test_disk_hangs_and_then_fails(tmp_path: Path) -> None:
 
     with LossyMount(tmp_path / "disk") as disk:
 
-        def use_disk(cluster: ProcessCluster) -> None:
-            data = cluster["eu"].directory / "data"
-            data.mkdir(exist_ok=True)
-            for name in ("blobs", "uploads", "downloads", "upload-mirrors"):
-                (disk.directory / name).mkdir()
-                (data / name).symlink_to(disk.directory / name)
-
         @contextmanager
         def failing() -> Iterator[None]:
             disk.set_faults([Fault(operation, "EIO") for operation in OPERATIONS])
             yield
             disk.set_faults([])
 
-        with monitored_cluster(tmp_path, prepare=use_disk) as regions:
+        with monitored_cluster(tmp_path) as regions:
+            move_store(regions["eu"], disk.directory)
             images = push_images(regions)
             check_outage(regions, images, disk.frozen(), "eu/data/blobs", "no response within")
             check_outage(regions, images, failing(), "eu/data/blobs", "Input/output error")

@@ -19,6 +19,8 @@ from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
 from node.gateway.assembly import Gateway, only_hook
 from node.gateway.cluster_wiring import ClusterServices
+from node.health.checks import Check
+from node.health.table import HealthTable
 from node.http.request import Observer
 from node.http.server import HttpServer
 from node.management.services import Services
@@ -59,7 +61,7 @@ async def serve_peer_api(
     )
 
     app = with_salvage(peer_app, salvage_app or peer_app)
-    app = _with_store_check(app, services)
+    app = _with_store_check(app, services, gateway.inputs.health.table)
     for hook in gateway.hooks:
         if hook.peer_middleware:
             app = hook.peer_middleware(app)
@@ -76,12 +78,18 @@ async def serve_peer_api(
     return server
 
 
-def _with_store_check(app: ASGIApp, services: Services) -> ASGIApp:
-    """Refuse other members while the store may be foreign, so that they neither use it nor record it in the log."""
+def _with_store_check(app: ASGIApp, services: Services, health: HealthTable) -> ASGIApp:
+    """Refuse other members while the store may be foreign, so that they neither use it nor record it in the log.
+
+    A store that fails its check takes no copies, so that a durable push turns to another region at once.
+    """
+    copy_paths = {call.path for call in COPY_CALLS}
     exempt_paths = {call.path for call in PEER_CALLS if not call.needs_store}
 
     async def check(scope: Scope, receive: Receive, send: Send) -> None:
         refusal = services.store_refusal()
+        if not refusal and scope["path"] in copy_paths and health.has_reported_fault(Check.STORE):
+            refusal = "the blob store of this member is failing"
         if refusal and scope["path"] not in exempt_paths:
             await PlainTextResponse(refusal, 503)(scope, receive, send)
         else:

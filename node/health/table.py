@@ -92,6 +92,11 @@ class HealthTable:
         record = self.record(check)
         return record is not None and record.outcome.state == "failed"
 
+    def has_reported_fault(self, check: Check) -> bool:
+        """Return whether the latest report of a check is "degraded" or "failed"."""
+        record = self.record(check)
+        return record is not None and record.outcome.is_fault
+
 
 def _shorten(text: str) -> str:
     """Return the start of a text, without the unpaired surrogates that file names can contain."""

@@ -204,15 +204,11 @@ class BlobAccess:
 
     def require_writable(self) -> None:
         """Raise Overloaded if this node is a member whose store has failed its check, so that a push goes elsewhere."""
-        if self._remote and self._has_store_fault():
+        if self._remote and self._health.has_reported_fault(Check.STORE):
             raise Overloaded(
                 f"the blob store of member {self._node.name} in region {self._node.region} is failing, so it accepts "
                 "no uploads. Push to another region, or retry later."
             )
-
-    def _has_store_fault(self) -> bool:
-        record = self._health.record(Check.STORE)
-        return record is not None and record.outcome.is_fault
 
     async def _until_stuck(self, remote: RemoteBlobSource) -> None:
         """Return once a download cannot be expected to continue, because of the replicator or of the store."""
@@ -220,7 +216,7 @@ class BlobAccess:
         async def until_store_fault() -> None:
             while True:
                 await asyncio.sleep(POLL_SECONDS)
-                if self._has_store_fault():
+                if self._health.has_reported_fault(Check.STORE):
                     return
 
         await first_result(remote.until_replicator_unresponsive(), until_store_fault())

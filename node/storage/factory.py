@@ -113,14 +113,16 @@ def is_initialized(config: Config) -> bool:
 async def wait_until_initialized(config: Config, stopping: asyncio.Event) -> bool:
     """Wait until a gateway has created the store. Return False if `stopping` is set first.
 
-    The gateways create the store on their first start, unless they reject it.
+    The gateways create the store on their first start, unless they reject it. This also waits for a disk that is down.
     """
-    while not is_initialized(config):
+    while True:
+        with contextlib.suppress(OSError):
+            if await asyncio.to_thread(is_initialized, config):
+                return True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(POLL_SECONDS):
                 await stopping.wait()
                 return False
-    return True
 
 
 def apply_store_limits(config: Config) -> Config:

@@ -32,14 +32,7 @@ class UploadTailReader(FileReader):
         super().__init__(store, descriptor)
         self._path = path
         self._end_observed = False
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the upload's data file is gone.
-
-        The file was opened recently, so the kernel can answer without reading the disk.
-        """
-        return not self._path.exists()
+        self.has_ended = False  # Whether the upload's data file was gone after its size was last observed.
 
     async def wait_for_more(self, offset: int, wait_seconds: float) -> bool:
         """Wait until more than `offset` bytes are readable, and return whether they are.
@@ -50,13 +43,23 @@ class UploadTailReader(FileReader):
         deadline = clock.monotonic() + wait_seconds
         backoff = Backoff(POLL_SECONDS, MAX_POLL_SECONDS, factor=1.2)
         while not self._end_observed:
-            self._end_observed = self.has_ended
+            if self._store.has_file_server:
+                observed = await threads.run(self._store.readers, self._observe)
+            else:  # The file was opened recently, so the kernel can answer without reading the disk.
+                observed = self._observe()
+            self._end_observed, size_bytes, self.has_ended = observed
             is_last = self._end_observed or clock.monotonic() >= deadline
-            self._size_bytes = min(os.fstat(self.fileno()).st_size, offset + MAX_ADVANCE_BYTES)
+            self._size_bytes = min(size_bytes, offset + MAX_ADVANCE_BYTES)
             if is_last or self._size_bytes > offset:
                 return self._size_bytes > offset
             await asyncio.sleep(backoff.next_delay())
         return False
+
+    def _observe(self) -> tuple[bool, int, bool]:
+        """Return whether the upload has ended, then the size of its file, and then again whether it has ended."""
+        had_ended = not self._path.exists()
+        size_bytes = os.fstat(self.fileno()).st_size
+        return had_ended, size_bytes, not self._path.exists()
 
 
 class UploadTails:
@@ -79,8 +82,7 @@ class UploadTails:
         if not _UPLOAD_ID.fullmatch(upload_id):
             raise UploadNotFound(upload_id[:64])
         path = self._directory / upload_id / "data"
-        descriptor = await threads.acquire(self._store.readers, partial(_open, path), os.close)
-        reader = UploadTailReader(self._store, descriptor, path)
+        reader = await threads.acquire(self._store.readers, partial(_open, self._store, path), FileReader.close)
         try:
             has_more = await reader.wait_for_more(start, wait_seconds)
         except BaseException:
@@ -92,9 +94,9 @@ class UploadTails:
         return reader
 
 
-def _open(path: Path) -> int:
+def _open(store: NodeStore, path: Path) -> UploadTailReader:
     with disk_errors("opening an upload"):
         try:
-            return os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+            return UploadTailReader(store, os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW), path)
         except FileNotFoundError:
             raise UploadNotFound(path.parent.name) from None

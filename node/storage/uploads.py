@@ -55,6 +55,7 @@ class FilesystemUpload:
         self._buffered_bytes = 0
         self._last_job: Future[Any] | None = None
         self._failure_reported = False
+        self._contention_check: Future[bool] | None = None
 
     @property
     def upload_id(self) -> str:
@@ -87,8 +88,17 @@ class FilesystemUpload:
         return self._locked.committed
 
     def is_contended(self) -> bool:
-        """Return whether another request has just failed to lock the upload."""
-        return self._locked.is_contended()
+        """Return whether another request has just failed to lock the upload.
+
+        If the check could wait for a file server, it runs in a thread, and a later call returns its result.
+        """
+        if not self._uploads.store.has_file_server:
+            return self._locked.is_contended()
+        previous = self._contention_check
+        if previous and not previous.done():
+            return False
+        self._contention_check = self._uploads.store.readers.submit(self._locked.is_contended)
+        return previous is not None and previous.result()
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read `length` of the received bytes, or fewer at their end."""

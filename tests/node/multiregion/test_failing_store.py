@@ -25,8 +25,8 @@ from replication.stores import StoreFailed
 from tests.support.content import MIB, noise
 from tests.support.gateway.byte_ranges import check_parts, range_header
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions
-from tests.support.gateway.node import error_code
-from tests.support.gateway.replication import blob_url, set_policy
+from tests.support.gateway.node import error_code, image
+from tests.support.gateway.replication import EMPTY, blob_url, durable, push_manifest, set_policy, three_regions
 from tests.support.waiting import until
 
 FAILED = Outcome("failed", "the disk cannot be read")
@@ -200,6 +200,19 @@ async def test_pushes_are_refused_with_the_reason(cluster: InProcessCluster, out
 
         report(us, PASSED)
         assert (await us.client.patch(location, content=SMALL)).status_code == 202
+
+
+async def test_durable_push_uses_another_region(cluster: InProcessCluster) -> None:
+    async with three_regions(cluster, durable()) as (eu, us, ap):
+        report(us, FAILED)
+        digests = [await eu.push(content) for content in (EMPTY, SMALL)]
+        for content in (EMPTY, SMALL):
+            for node in (us, ap):
+                await node.record_blob(content, eu.store_id)
+
+        await push_manifest(eu, image(SMALL))
+        assert [await ap.has_blob(digest) for digest in digests] == [True, True]
+        assert [await us.has_blob(digest) for digest in digests] == [False, False]
 
 
 async def test_download_that_waits_for_a_hanging_disk_fails_over(

@@ -49,7 +49,7 @@ async def keep_probing(table: HealthTable, check: Check, probe: Probe) -> None:
         has_changed = observed.state != published.state
         is_confirming = has_changed and not is_confirming
         if has_changed and not is_confirming:
-            _log_change(check, observed)
+            log_change(check, observed)
 
         table.report(check, published if is_confirming else observed, valid_seconds=VALID_SECONDS)
         await asyncio.sleep(CONFIRM_SECONDS if is_confirming else INTERVAL_SECONDS)
@@ -63,6 +63,7 @@ async def _run(check: Check, probe: Probe) -> Outcome:
         return Outcome("failed", f"the {check} check raised {error!r}", "Read the log of the node.")
 
 
-def _log_change(check: Check, outcome: Outcome) -> None:
+def log_change(check: Check, outcome: Outcome) -> None:
+    """Log that the state of a check has changed."""
     level = logging.INFO if outcome.state == "ok" else logging.WARNING
     log.log(level, "health_changed", extra={"check": check.value, "state": outcome.state, "reason": outcome.cause})

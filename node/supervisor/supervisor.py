@@ -35,6 +35,7 @@ from node.config import loader
 from node.config.loader import ConfigError
 from node.config.schema import Config
 from node.health.checks import PASSED, Check
+from node.health.probing import log_change
 from node.health.table import HealthTable
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
@@ -205,6 +206,9 @@ class NodeSupervisor:
         }
         outcomes[Check.GATEWAYS] = combine_gateways([gateway.health.outcome(now) for gateway in self._gateways])
         for check, outcome in outcomes.items():
+            previous = self._health.record(check)
+            if previous and previous.outcome.state != outcome.state:
+                log_change(check, outcome)
             self._health.report(check, outcome, valid_seconds=CHILD_VALID_SECONDS)
 
         self._health.report(Check.SUPERVISOR, PASSED, valid_seconds=SUPERVISOR_VALID_SECONDS)

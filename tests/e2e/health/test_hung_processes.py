@@ -114,7 +114,9 @@ def test_hung_maintenance_process_of_the_leader_and_hung_supervisor(
             regions.wait_for_finding("us", "eu", "maintenance", "hung")
             regions.wait_for_finding("us", "ap", "supervisor", "has not reported")
             regions.wait_for_alert("MeridianProcessFailing", "eu", "ap")
-            assert (regions.healthz("eu"), regions.healthz("ap"), eu.admin("/livez").status_code) == (200, 200, 200)
+            regions.wait_for_healthz("ap", 503)  # The node is about to be restarted.
+            assert (regions.healthz("eu"), regions.healthz("ap", "local")) == (200, 200)
+            assert eu.admin("/livez").status_code == 200
             require_replacement(eu, "maintenance", hung_at, record_property)
 
             with pytest.raises(BlockingIOError):
@@ -128,6 +130,8 @@ def test_hung_maintenance_process_of_the_leader_and_hung_supervisor(
             regions.wait_for_recovery(member)
         assert ap.admin("/livez").status_code == 200
         assert not ap.events("process_died")
+        changes = [event["state"] for event in eu.events("health_changed") if event["check"] == "maintenance"]
+        assert changes == ["failed", "warning"]
         regions.wait_for_alert("MeridianProcessFailing", "eu")  # A replacement leaves a warning.
 
 

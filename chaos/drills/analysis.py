@@ -274,7 +274,10 @@ def _recovery_point(run: RunRecord) -> RecoveryPoint:
 
 
 def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) -> DrillReport:
-    """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable."""
+    """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable.
+
+    A run in which no fault was injected does not pass, and has no objectives to judge.
+    """
     ends = [*(fault.start for fault in run.faults[1:]), run.end]
     faults = [_fault_result(run, fault, until) for fault, until in zip(run.faults, ends, strict=False)]
     rpo = _recovery_point(run)
@@ -297,13 +300,14 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
 
     objectives = []
     for name, limit in limits.items():
-        if limit is not None:
-            value = measured[name] if faults else None
+        value = measured[name]
+        is_judged = bool(faults) or (name == "anomalies" and bool(value))
+        if limit is not None and is_judged:
             objectives.append(ObjectiveResult(name, limit, value, passed=value is not None and value <= limit))
 
     return DrillReport(
         drill=drill.name,
-        passed=not run.errors and all(objective.passed for objective in objectives),
+        passed=bool(faults) and not run.errors and all(objective.passed for objective in objectives),
         started=started,
         seconds=round(run.end - run.start, 2),
         target=target,

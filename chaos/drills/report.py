@@ -117,13 +117,16 @@ def write_reports(report: DrillReport, run: RunRecord, directory: Path) -> None:
 
 
 def earlier_runs(report: DrillReport, archive: Path) -> list[DrillReport]:
-    """Return the latest runs of the same drill on the same cluster, newest first. Unreadable files are skipped."""
+    """Return the latest runs of the same drill on the same cluster, newest first.
+
+    Unreadable files are skipped, and so are the runs that injected no fault.
+    """
     runs: list[DrillReport] = []
     for path in sorted(archive.glob(f"*Z-{report.drill}.json"), reverse=True):
         with contextlib.suppress(OSError, ValueError, msgspec.MsgspecError):
             earlier = msgspec.json.decode(path.read_bytes(), type=DrillReport)
             is_same_cluster = any(earlier.target.get(key) == report.target[key] for key in _IDS)
-            if is_same_cluster:
+            if is_same_cluster and earlier.faults:
                 runs.append(earlier)
         if len(runs) == MAX_EARLIER_RUNS:
             break

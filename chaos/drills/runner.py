@@ -188,9 +188,9 @@ class DrillRunner:
             target.avoid = () if is_restore else step.regions
             try:
                 await inject()
-            except FAILURES:
+            except FAILURES as error:
                 self._record.faults.remove(fault)  # There is nothing to measure.
-                raise
+                raise DrillAborted(f"the fault ({step.title}) was refused or did not take effect: {error}") from error
 
             await asyncio.sleep(step.fault.seconds)
             if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.

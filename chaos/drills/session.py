@@ -160,7 +160,19 @@ async def clean(target: Target, repository: str) -> int:
 
 
 def show_summary(report: DrillReport, directory: Path) -> None:
-    """Print the verdict on each objective, and the parts of each recovery time."""
+    """Print the verdict on each objective and the parts of each recovery time, or else why nothing was measured."""
+    if report.objectives:
+        _show_measurements(report)
+    for error in report.errors:
+        click.echo(f"error: {error}")
+
+    verdict = "passed" if report.passed else "FAILED"
+    if not report.objectives:
+        verdict = "measured nothing, because no fault was injected"
+    click.echo(f"Drill {report.drill} {verdict}. Report: {directory / 'report.html'}")
+
+
+def _show_measurements(report: DrillReport) -> None:
     rows = [
         {
             "objective": LABELS[objective.name],
@@ -181,9 +193,6 @@ def show_summary(report: DrillReport, directory: Path) -> None:
         f"acknowledged pushes: {rpo.acknowledged_pushes}, lost tags: {rpo.lost_tags}, unavailable blobs: "
         f"{rpo.unavailable_blobs} during a fault, {rpo.lost_blobs} at the end"
     )
-    for error in report.errors:
-        click.echo(f"error: {error}")
-    click.echo(f"Drill {report.drill} {'passed' if report.passed else 'FAILED'}. Report: {directory / 'report.html'}")
 
 
 def _describe_recovery(recovery: Recovery) -> str:

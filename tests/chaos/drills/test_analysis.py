@@ -16,7 +16,7 @@ from chaos.drills import session
 from chaos.drills.analysis import ClientOutage, DrillReport, FaultRecord, RunRecord, analyze, find_outages
 from chaos.drills.chart import MAX_POINTS, PANEL_WIDTH, timeline_svg
 from chaos.drills.probes import Attempt, CanaryImage, ProbeKind
-from chaos.drills.report import summarize, write_reports
+from chaos.drills.report import earlier_runs, summarize, write_reports
 from chaos.drills.routing import Move, Route
 from chaos.drills.spec import Drill, Fault, Objectives
 from chaos.drills.targets import Target
@@ -91,6 +91,29 @@ def test_missed_objective_anomaly_or_abort_fails_the_drill() -> None:
     inconsistent, aborted, unfinished = leader_loss(), leader_loss(), leader_loss()
     inconsistent.anomalies, aborted.errors, unfinished.faults = ["a stale read"], ["aborted"], []
     assert not any(judge(run).passed for run in (inconsistent, aborted, unfinished))
+
+
+def test_drill_whose_fault_was_refused_says_so_and_judges_no_objective(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    run = leader_loss()
+    run.faults = []
+    run.errors = ["the fault (kill eu) was refused or did not take effect: eu is unreachable"]
+    report = judge(run, pull_rto_seconds=10, push_rto_seconds=10)
+    assert (report.passed, report.objectives) == (False, [])
+
+    write_reports(report, run, tmp_path)
+    session.show_summary(report, tmp_path)
+    for text in (capsys.readouterr().out, (tmp_path / "report.html").read_text()):
+        assert run.errors[0] in text
+        assert "measured nothing, because no fault was injected" in text
+        assert "not measured" not in text
+    cases = ElementTree.parse(tmp_path / "junit.xml").findall(".//testcase")
+    assert [(case.get("name"), len(case)) for case in cases] == [("completed", 1)]
+    assert earlier_runs(report, tmp_path / "runs") == []
+
+    run.anomalies = ["a stale read"]
+    assert [objective.name for objective in judge(run).objectives] == ["anomalies"]
 
 
 def test_reports_escape_text_and_compare_with_earlier_runs(tmp_path: Path) -> None:

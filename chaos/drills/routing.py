@@ -22,7 +22,7 @@ from chaos.drills.spec import ClusterNotReady
 from chaos.lab.namespaces import in_namespace
 from consensus.system.clock import monotonic
 
-DNS_SECONDS = 0.2  # The interval between DNS queries. Like skopeo and crane, the probes leave caching to the resolver.
+DNS_SECONDS = 0.2  # The interval between DNS queries. See `DnsCache`.
 HEALTH_SECONDS = 0.5  # The interval between health checks where there is no DNS.
 TIMEOUT_SECONDS = 2.0
 
@@ -44,6 +44,33 @@ class Move(NamedTuple):
 class _Health(NamedTuple):
     passed: bool
     region: str
+
+
+class DnsAnswer(NamedTuple):
+    """The addresses of a name. `ttl_seconds` is 0 for the system's resolver, which has its own cache."""
+
+    addresses: Sequence[str]
+    ttl_seconds: float
+
+
+class DnsCache:
+    """The worst case of a cache that honours the TTL: one that was refreshed just before the answer changed.
+
+    A client keeps its address until the last answer that contained the address has expired. A measured time therefore
+    does not depend on the moment at which a cache happened to be filled, and holds for every such cache.
+    """
+
+    def __init__(self) -> None:
+        self._address = ""
+        self._expires_at = 0.0
+
+    def choose(self, answer: DnsAnswer, now: float) -> str:
+        """Return the address to use, given the answer that DNS has returned at the monotonic time `now`."""
+        if self._address not in answer.addresses and now >= self._expires_at:
+            self._address = answer.addresses[0]
+        if self._address in answer.addresses:
+            self._expires_at = now + answer.ttl_seconds
+        return self._address
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +104,7 @@ class RoutedClient:
         self.problem = ""  # The reason why the last lookup failed.
         self._is_pinned = False
         self._regions: dict[str, str] = {}
+        self._dns_cache = DnsCache()
         connector = aiohttp.TCPConnector(limit=0, ssl=tls, socket_factory=partial(_open_socket, site.namespace))
         cookies = aiohttp.DummyCookieJar()
         self.session = aiohttp.ClientSession(connector=connector, cookie_jar=cookies, middlewares=[_send_writes_once])
@@ -129,10 +157,10 @@ class RoutedClient:
     async def _resolve(self) -> Route:
         name = urlsplit(self.site.global_url)
         port = name.port or (443 if name.scheme == "https" else 80)
-        addresses = await asyncio.to_thread(_query, self.site, name.hostname or "")
-        hosts = [f"[{address}]" if ":" in address else address for address in addresses]
-        urls = [f"{name.scheme}://{host}:{port}" for host in hosts]
-        url = self.route.url if self.route.url in urls else urls[0]
+        answer = await asyncio.to_thread(_query, self.site, name.hostname or "")
+        address = self._dns_cache.choose(answer, monotonic())
+        host = f"[{address}]" if ":" in address else address
+        url = f"{name.scheme}://{host}:{port}"
 
         if not self._regions.get(url):
             self._regions[url] = ""  # This makes the health check name the global host.
@@ -183,11 +211,11 @@ def _open_socket(namespace: str, address: aiohttp.AddrInfoType) -> socket.socket
         return socket.socket(family, socket_type, protocol)
 
 
-def _query(site: ClientSite, host: str) -> list[str]:
+def _query(site: ClientSite, host: str) -> DnsAnswer:
     with in_namespace(site.namespace):
         if not (site.nameserver or site.subnet):
             results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            return [str(socket_address[0]) for *_, socket_address in results]
+            return DnsAnswer([str(socket_address[0]) for *_, socket_address in results], ttl_seconds=0)
 
         resolver = dns.resolver.Resolver(configure=not site.nameserver)
         if site.nameserver:
@@ -199,5 +227,6 @@ def _query(site: ClientSite, host: str) -> list[str]:
             resolver.use_edns(options=[dns.edns.ECSOption(str(network.network_address), network.prefixlen)])
 
         answer = resolver.resolve(host, "A", lifetime=TIMEOUT_SECONDS, raise_on_no_answer=False)
-        records = answer.rrset or resolver.resolve(host, "AAAA", lifetime=TIMEOUT_SECONDS)
-        return [str(record) for record in records]
+        if not answer.rrset:
+            answer = resolver.resolve(host, "AAAA", lifetime=TIMEOUT_SECONDS)
+        return DnsAnswer([str(record) for record in answer], answer.chaining_result.minimum_ttl)

@@ -1,6 +1,7 @@
 """The lab's DNS: a PowerDNS server in each region, with the configuration that `meridian region dns generate` writes.
 
-Each server listens on its region's address, so its health checks cross the WAN. It keeps running if the node stops.
+The TTL and the interval of the health checks are that command's defaults. Each server listens on its region's address,
+so its health checks cross the WAN. It keeps running if the node stops.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from chaos.lab.errors import LabStateError
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, Wan, WanKind
 from consensus.system.clock import monotonic
-from node.features.operations.dns.powerdns import Zone, generate
+from node.features.operations.dns.powerdns import DEFAULT_INTERVAL_SECONDS, DEFAULT_TTL_SECONDS, Zone, generate
 
 GLOBAL_NAME = "registry.meridian.test"
 PDNS_SERVER = shutil.which("pdns_server") or shutil.which("pdns_server", path="/usr/sbin")
@@ -60,11 +61,14 @@ class Nameservers:
             addresses={name: [ip_address(address)] for name, address in self.addresses.items()},
             subnets={ip_network(address): name for name, address in self.addresses.items()},
             round_trips={pair: topology.round_trip_ms(*pair) for pair in topology.links},
-            ttl_seconds=1,
+            ttl_seconds=DEFAULT_TTL_SECONDS,
         )
         for name, directory in self._directories.items():
             directory.mkdir(parents=True)
-            files = generate(zone, directory=PurePath(), listen=zone.addresses[name], port=53, interval_seconds=1)
+            listen = zone.addresses[name]
+            files = generate(
+                zone, directory=PurePath(), listen=listen, port=53, interval_seconds=DEFAULT_INTERVAL_SECONDS
+            )
             for file, text in {**files, "resolv.conf": f"nameserver {self.addresses[name]}\n"}.items():
                 (directory / file).write_text(text)
 

@@ -2,12 +2,12 @@ name: region-loss
 description: A region fails without warning. By default, it is not the leader's region.
 steady_state: {seconds: 8, error_rate: 0}
 faults:
-  - {action: kill, region: follower, seconds: 15}
+  - {action: kill, region: follower, seconds: 25}
 objectives:
-  pull_rto_seconds: 10
-  push_rto_seconds: 15
+  pull_rto_seconds: 20  # Both times include a DNS TTL of 10 s.
+  push_rto_seconds: 25
   rpo_seconds: 5
   lost_tags: 0
   error_rate: 0.15
   failback_seconds: 60
-abort: {pull_outage_seconds: 30, push_outage_seconds: 60}
+abort: {pull_outage_seconds: 40, push_outage_seconds: 60}

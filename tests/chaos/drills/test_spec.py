@@ -55,7 +55,7 @@ def test_unknown_name_lists_the_built_in_drills() -> None:
 def test_overrides_replace_only_what_they_name() -> None:
     drill = with_overrides(load_drill(find_drill("region-loss")), "us", {"rpo_seconds": "0.5", "lost_tags": "null"})
     assert (drill.faults[0].region, drill.objectives.rpo_seconds, drill.objectives.lost_tags) == ("us", 0.5, None)
-    assert drill.objectives.pull_rto_seconds == 10
+    assert drill.objectives.pull_rto_seconds == 20
     for objectives in ({"rto": "1"}, {"rpo_seconds": "-1"}, {"rpo_seconds": "soon"}):
         with pytest.raises(InvalidDrill, match="The objectives are pull_rto_seconds"):
             with_overrides(drill, None, objectives)

@@ -66,14 +66,14 @@ def dns() -> None:
 @click.option(
     "--ttl",
     type=Duration("1s", "1h", whole=True),
-    default="10s",
+    default=f"{powerdns.DEFAULT_TTL_SECONDS}s",
     show_default=True,
     help="How long an answer is valid.",
 )
 @click.option(
     "--interval",
     type=Duration("1s", "1m", whole=True),
-    default="2s",
+    default=f"{powerdns.DEFAULT_INTERVAL_SECONDS}s",
     show_default=True,
     help="The time between checks.",
 )

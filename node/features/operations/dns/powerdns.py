@@ -13,6 +13,9 @@ from pathlib import PurePath
 Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 
+DEFAULT_TTL_SECONDS = 10
+DEFAULT_INTERVAL_SECONDS = 2  # Between two health checks of an address.
+
 _LABEL = r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST_NAME = rf"(?=.{{1,200}}\Z){_LABEL}(?:\.{_LABEL})+"  # With the URL around it, a name must fit in 255 bytes.
 _MAX_SCRIPT_BYTES = 60_000  # A record holds at most 65,535 bytes.

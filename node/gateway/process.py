@@ -145,6 +145,9 @@ async def _start_servers(
     oci_app = create_oci_app(access_control=gateway.access_control)
     tracked = ClientActivity(oci_app, oci_app.fast_path, Path(launch.runtime, ACTIVITY_FILE))
     app = with_cors(tracked, config.http.cors_origins)
+    for hook in gateway.hooks:
+        if hook.client_middleware:
+            app = hook.client_middleware(app)
     app = with_management(app, ManagementApp(gateway.services, OPERATIONS, observer))
     app = CONSOLE.mount(app, config, observer)
     public_server = HttpServer(app, _limits(config), tls=tls, fast_path=tracked, proxies=TrustedProxies(config.http))

@@ -57,6 +57,8 @@ class GatewayHooks:
         on_pull: Is called after a client has pulled a manifest. It must return within microseconds.
         refusal: Returns the message with which a member refuses all clients, or "". It is called for each request.
         withdrawal: Returns the reason why DNS should send clients to another member, or "".
+        client_middleware: Wraps the application of /v2/, /token and /healthz. Pulls on the fast path bypass it, unless
+            there is a `refusal`.
         peer_middleware: Wraps the application of the peer API.
         serve_anonymous_peer: Serves the requests on the peer API's port that have no client certificate.
         admission: Decides whether an image may be served.
@@ -67,6 +69,7 @@ class GatewayHooks:
     on_pull: PullListener | None = None
     refusal: Callable[[], str] | None = None
     withdrawal: Callable[[], str] | None = None
+    client_middleware: Callable[[ASGIApp], ASGIApp] | None = None
     peer_middleware: Callable[[ASGIApp], ASGIApp] | None = None
     serve_anonymous_peer: Callable[[Services, Scope, Receive, Send], Awaitable[None]] | None = None
     admission: AdmissionCheck | None = None

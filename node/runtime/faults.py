@@ -23,11 +23,15 @@ FAULT_FILE = "fault"
 CACHE_SECONDS = 0.1  # Every process notices a change within this time.
 ISOLATED = "isolated by a drill"
 
-FaultType = Literal["isolate", "refuse-clients", "delay", "store-outage"]
+FaultType = Literal["isolate", "refuse-clients", "delay", "store-outage", "disk-full", "hang", "ignore-clients"]
+ProcessName = Literal["metadata", "replicator", "maintenance"]
 
 
 class Fault(msgspec.Struct, frozen=True, kw_only=True):
-    """A fault. The links between `members`, which form the region, are not affected. `deadline` is CLOCK_BOOTTIME."""
+    """A fault. The links between `members`, which form the region, are not affected.
+
+    `deadline` is CLOCK_BOOTTIME. `process` is the one that the fault "hang" stops.
+    """
 
     faults: tuple[FaultType, ...]
     seconds: float
@@ -35,6 +39,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
     actor: str
     members: tuple[str, ...]
     deadline: float = 0.0
+    process: ProcessName | None = None
 
 
 class FaultFile:
@@ -60,19 +65,21 @@ class FaultFile:
             return 0.0
         return CUT if "isolate" in fault.faults else fault.delay_ms / 1000
 
+    def has(self, fault_type: FaultType) -> bool:
+        """Return whether a fault of this type is in effect."""
+        fault = self.active()
+        return fault is not None and fault_type in fault.faults
+
     def refusal(self) -> str:
         """Return the message with which clients are refused, or "" if they are served."""
         fault = self.active()
-        if fault is None or "refuse-clients" not in fault.faults:
+        if fault is None or {"refuse-clients", "ignore-clients"}.isdisjoint(fault.faults):
             return ""
         return "this region refuses clients during a failover drill. Use another region, or retry later."
 
     def store_outage(self) -> str:
         """Return the error with which the operations of the blob store fail, or "" if they work."""
-        fault = self.active()
-        if fault is None or "store-outage" not in fault.faults:
-            return ""
-        return "a drill has injected the fault store-outage"
+        return "a drill has injected the fault store-outage" if self.has("store-outage") else ""
 
     def read(self) -> Fault | None:
         """Return the stored fault, which may have expired. A file that cannot be read counts as no fault."""

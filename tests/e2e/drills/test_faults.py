@@ -11,6 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
+from chaos.harness import procfs
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from consensus.leases import LEASE_SECONDS
@@ -105,6 +106,43 @@ def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: P
     eventually(lambda: audited(ap, "us") == [(f"fault.{kind}", "system:socket", detail) for kind, detail in steps])
     eventually(lambda: "meridian_fault_active 0" in us.admin("/metrics").text)
     assert [us.count_events(f"fault_{kind}") for kind in ("injected", "cleared", "expired")] == [3, 1, 1]
+
+
+def test_region_leaves_clients_unanswered_until_the_fault_is_cleared(cluster: ProcessCluster) -> None:
+    us = cluster["us"]
+    push(us, "v1")
+    assert status(us, MANIFEST) == 200
+    inject(cluster["eu"], "us", "ignore-clients").raise_for_status()
+    with us.client() as client:
+        for path in ("/healthz", MANIFEST):
+            with pytest.raises(httpx.ReadTimeout):
+                client.get(path, timeout=0.7)
+        client.delete("/api/v1/regions/us/fault").raise_for_status()
+    assert status(us, MANIFEST) == 200
+
+
+@pytest.mark.parametrize("process", ["replicator", "maintenance"])
+def test_stopped_process_continues_when_the_fault_is_cleared_or_expires(cluster: ProcessCluster, process: str) -> None:
+    def hang(seconds: float) -> None:
+        request = {"faults": ["hang"], "process": process, "seconds": seconds}
+        cluster["eu"].api("/regions/us/fault", request).raise_for_status()
+
+    def stopped_pids() -> list[int]:
+        pids = [pid for node in cluster.nodes.values() for pid in node.pids()]
+        return [pid for pid in pids if procfs.stat(pid)[:1] == ["T"]]
+
+    us = cluster["us"]
+    (pid,) = eventually(lambda: us.pids_of(process))
+    hang(600)
+    eventually(lambda: stopped_pids() == [pid])
+    clear(cluster["ap"], "us")
+    eventually(lambda: not stopped_pids())
+
+    expiries = us.count_events("fault_expired")
+    hang(1)
+    eventually(lambda: us.count_events("fault_expired") > expiries)
+    eventually(lambda: not stopped_pids())
+    assert us.pids_of(process) == [pid]  # The supervisor has not had to replace it.
 
 
 @pytest.mark.raft_only

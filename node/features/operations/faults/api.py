@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Annotated
+from typing import Annotated, get_args
 
 from msgspec import Meta
 
@@ -16,7 +16,7 @@ from node.errors import Conflict, InvalidRequest, MemberUnreachable, NotFound, P
 from node.features.operations.faults.member import FaultChange, MemberFault, change_fault, describe, fault_state
 from node.management.operation import operation
 from node.management.services import Services
-from node.runtime.faults import Fault
+from node.runtime.faults import Fault, ProcessName
 from node.runtime.faults import FaultType as FaultType  # noqa: PLC0414  # Part of the API.
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
@@ -24,7 +24,10 @@ from node.telemetry.audit import AuditType
 
 MAX_SECONDS = 3600
 MAX_DELAY_MS = 2000
+PARTIAL_FAILURE_VERSION = 11  # The cluster version from which every member knows all types of faults.
 
+_TYPES_OF_VERSION_10 = ("isolate", "refuse-clients", "delay")
+_TYPES_THAT_AFFECT_VOTERS = frozenset({"isolate", "delay", "hang"})
 _PATH = "/regions/{region}/fault"
 
 
@@ -39,13 +42,16 @@ class FaultRequest(FaultRegion, frozen=True):
 
     Attributes:
         faults: "isolate" cuts the links to other regions, "refuse-clients" answers /healthz and /v2/ with 503, and
-            "delay" delays the messages to other regions by `delay_ms`.
+            "delay" delays the messages to other regions by `delay_ms`. "ignore-clients" leaves the requests of
+            clients unanswered, "store-outage" makes the blob store fail, "disk-full" makes the members treat their
+            disks as full, and "hang" stops their `process`. These four need cluster version 11.
         seconds: The time after which the faults end by themselves.
     """
 
-    faults: Annotated[tuple[FaultType, ...], Meta(min_length=1, max_length=3)]
+    faults: Annotated[tuple[FaultType, ...], Meta(min_length=1, max_length=len(get_args(FaultType)))]
     seconds: Annotated[float, Meta(ge=1, le=MAX_SECONDS)]
     delay_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    process: ProcessName | None = None
 
 
 class ActiveFault(Schema, frozen=True):
@@ -84,8 +90,11 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
     members = _members_of(region, regions)
     if "delay" in request.faults and not request.delay_ms:
         raise InvalidRequest(Problem(f"the fault delay needs a value from 1 to {MAX_DELAY_MS}", "delay_ms"))
+    if ("hang" in request.faults) != (request.process is not None):
+        raise InvalidRequest(Problem("the fault hang needs a process, and no other fault takes one", "process"))
     if not services.config.cluster.members:
         raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
+    require_known_types(request.faults, services.state.read(lambda txn: txn.cluster_version))
 
     before = await _call(services, regions, fault_state, NoArguments())
     if reason := _refusal(services, request, members, before):
@@ -93,7 +102,14 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
 
     actor = services.caller.name
     delay_ms = request.delay_ms if "delay" in request.faults else 0
-    fault = Fault(faults=request.faults, seconds=request.seconds, delay_ms=delay_ms, actor=actor, members=members)
+    fault = Fault(
+        faults=request.faults,
+        seconds=request.seconds,
+        delay_ms=delay_ms,
+        actor=actor,
+        members=members,
+        process=request.process,
+    )
     services.audit(AuditType.FAULT_INJECTED, actor, services.address, detail=describe(region, fault))
     changed = await _call(services, members, change_fault, FaultChange(region=region, fault=fault, actor=actor))
     if missing := [name for name in members if name not in changed]:
@@ -102,6 +118,9 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
             f"{', '.join(missing)} did not confirm the fault, so it was cleared again in region {region}. A member "
             f"that has it but cannot be reached ends it after {request.seconds:g} s."
         )
+    if problems := [reply.problem for reply in changed.values() if reply.problem]:
+        await _clear(services, region, members)
+        raise Conflict(f"the fault in region {region} was cleared again: {problems[0]}")
 
     # Of two concurrent faults or drains in different regions, at least one sees the other when it checks again.
     after = await _call(services, before, fault_state, NoArguments())
@@ -118,6 +137,19 @@ async def clear_fault(services: Services, request: FaultRegion) -> FaultList:
     _members_of(request.region, regions)  # Raises NotFound for an unknown region.
     states = await _clear(services, request.region, regions)
     return _fault_list(services, states)
+
+
+def require_known_types(faults: Iterable[FaultType], cluster_version: int) -> None:
+    """Raise Conflict if a member of the cluster may not know one of the faults.
+
+    That also matters for members in other regions, which could not read the fault, and so would allow a second one.
+    """
+    newer = [name for name in faults if name not in _TYPES_OF_VERSION_10]
+    if newer and cluster_version < PARTIAL_FAILURE_VERSION:
+        raise Conflict(
+            f"the fault {newer[0]} needs cluster version {PARTIAL_FAILURE_VERSION}, but the cluster has version "
+            f"{cluster_version}. Upgrade every member first, and see `meridian cluster version`."
+        )
 
 
 async def _clear(services: Services, region: str, members: Iterable[str]) -> dict[str, MemberFault]:
@@ -142,7 +174,7 @@ def _refusal(services: Services, request: FaultRequest, members: Sequence[str], 
     staying = {name for name, state in states.items() if state.up and state.region not in (request.region, *drains)}
     needed = membership.needed_voters(len(voters)) if membership else 1
     remaining = len(staying.intersection(voters))
-    affects_quorum = "isolate" in request.faults or "delay" in request.faults
+    affects_quorum = not _TYPES_THAT_AFFECT_VOTERS.isdisjoint(request.faults)
     if affects_quorum and remaining < needed:
         return (
             f"the cluster would lose its quorum, because only {remaining} of {len(voters)} voters are up in other "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 
 from starlette.responses import PlainTextResponse
@@ -60,7 +61,30 @@ def with_faults(app: ASGIApp, link_delay: LinkDelay) -> ASGIApp:
     return serve
 
 
+def ignoring_clients(app: ASGIApp, faults: FaultFile) -> ASGIApp:
+    """Return an application that holds each request during the fault "ignore-clients", and then fails it."""
+
+    async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        if not faults.has("ignore-clients"):
+            return await app(scope, receive, send)
+
+        while faults.has("ignore-clients"):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_SECONDS):
+                    message = await receive()
+                if message["type"] == "http.disconnect":
+                    return None
+        response = PlainTextResponse("this region has ignored the request during a failover drill. Retry.\n", 503)
+        return await response(scope, receive, send)
+
+    return serve
+
+
 def gateway_hooks(context: HookContext) -> GatewayHooks:
     """Apply this member's fault to clients and to other members."""
     faults = FaultFile(Path(context.launch.runtime))
-    return GatewayHooks(refusal=faults.refusal, peer_middleware=lambda app: with_faults(app, faults.link_delay))
+    return GatewayHooks(
+        refusal=faults.refusal,
+        client_middleware=lambda app: ignoring_clients(app, faults),
+        peer_middleware=lambda app: with_faults(app, faults.link_delay),
+    )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 from contextlib import closing
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.config.schema import Config
 from node.features.operations.faults.metrics import FAULT_ACTIVE
+from node.features.operations.faults.processes import signal_sibling
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
 from node.runtime.faults import CACHE_SECONDS, Fault, FaultFile
@@ -37,6 +39,7 @@ class MemberFault(Schema, frozen=True):
 
     Attributes:
         previous: The fault that a change has just ended.
+        problem: The reason why a change has had no effect.
         up: Whether the member is in contact with a leader.
         healthy: Whether its `/healthz` passes, which it does not in a drained region.
     """
@@ -46,6 +49,7 @@ class MemberFault(Schema, frozen=True):
     fault: Fault | None
     remaining_seconds: float
     previous: Fault | None = None
+    problem: str = ""
     up: bool = False
     healthy: bool = False
 
@@ -63,12 +67,15 @@ async def change_fault(services: Services, change: FaultChange) -> MemberFault:
     """Change the member's fault if it is in the region, and return once all of its processes have noticed."""
     config = services.config
     previous = None
+    problem = ""
     file = FaultFile(runtime_directory(config))
     if change.region == config.node.region and (change.fault or file.read()):
         _record_expiry(config)
         with file.locked() as previous:
+            _resume_process(previous)
             if change.fault:
                 file.write(replace(change.fault, deadline=clock.boottime() + change.fault.seconds))
+                problem = _stop_process(config, change.fault)  # The process cannot be holding the lock now.
             else:
                 file.write(None)
 
@@ -77,13 +84,32 @@ async def change_fault(services: Services, change: FaultChange) -> MemberFault:
         elif previous:
             log.info("fault_cleared", extra={"actor": change.actor, "fault": describe(change.region, previous)})
         await asyncio.sleep(CACHE_SECONDS)
-    return replace(_state(config), previous=previous)
+    return replace(_state(config), previous=previous, problem=problem)
 
 
 def describe(region: str, fault: Fault) -> str:
     """Describe a fault for the audit log and the node's log."""
-    names = [f"delay of {fault.delay_ms} ms" if name == "delay" else name for name in fault.faults]
+    details = {"delay": f"delay of {fault.delay_ms} ms", "hang": f"hang of the {fault.process} process"}
+    names = [details.get(name, name) for name in fault.faults]
     return f"region {region}: {', '.join(names)} for {fault.seconds:g} s"
+
+
+def _stop_process(config: Config, fault: Fault) -> str:
+    """Stop the process of a "hang", and return the reason if that is impossible.
+
+    The supervisor normally replaces the process. If not, this gateway or the controller resumes it at the deadline.
+    """
+    if fault.process is None:
+        return ""
+    if not signal_sibling(fault.process, signal.SIGSTOP):
+        return f"{config.node.name} has no {fault.process} process"
+    asyncio.get_running_loop().call_later(fault.seconds + CACHE_SECONDS, _record_expiry, config)
+    return ""
+
+
+def _resume_process(fault: Fault | None) -> None:
+    if fault and fault.process:
+        signal_sibling(fault.process, signal.SIGCONT)  # This has no effect on a replacement.
 
 
 def _state(config: Config) -> MemberFault:
@@ -93,11 +119,12 @@ def _state(config: Config) -> MemberFault:
 
 
 def _record_expiry(config: Config) -> None:
-    """Delete a fault that has expired, and record that. The fault has ended at its deadline regardless."""
+    """Delete a fault that has expired, and record that. Only a stopped process needs this in order to continue."""
     file = FaultFile(runtime_directory(config))
     with file.locked() as fault:
         if fault is None or clock.boottime() < fault.deadline:
             return
+        _resume_process(fault)
         file.write(None)
 
     description = describe(config.node.region, fault)

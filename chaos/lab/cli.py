@@ -236,7 +236,11 @@ def _add_node_command(name: str, summary: str, details: str) -> None:
 
 _add_node_command("kill", "Kill a region's node.", "Sends SIGKILL to all of its processes.")
 _add_node_command("stop", "Stop a region's node gracefully.", "Returns when the node has exited.")
-_add_node_command("start", "Start a region's node, unless it is running.", "Returns before the node is ready.")
+_add_node_command(
+    "start",
+    "Start a region's node, unless it is running.",
+    "Returns before the node is ready. Also ends a fault that a killed drill has left.",
+)
 _add_node_command(
     "wipe", "Kill a region's node and delete its data.", "When it is started again, it replaces its old member."
 )

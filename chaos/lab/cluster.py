@@ -21,7 +21,7 @@ import contextlib
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
@@ -31,12 +31,13 @@ import msgspec
 from chaos.harness.cluster import ProcessCluster, enroll_member
 from chaos.harness.etcd import Engine, EtcdHarnessError
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
-from chaos.lab.errors import LabStateError, TopologyError
+from chaos.lab.errors import FaultUnavailable, LabStateError, TopologyError
 from chaos.lab.etcd import EtcdWan, LabEtcd, with_etcd_sites
 from chaos.lab.forwarder import LinkCounters
 from chaos.lab.nameservers import Nameservers, dns_unavailable_reason
 from chaos.lab.orphans import LAB_ID_VARIABLE, stop_lab_processes
 from chaos.lab.topology import LinkChange, LinkSettings, Pair, Topology
+from chaos.lab.volumes import mount_volume, unmount_below
 from chaos.lab.wan import Wan, WanKind, best_wan_kind, loopback_wan, namespace_wan
 from node.pki.ca import CertificateAuthority
 
@@ -48,7 +49,8 @@ class LabSettings:
     `wal` holds settings of the `[wal]` section. `data` maps a region to the directory under which its node
     stores data; the other regions use the lab's directory. `environment` holds extra environment variables, and
     `access_log` enables request logging. `default_copies` is `cluster.default_copies`. `dns` gives each region a name
-    server for the global name. With the `engine` etcd, each region also has an etcd member.
+    server for the global name. With the `engine` etcd, each region also has an etcd member. With `volumes`, each
+    node's data is on a file system of its own if that is possible, so that a drill can fill it.
     """
 
     wal: Settings = field(default_factory=dict)
@@ -58,6 +60,7 @@ class LabSettings:
     default_copies: int = 1
     dns: bool = False
     engine: Engine = "raft"
+    volumes: bool = False
 
 
 _DEFAULT_SETTINGS = LabSettings()
@@ -75,6 +78,7 @@ class Lab(ProcessCluster):
         self.wan = wan
         self.nameservers: Nameservers | None = None
         self.etcd: LabEtcd | None = None
+        self.no_volume_reason = ""  # Why the nodes did not get the file systems that the settings ask for.
         self.links: dict[Pair, LinkSettings] = {}
         for pair, link in topology.links.items():
             self._apply(pair, link)
@@ -95,6 +99,12 @@ class Lab(ProcessCluster):
         await super().start(*names)
         if self.nameservers and not names:
             await self.nameservers.start()
+
+    def node(self, region: str) -> NodeProcess:
+        """Return the node of a region. Raises LabStateError if the region is unknown."""
+        if region not in self.nodes:
+            raise LabStateError(f"no region {region!r}: expected one of {', '.join(self.nodes)}")
+        return self.nodes[region]
 
     def client_prefix(self, region: str) -> tuple[str, ...]:
         """Return the command prefix that gives a program the region's network and name server."""
@@ -211,6 +221,10 @@ def create_lab(
         else:
             wan = stack.enter_context(loopback_wan(sites, seed=seed))
         wan = EtcdWan(wan) if settings.engine == "etcd" else wan
+        no_volume_reason = ""
+        if settings.volumes:
+            stack.callback(unmount_below, work_dir)
+            settings, no_volume_reason = _with_volumes(settings, topology, work_dir)
         stack.callback(stop_lab_processes, lab_id)
 
         authority = CertificateAuthority.create()
@@ -228,6 +242,7 @@ def create_lab(
         }
 
         cluster = Lab(lab_id, topology, wan, authority.cluster_id, nodes)
+        cluster.no_volume_reason = no_volume_reason
         if isinstance(wan, EtcdWan):
             cluster.etcd = LabEtcd(topology, wan, work_dir, _lab_id_prefix(lab_id))
             stack.callback(cluster.etcd.close)
@@ -238,6 +253,21 @@ def create_lab(
             cluster.nameservers = Nameservers(topology, wan, work_dir, (*_lab_id_prefix(lab_id), *KILL_ON_PARENT_EXIT))
             stack.callback(cluster.nameservers.kill)
         yield cluster
+
+
+def _with_volumes(settings: LabSettings, topology: Topology, work_dir: Path) -> tuple[LabSettings, str]:
+    """Mount a volume for each node. Return the settings that use them, and the reason if one could not be mounted."""
+    data = {}
+    reason = ""
+    try:
+        for region in topology.regions:
+            volume = work_dir / region / "volume"
+            mount_volume(volume)
+            (work_dir / region / "data").symlink_to("volume/data")
+            data[region] = volume
+    except FaultUnavailable as error:
+        reason = str(error)
+    return replace(settings, data=data), reason
 
 
 def _create_node(

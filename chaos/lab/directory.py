@@ -5,7 +5,8 @@
 - `lab.sock` is the socket on which that process accepts commands.
 - `lab.log` holds the output of a detached lab.
 - `lab.lock` is locked while the lab runs. It also marks the directory as one that a new lab may empty.
-- Each region has a subdirectory with its node's files, and those of its name server in `dns`.
+- Each region has a subdirectory with its node's files, and those of its name server in `dns`. If the node has a
+  file system of its own, that is in `volume.img` and is mounted on `volume`, to which `data` is a link.
 - `REGION.etcd` has the data and the log output of a region's etcd member, if the lab runs on etcd.
 """
 
@@ -25,6 +26,7 @@ import msgspec
 from chaos.lab.errors import LabStateError
 from chaos.lab.namespaces import remove_interfaces
 from chaos.lab.orphans import stop_lab_processes
+from chaos.lab.volumes import unmount_below
 
 DEFAULT_LAB_DIR = Path(".meridian-lab")
 
@@ -180,10 +182,11 @@ class LabDirectory:
         return True
 
     def clean_up(self) -> None:
-        """Remove the processes, network interfaces and record that a dead lab left behind."""
+        """Remove the processes, network interfaces, mounts and record that a dead lab left behind."""
         if record := self.record():
             stop_lab_processes(record.id)
             remove_interfaces(record.id)
+            unmount_below(self.path)
             self._remove_record()
 
     def _remove_record(self) -> None:

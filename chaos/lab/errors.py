@@ -4,6 +4,7 @@ LabError
 ├── TopologyError           the topology, or a change to it, is invalid
 ├── NamespacesUnavailable   this machine or user cannot create network namespaces
 ├── ForwarderError          the packet forwarder could not be compiled, exited or rejected a command
+├── FaultUnavailable        a fault needs a tool or a permission that this lab lacks
 └── LabStateError           a lab is not running, is already running, or did not become ready
 """
 
@@ -24,6 +25,10 @@ class NamespacesUnavailable(LabError):
 
 class ForwarderError(LabError):
     """The packet forwarder could not be compiled, exited or rejected a command."""
+
+
+class FaultUnavailable(LabError):
+    """A fault needs a tool or a permission that this lab lacks. The message names it."""
 
 
 class LabStateError(LabError):

@@ -9,6 +9,9 @@ A command is one line of JSON on a Unix socket, and so is its response. The comm
   its etcd member
 - `{"command": "impair-etcd", "region": "eu", "cut": true, "delay_ms": 0}`, which cuts, delays or restores the links
   between a region's etcd member and the other regions
+- `{"command": "inject-fault", "fault": {"type": "disk-full", "region": "eu"}}`, and likewise `check-fault` and
+  `prepare-fault`, where `fault` is a `faults.LabFault`
+- `{"command": "clear-fault", "region": "eu"}`. The commands `start` and `wipe` also end a region's fault.
 
 The response to a rejected command is `{"error": "<reason>"}`.
 """
@@ -37,6 +40,7 @@ from chaos.lab.cluster import Lab, LabSettings, create_lab, parse_change
 from chaos.lab.directory import LabDirectory, RegionRecord
 from chaos.lab.errors import LabError, LabStateError
 from chaos.lab.etcd import LabEtcd
+from chaos.lab.faults import LabFault, LabFaults
 from chaos.lab.nameservers import GLOBAL_NAME, dns_unavailable_reason
 from chaos.lab.topology import Topology
 from chaos.lab.wan import REGISTRY_PORT, WanKind
@@ -66,14 +70,17 @@ async def serve(
 
     lab_id = token_hex(16)
     no_dns = dns_unavailable_reason(kind)
-    settings = LabSettings(default_copies=ClusterConfig().default_copies, dns=not no_dns, engine=engine)
+    copies = ClusterConfig().default_copies
+    settings = LabSettings(default_copies=copies, dns=not no_dns, engine=engine, volumes=kind == "namespaces")
     with (
         contextlib.suppress(asyncio.CancelledError),
         directory.acquire(lab_id) as record,
         create_lab(topology, directory.path, kind=kind, lab_id=lab_id, settings=settings) as cluster,
     ):
         echo(f"lab {lab_id[:6]}: {cluster.wan.info.kind}, via {cluster.wan.info.forwarder}")
-        server = await asyncio.start_unix_server(partial(_handle_connection, cluster), directory.socket)
+        server = await asyncio.start_unix_server(
+            partial(_handle_connection, cluster, LabFaults(cluster)), directory.socket
+        )
         regions = {name: _region_record(cluster, name) for name in cluster.nodes}
         record = msgspec.structs.replace(record, regions=regions, dns_name="" if no_dns else GLOBAL_NAME, engine=engine)
         directory.write(record)
@@ -124,11 +131,13 @@ async def _watch(cluster: Lab, echo: Echo) -> None:
                 echo(f"region {name}: the node has exited")
 
 
-async def _handle_connection(cluster: Lab, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def _handle_connection(
+    cluster: Lab, faults: LabFaults, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+) -> None:
     with contextlib.suppress(ConnectionError):
         while line := await reader.readline():
             try:
-                response = await _handle_command(cluster, json.loads(line))
+                response = await _handle_command(cluster, faults, json.loads(line))
             except _COMMAND_ERRORS as error:
                 response = {"error": str(error) or type(error).__name__}
             writer.write(json.dumps(response).encode() + b"\n")
@@ -136,14 +145,22 @@ async def _handle_connection(cluster: Lab, reader: asyncio.StreamReader, writer:
     writer.close()
 
 
-async def _handle_command(cluster: Lab, command: dict[str, Any]) -> dict[str, Any]:
+async def _handle_command(cluster: Lab, faults: LabFaults, command: dict[str, Any]) -> dict[str, Any]:
     if command["command"] == "status":
         return await status(cluster)
     if command["command"] == "set":
         pairs = cluster.pairs(command["from"], command["to"], both=command["both"])
         cluster.change(pairs, parse_change(command["changes"]))
         return {"links": [link for link in _link_status(cluster) if (link["from"], link["to"]) in pairs]}
+    if command["command"] in {"check-fault", "prepare-fault", "inject-fault"}:
+        await _control_fault(faults, command["command"], msgspec.convert(command["fault"], LabFault))
+        return {}
+    if command["command"] == "clear-fault":
+        faults.clear(command["region"])
+        return {}
     if command["command"] in {"kill", "stop", "start", "wipe"}:
+        if command["command"] in {"start", "wipe"}:
+            faults.clear(command["region"])
         await _control_node(cluster, command["command"], command["region"])
         if cluster.etcd:
             await _control_etcd(cluster.etcd, command["command"], cluster.etcd.regions.index(command["region"]))
@@ -154,10 +171,17 @@ async def _handle_command(cluster: Lab, command: dict[str, Any]) -> dict[str, An
     raise LabStateError(f"unknown command: {command['command']}")
 
 
+async def _control_fault(faults: LabFaults, action: str, fault: LabFault) -> None:
+    if action == "check-fault":
+        faults.check(fault)
+    elif action == "prepare-fault":
+        await faults.prepare(fault)
+    else:
+        await faults.inject(fault)
+
+
 async def _control_node(cluster: Lab, action: str, region: str) -> None:
-    if region not in cluster.nodes:
-        raise LabStateError(f"no region {region!r}: expected one of {', '.join(cluster.nodes)}")
-    node = cluster.nodes[region]
+    node = cluster.node(region)
     if action == "start" and not node.is_running:
         node.start()  # This must happen in the main thread, because a node dies with the thread that started it.
     elif action == "stop" and node.is_running:

@@ -23,6 +23,7 @@ from chaos.lab.namespaces import namespaces_unavailable_reason
 from chaos.lab.orphans import lab_pids
 from chaos.lab.process import serve
 from chaos.lab.topology import DEFAULT_TOPOLOGY, load_topology
+from chaos.lab.volumes import mount_points
 from tests.support.cli import meridian
 from tests.support.waiting import eventually
 
@@ -171,6 +172,7 @@ def test_node_commands_stop_start_and_replace_nodes(cli: LabCli) -> None:
 def assert_gone(cli: LabCli, record: dict[str, Any]) -> None:
     assert not lab_pids(record["id"])
     assert not interfaces(record["id"])
+    assert not mount_points(cli.work)
     assert not (cli.work / "lab.json").exists()
     assert not (cli.work / "lab.sock").exists()
     assert "no lab is running" in cli.fail("status")

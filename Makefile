@@ -120,7 +120,7 @@ test-security: $(DEV) ## Compare scans with real scanners, and verify signature 
 test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
 	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
 
-test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, with reports in build/drills (20 minutes).
+test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, with reports in build/drills (45 minutes).
 	@.ci/install-clients etcd
 	@mkdir -p build
 	$(SERIAL_PYTEST) --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)

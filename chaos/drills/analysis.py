@@ -16,7 +16,7 @@ import msgspec
 
 from chaos.drills.probes import KINDS, Attempt, CanaryImage, MissingPart, ProbeKind
 from chaos.drills.routing import Move
-from chaos.drills.spec import Drill
+from chaos.drills.spec import Drill, Fault
 
 GAP_SECONDS = 1.0  # A longer time without a success is an outage, and a shorter time with successes does not end one.
 MAX_LISTED = 100
@@ -41,6 +41,10 @@ class FaultRecord:
     failback_end: float | None = None
     transitions: list[tuple[float, str]] = field(default_factory=list)
     missing: Missing = field(default_factory=dict)
+    definition: Fault | None = None
+    diagnosis: str = ""  # What the cluster has reported about a partial failure.
+    diagnosed_at: float | None = None
+    repaired_at: float | None = None
 
 
 @dataclass(slots=True)
@@ -91,6 +95,10 @@ class FaultResult(msgspec.Struct, frozen=True, kw_only=True):
     rto: dict[ProbeKind, Recovery]
     failback_seconds: float | None
     failback_outage_seconds: dict[ProbeKind, float]
+    diagnosis: str = ""
+    diagnosis_seconds: float | None = None
+    reroute_seconds: float | None = None
+    repair_seconds: float | None = None
 
 
 class RecoveryPoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -199,6 +207,27 @@ def _first_moves(run: RunRecord, start: float, end: float) -> dict[str, float]:
     return moved_at
 
 
+def _rerouted_at(run: RunRecord, fault: FaultRecord, end: float) -> float | None:
+    """Return when the last client left the regions of a fault, or None if there was none, or one was there at `end`."""
+    times = []
+    for moves in run.moves.values():
+        earlier = [move for move in moves if move.time <= end]
+        if earlier and earlier[-1].region in fault.regions:
+            return None
+        times += [after.time for before, after in pairwise(earlier) if before.region in fault.regions]
+    return max((time for time in times if time >= fault.start), default=None)
+
+
+def _seconds_since(start: float, time: float | None) -> float | None:
+    return None if time is None else round(time - start, 2)
+
+
+def _longest(durations: Sequence[float | None]) -> float | None:
+    """Return the longest duration, or None unless there is at least one and all were measured."""
+    measured = [seconds for seconds in durations if seconds is not None]
+    return max(measured) if measured and len(measured) == len(durations) else None
+
+
 def _outages_of_all_clients(run: RunRecord, kind: ProbeKind, start: float, end: float) -> list[ClientOutage]:
     attempts = [attempt for attempt in run.attempts if attempt.kind == kind]
     outages = []
@@ -239,8 +268,12 @@ def _fault_result(run: RunRecord, fault: FaultRecord, until: float) -> FaultResu
         end=round(end - run.start, 2),
         milestones={name: round(time - fault.start, 2) for name, time in milestones.items()},
         rto=rto,
-        failback_seconds=None if fault.failback_end is None else round(fault.failback_end - end, 2),
+        failback_seconds=_seconds_since(end, fault.failback_end),
         failback_outage_seconds=failback,
+        diagnosis=fault.diagnosis,
+        diagnosis_seconds=_seconds_since(fault.start, fault.diagnosed_at),
+        reroute_seconds=_seconds_since(fault.start, _rerouted_at(run, fault, end)),
+        repair_seconds=_seconds_since(fault.start, fault.repaired_at),
     )
 
 
@@ -273,6 +306,23 @@ def _recovery_point(run: RunRecord) -> RecoveryPoint:
     )
 
 
+def _reaction_times(run: RunRecord, results: Sequence[FaultResult]) -> dict[str, float | None]:
+    """Return the longest times in which the cluster has reacted, over the faults to which each one applies."""
+    diagnoses = []
+    repairs = []
+    for fault, result in zip(run.faults, results, strict=True):
+        if fault.definition and fault.definition.is_partial_failure:
+            diagnoses.append(result.diagnosis_seconds)
+        if fault.definition and fault.definition.action == "hang":
+            repairs.append(result.repair_seconds)
+
+    return {
+        "diagnosis_seconds": _longest(diagnoses),
+        "reroute_seconds": _longest([result.reroute_seconds for result in results]),
+        "repair_seconds": _longest(repairs),
+    }
+
+
 def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) -> DrillReport:
     """Measure a run and judge it. It passes if it had no errors, met every objective, and was linearizable.
 
@@ -294,6 +344,8 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
         "unavailable_blobs": rpo.unavailable_blobs,
         "error_rate": error_rate,
         "failback_seconds": failback,
+        "failed_pulls": sum(attempt.kind == "pull" and bool(attempt.error) for attempt in run.attempts),
+        **_reaction_times(run, faults),
         "anomalies": len(run.anomalies),
     }
     limits = msgspec.structs.asdict(drill.objectives) | {"anomalies": 0}

@@ -47,18 +47,21 @@ def drill() -> None:
 @drill.command("list")
 @json_option
 def list_drills(as_json: bool) -> None:
-    """List the built-in drills. LIVE shows whether a drill may run on a live cluster."""
+    """List the built-in drills. LIVE shows whether a drill may run on a live cluster, and REASON why it may not."""
     rows = []
     for path in built_in_files().values():
         definition = load_drill(path)
+        reason = "it is destructive" if definition.is_destructive else ""
+        if definition.needs_lab:
+            reason = "it needs the lab's clocks"
         rows.append(
-            {"name": definition.name, "live": not definition.is_destructive, "description": definition.description}
+            {"name": definition.name, "live": not reason, "reason": reason, "description": definition.description}
         )
 
     if as_json:
         show_json(rows)
     else:
-        show_table(["name", "live", "description"], rows)
+        show_table(["name", "live", "reason", "description"], rows)
 
 
 def _complete_scenario(ctx: click.Context, parameter: click.Parameter, prefix: str) -> list[str]:

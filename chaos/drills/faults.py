@@ -10,22 +10,74 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from chaos.drills.plan import Step
+import click
+
+from chaos.drills.plan import DrillPlan, Step, require_healthy
 from chaos.drills.probes import Prober
-from chaos.drills.routing import Route
-from chaos.drills.spec import DrillAborted
+from chaos.drills.routing import Route, open_clients
+from chaos.drills.spec import ClusterNotReady, DrillAborted
 from chaos.drills.targets import Outage, Target, run_command, run_meridian
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeNotReady, NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.system.clock import monotonic
 from node.config.addresses import split_address
 from node.config.loader import load
-from node.features.operations.regions.api import DrainRequest, RegionRequest, drain_region, get_drain, undrain_region
+from node.features.operations.members.api import LeaderName, move_leader
+from node.features.operations.members.status import get_cluster_status
+from node.features.operations.regions.api import (
+    DrainRequest,
+    RegionRequest,
+    drain_region,
+    get_drain,
+    list_regions,
+    undrain_region,
+)
+from node.schemas.api import ApiRequest
 
 DRAIN_SECONDS = 90.0  # The longest wait until a drained region is safe to stop.
+RESTART_SECONDS = 90.0
 POLL_SECONDS = 0.5
 
 Injection = Callable[[], Awaitable[object]]
+
+
+async def prepare_cluster(plan: DrillPlan, target: Target) -> None:
+    """Do the work that must precede the probes. After a restart, wait until the cluster is as the plan has found it.
+
+    Raises:
+        ClusterNotReady: the cluster did not return to that state within RESTART_SECONDS.
+    """
+    has_restarted = False
+    for step in plan.steps:
+        if step.fault.is_partial_failure:
+            has_restarted |= await target.prepare_partial_failure(step.regions[0], step.fault)
+
+    deadline = monotonic() + RESTART_SECONDS
+    while has_restarted:
+        try:
+            await _restore_planned_state(plan, target)
+        except (ClusterNotReady, click.ClickException) as error:
+            if monotonic() > deadline:
+                raise ClusterNotReady(f"a node was restarted for the drill, and has not recovered: {error}") from error
+            await asyncio.sleep(POLL_SECONDS)
+        else:
+            return
+
+
+async def _restore_planned_state(plan: DrillPlan, target: Target) -> None:
+    """Move the leadership back. Raises ClusterNotReady unless all is healthy, and each lab client is in its region."""
+    status = await target.call(get_cluster_status, ApiRequest())
+    require_healthy(status, await target.call(list_regions, ApiRequest()))
+    leaders = {row.member for row in status.members if row.role == "leader"}
+    for row in plan.cluster.members:
+        if row.role == "leader" and row.member not in leaders:
+            await target.call(move_leader, LeaderName(member=row.member))
+            raise ClusterNotReady(f"{row.member} was not the leader")
+
+    async with open_clients(plan.sites, target.client.tls) as clients:
+        for client in clients:
+            if client.route.region != client.site.name:
+                raise ClusterNotReady(f"the client {client.site.name} is sent to {client.route.region}")
 
 
 async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncExitStack, seconds: float) -> Injection:
@@ -47,6 +99,9 @@ async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncE
                 await _drain(target, region, undo, seconds)
                 if fault.action == "restart":
                     await _take_down(target, step.regions, "stop", undo, seconds)
+            case _ if fault.is_partial_failure:
+                undo.push_async_callback(target.end_partial_failure, region)
+                await _uninterrupted([target.start_partial_failure(region, fault, seconds)])
             case _:
                 environment = os.environ | {"DRILL_REGION": " ".join(step.regions)}
                 undo.push_async_callback(run_command, fault.stop, ["sh", "-c", fault.stop], environment)

@@ -10,7 +10,7 @@ from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
 from node.features.identity.access.sessions import PermissionQuery, check_permission
-from node.features.operations.faults.api import list_faults
+from node.features.operations.faults.api import PARTIAL_FAILURE_VERSION, list_faults
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.features.operations.regions.api import RegionList, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
@@ -25,8 +25,14 @@ _DESCRIPTIONS = {
     "restart": "drain and restart {}",
     "wipe": "kill {} and delete its data",
     "restore": "restore a backup from {} on a temporary node",
+    "store-outage": "make the blob store of {} fail",
+    "disk-full": "fill the disk of {}",
+    "hang": "freeze the {process} process of {}",
+    "clock-jump": "move the clock of {} by {offset_seconds:+d} s",
+    "silence": "drop the packets of {}",
     "hook": "run the hook for {}",
 }
+_SIMULATED_DESCRIPTIONS = {"disk-full": "make {} treat its disk as full", "silence": "make {} stop responding"}
 _LIVE_DESCRIPTIONS = {"kill": "take {} offline", "restart": "drain {} and take it offline"}
 
 
@@ -64,7 +70,7 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
 
     Raises:
         InvalidDrill: the drill is destructive and the cluster is live, it does not apply to the log engine, it names
-            an unknown region, or the caller lacks a permission.
+            an unknown region, the caller lacks a permission, or the lab lacks a tool.
         ClusterNotReady: the cluster is not healthy, or would not survive a fault.
     """
     _require_applicable(drill, target)
@@ -73,8 +79,9 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     if target.kind == "live" and any(member.auth_mode != "none" for member in status.members):
         await _require_permissions(drill, target, repository)
 
+    require_cluster_version(drill, status)
     await _require_no_fault(target)
-    _require_healthy(status, regions)
+    require_healthy(status, regions)
 
     blobs = await target.call(get_blob_safety, ApiRequest())
     sites = tuple(target.locate_clients(regions))
@@ -89,6 +96,8 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     warnings = []
     for step in steps:
         warnings += check_step(step, status, blobs)
+        if step.fault.is_partial_failure:
+            await target.check_partial_failure(step.regions[0], step.fault)
     _require_probed(steps, probed)
     return DrillPlan(drill, tuple(steps), sites, status, tuple(dict.fromkeys(warnings)))
 
@@ -100,12 +109,37 @@ def _require_applicable(drill: Drill, target: Target) -> None:
             "or in the lab."
         )
 
+    if target.kind != "lab" and drill.needs_lab:
+        raise InvalidDrill(
+            f"the drill {drill.name} runs only in the lab. Elsewhere, it would have to set the clock of a whole "
+            "machine, and could not set it back if the runner were killed."
+        )
+
     kills_majority = any(fault.region == "majority" and fault.action == "kill" for fault in drill.faults)
     if target.has_external_etcd and kills_majority:
         raise InvalidDrill(
             f"the drill {drill.name} does not apply to this cluster: its log is in etcd, which keeps its quorum when "
             "nodes are killed. Run it in a lab that was started with `meridian lab up --engine etcd`."
         )
+
+
+def require_cluster_version(drill: Drill, status: ClusterStatus) -> None:
+    """Raise InvalidDrill if the cluster may have members that can neither cause nor report a fault of the drill."""
+    if any(fault.is_partial_failure for fault in drill.faults) and status.cluster_version < PARTIAL_FAILURE_VERSION:
+        raise InvalidDrill(
+            f"the drill {drill.name} needs cluster version {PARTIAL_FAILURE_VERSION}, but the cluster has version "
+            f"{status.cluster_version}. Upgrade every member first, and see `meridian cluster version`."
+        )
+
+
+def failed_checks(status: ClusterStatus) -> list[str]:
+    """Return a phrase for each health check of a member that is degraded or has failed."""
+    problems = []
+    for row in status.members:
+        problems += [
+            f"{row.member} fails its {check.name} check ({check.cause})" for check in row.checks if check.is_fault
+        ]
+    return problems
 
 
 async def _require_no_fault(target: Target) -> None:
@@ -127,8 +161,13 @@ def _require_probed(steps: Sequence[Step], probed: set[str]) -> None:
 
 
 def _title(fault: Fault, regions: Sequence[str], kind: TargetKind) -> str:
-    descriptions = _DESCRIPTIONS | (_LIVE_DESCRIPTIONS if kind == "live" else {})
-    return descriptions[fault.action].format(" and ".join(regions))
+    descriptions = dict(_DESCRIPTIONS)
+    if kind != "lab":
+        descriptions |= _SIMULATED_DESCRIPTIONS
+    if kind == "live":
+        descriptions |= _LIVE_DESCRIPTIONS
+    names = " and ".join(regions)
+    return descriptions[fault.action].format(names, process=fault.process, offset_seconds=fault.offset_seconds)
 
 
 async def _require_permissions(drill: Drill, target: Target, repository: str) -> None:
@@ -145,10 +184,12 @@ async def _require_permissions(drill: Drill, target: Target, repository: str) ->
             raise InvalidDrill(f"{answer.principal} lacks the permission {query.action} on {query.repositories}")
 
 
-def _require_healthy(status: ClusterStatus, regions: RegionList) -> None:
+def require_healthy(status: ClusterStatus, regions: RegionList) -> None:
+    """Raise ClusterNotReady unless every member is up, passes its checks and is in DNS."""
     problems = [f"{row.member} is down ({row.reason})" for row in status.members if not row.up]
     problems += [f"{row.member} is {row.role}" for row in status.members if row.role in ("joining", "leaving")]
     problems += [f"region {region.region} is drained" for region in regions.regions if region.drained]
+    problems = problems or failed_checks(status)
     if not problems:
         for region in regions.regions:
             problems += [f"{row.member} fails /healthz ({row.reason})" for row in region.members if not row.healthy]
@@ -192,7 +233,7 @@ def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str
     if not other_regions:
         raise ClusterNotReady(f"cannot {step.title}: no other region could take over its clients")
 
-    takes_voters = action in ("kill", "isolate", "restart", "wipe", "hook", "drain", "delay")
+    takes_voters = action not in ("refuse-clients", "store-outage")
     if takes_voters and step.fault.region != "majority" and not status.survives_region_loss[name]:
         raise ClusterNotReady(f"cannot {step.title}: the other regions would have no quorum")
 
@@ -205,6 +246,6 @@ def check_step(step: Step, status: ClusterStatus, blobs: BlobSafety) -> list[str
     warnings = []
     if action == "hook":
         warnings.append("a hook's fault does not expire: if this command is killed, revert it yourself")
-    if at_risk and action in ("kill", "isolate", "hook"):
+    if at_risk and action in ("kill", "isolate", "hook", "store-outage", "silence"):
         warnings.append(f"blobs that only {name} can supply, and that cannot be pulled during the fault: {at_risk}")
     return warnings

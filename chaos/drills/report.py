@@ -31,6 +31,10 @@ LABELS = {
     "unavailable_blobs": "Unavailable blobs",
     "error_rate": "Failed requests",
     "failback_seconds": "Failback time",
+    "failed_pulls": "Failed pulls",
+    "diagnosis_seconds": "Time until the cause is named",
+    "reroute_seconds": "Time until the clients have left",
+    "repair_seconds": "Time until the process is replaced",
     "anomalies": "Consistency anomalies",
 }
 PHASE_LABELS = {

@@ -12,8 +12,9 @@ import click
 
 from chaos.checkers.suite import check_history
 from chaos.drills.analysis import FaultRecord, Missing, RunRecord
+from chaos.drills.diagnosis import watch_diagnosis
 from chaos.drills.faults import prepare_fault
-from chaos.drills.plan import DrillPlan, Step
+from chaos.drills.plan import DrillPlan, Step, failed_checks
 from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, ProbeFailed, Prober, verification_seconds
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, DrillAborted, DrillError
@@ -183,7 +184,7 @@ class DrillRunner:
             expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
             inject = await prepare_fault(step, target, prober, undo, expiry)
             self._announce(f"fault: {step.title}")
-            fault = FaultRecord(step.title, step.regions, monotonic())
+            fault = FaultRecord(step.title, step.regions, monotonic(), definition=step.fault)
             self._record.faults.append(fault)
             target.avoid = () if is_restore else step.regions
             try:
@@ -192,6 +193,8 @@ class DrillRunner:
                 self._record.faults.remove(fault)  # There is nothing to measure.
                 raise DrillAborted(f"the fault ({step.title}) was refused or did not take effect: {error}") from error
 
+            if step.fault.is_partial_failure:
+                undo.callback(asyncio.create_task(watch_diagnosis(target, step.fault, fault)).cancel)
             await asyncio.sleep(step.fault.seconds)
             if is_restore:  # The clients do not return to the cluster, which has never seen their latest pushes.
                 self._stop_probes()
@@ -210,6 +213,8 @@ class DrillRunner:
         if not is_restore and not self._record.errors:
             await self._wait_for_failback(fault)
             await self._read_transitions(fault)
+            if step.fault.is_partial_failure and not fault.diagnosis:
+                raise DrillAborted(f"the cluster never reported the fault ({step.title}), so it may have had no effect")
 
     def _regions_out_of_service(self, step: Step) -> Collection[str]:
         """Return the regions whose copy of an image does not count during the fault."""
@@ -227,7 +232,7 @@ class DrillRunner:
         return {image: part for image, part in missing.items() if part != "unchecked"}
 
     async def _wait_for_failback(self, fault: FaultRecord) -> None:
-        """Wait until every client is back in its region, and the cluster has all of its members and voters again."""
+        """Wait until every client is back in its region, and the cluster has all of its members in good health."""
         self._announce("waiting for the failback")
         limit = self._plan.drill.abort.failback_seconds
         while problem := await self._failback_problem():
@@ -249,7 +254,7 @@ class DrillRunner:
 
         working = {(row.member, row.voter) for row in status.members if row.up}
         missing = [row.member for row in self._plan.cluster.members if (row.member, row.voter) not in working]
-        return f"{', '.join(missing)} has not rejoined the cluster" if missing else ""
+        return f"{', '.join(missing)} has not rejoined the cluster" if missing else "; ".join(failed_checks(status))
 
     async def _read_transitions(self, fault: FaultRecord) -> None:
         """Get the times of elections and lease expiries. The nodes report them on their wall clocks."""

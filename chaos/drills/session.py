@@ -20,6 +20,7 @@ from rich.table import Table
 from rich.text import Text
 
 from chaos.drills.analysis import GAP_SECONDS, DrillReport, Recovery, analyze
+from chaos.drills.faults import prepare_cluster
 from chaos.drills.plan import DrillPlan
 from chaos.drills.probes import INTERVAL_SECONDS, KINDS, ProbeKind, Prober, verification_seconds
 from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, write_reports
@@ -116,6 +117,7 @@ class _Terminal:
 async def run_drill(plan: DrillPlan, target: Target, repository: str, directory: Path) -> DrillReport:
     """Run a drill with progress on standard error, and write its reports. A signal aborts it, with a cleanup."""
     console = Console(file=cast("TextIO", _Terminal(sys.stderr)))
+    await prepare_cluster(plan, target)
     started_at = monotonic()
     started = timestamp(wall_ms())
 
@@ -187,6 +189,8 @@ def _show_measurements(report: DrillReport) -> None:
     for fault in report.faults:
         click.echo(f"{fault.title}: pulls {_describe_recovery(fault.rto['pull'])}")
         click.echo(f"{fault.title}: pushes {_describe_recovery(fault.rto['push'])}")
+        if fault.diagnosis:
+            click.echo(f"{fault.title}: after {fault.diagnosis_seconds:g} s, the cluster reported: {fault.diagnosis}")
 
     rpo = report.rpo
     click.echo(

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 import yaml
 from msgspec import Meta
 
 from node.config.unit_fields import convert_with_units
+from node.runtime.faults import ProcessName
 
 BUILT_IN_DIRECTORY = Path(__file__).with_name("builtin")
 MAX_FILE_BYTES = 64 * 1024
 MAX_FAULT_SECONDS = 900
+MIN_OFFSET_SECONDS = 600  # A member tolerates an offset of up to five minutes.
 
-Action = Literal["kill", "isolate", "refuse-clients", "delay", "drain", "restart", "wipe", "restore", "hook"]
+PartialFailure = Literal["store-outage", "disk-full", "hang", "clock-jump", "silence"]
+Action = Literal[
+    "kill", "isolate", "refuse-clients", "delay", "drain", "restart", "wipe", "restore", "hook", PartialFailure
+]
 Seconds = Annotated[float, Meta(ge=0, le=86_400)]
 Count = Annotated[int, Meta(ge=0)]
 Fraction = Annotated[float, Meta(ge=0, le=1)]
@@ -54,6 +59,8 @@ class Fault(_Section, frozen=True):
     Attributes:
         region: The name of a region, or `leader`, `follower`, `majority` or `each`.
         delay_ms: For `delay`, the time that is added to the region's round trips.
+        process: For `hang`, the process that is stopped.
+        offset_seconds: For `clock-jump`, how far the clock is set ahead, or back if this is negative.
         start, stop: For `hook`, the shell commands that inject and revert the fault.
     """
 
@@ -61,12 +68,20 @@ class Fault(_Section, frozen=True):
     region: str = "follower"
     seconds: Annotated[float, Meta(ge=0, le=MAX_FAULT_SECONDS)] = 15
     delay_ms: Annotated[int, Meta(ge=0, le=2000)] = 0
+    process: ProcessName | None = None
+    offset_seconds: Annotated[int, Meta(ge=-(10**9), le=10**9)] = 0
     start: str = ""
     stop: str = ""
 
     def __post_init__(self) -> None:
         if (self.action == "delay") != bool(self.delay_ms):
             raise ValueError("the action delay needs delay_ms, and no other action takes it")
+        if (self.action == "hang") != bool(self.process):
+            raise ValueError("the action hang needs process, and no other action takes it")
+        if (self.action == "clock-jump") != bool(self.offset_seconds):
+            raise ValueError("the action clock-jump needs offset_seconds, and no other action takes it")
+        if 0 < abs(self.offset_seconds) < MIN_OFFSET_SECONDS:
+            raise ValueError(f"offset_seconds must move the clock by at least {MIN_OFFSET_SECONDS} s")
         is_hook = self.action == "hook"
         if bool(self.start) != is_hook or bool(self.stop) != is_hook:
             raise ValueError("the action hook needs start and stop, and no other action takes them")
@@ -80,6 +95,11 @@ class Fault(_Section, frozen=True):
         """Whether the fault can lose data or stop all writes, so that it must not run on a live cluster."""
         return self.action in ("wipe", "restore") or self.region == "majority"
 
+    @property
+    def is_partial_failure(self) -> bool:
+        """Whether the node keeps running with a fault that the cluster must find by itself."""
+        return self.action in get_args(PartialFailure)
+
 
 class Objectives(_Section, frozen=True):
     """The upper limits that a drill must meet to pass. A null value is measured, but not judged."""
@@ -91,6 +111,10 @@ class Objectives(_Section, frozen=True):
     unavailable_blobs: Count | None = None
     error_rate: Fraction | None = None
     failback_seconds: Seconds | None = None
+    failed_pulls: Count | None = None
+    diagnosis_seconds: Seconds | None = None
+    reroute_seconds: Seconds | None = None
+    repair_seconds: Seconds | None = None
 
 
 class AbortConditions(_Section, frozen=True):
@@ -122,6 +146,11 @@ class Drill(_Section, frozen=True, kw_only=True):
     def is_destructive(self) -> bool:
         """Whether one of the faults must not run on a live cluster."""
         return any(fault.is_destructive for fault in self.faults)
+
+    @property
+    def needs_lab(self) -> bool:
+        """Whether one of the faults changes a clock, which only the lab can do for a single node."""
+        return any(fault.action == "clock-jump" for fault in self.faults)
 
 
 def built_in_files() -> dict[str, Path]:

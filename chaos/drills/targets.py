@@ -21,9 +21,10 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from chaos.drills.routing import ClientSite, Route
-from chaos.drills.spec import ClusterNotReady, DrillAborted, InvalidDrill
+from chaos.drills.spec import ClusterNotReady, DrillAborted, Fault, InvalidDrill
 from chaos.harness import procfs
 from chaos.lab.directory import LabDirectory
+from chaos.lab.errors import LabStateError
 from chaos.lab.process import send_command
 from node.client.api import ApiClient, ApiUnavailable, Password, RequestFailed
 from node.client.local_cluster import ADMIN
@@ -38,6 +39,13 @@ from node.supervisor.handles import runtime_directory
 Outage = Literal["kill", "stop", "wipe"]
 TargetKind = Literal["live", "local", "lab"]
 COMMAND_SECONDS = 600.0
+
+_API_FAULTS: Mapping[str, tuple[FaultType, ...]] = {
+    "store-outage": ("store-outage",),
+    "disk-full": ("disk-full",),
+    "hang": ("hang",),
+    "silence": ("isolate", "ignore-clients"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +150,24 @@ class Target:
 
     async def bring_back(self, region: str) -> None:
         """End `take_down`."""
+        await self.clear(region)
+
+    async def check_partial_failure(self, region: str, fault: Fault) -> None:
+        """Raise InvalidDrill if something that a partial failure needs is missing. The API needs nothing."""
+
+    async def prepare_partial_failure(self, region: str, fault: Fault) -> bool:
+        """Prepare the region before the probes start. Return whether its node may have been restarted for that."""
+        return False
+
+    async def start_partial_failure(self, region: str, fault: Fault, seconds: float) -> None:
+        """Cause a partial failure. Outside the lab, the members do that themselves, and end it after `seconds`."""
+        faults = _API_FAULTS[fault.action]
+        await self.call(
+            inject_fault, FaultRequest(region=region, faults=faults, seconds=seconds, process=fault.process)
+        )
+
+    async def end_partial_failure(self, region: str) -> None:
+        """End `start_partial_failure`."""
         await self.clear(region)
 
     def node_of(self, region: str) -> tuple[Path, Sequence[str]]:
@@ -269,6 +295,35 @@ class LabTarget(Target):
     async def bring_back(self, region: str) -> None:
         """Start the region, unless it is running."""
         await asyncio.to_thread(send_command, self._directory, {"command": "start", "region": region})
+
+    async def check_partial_failure(self, region: str, fault: Fault) -> None:
+        """Raise InvalidDrill if the lab lacks a tool or a permission that a partial failure needs."""
+        try:
+            await self._send_fault("check-fault", region, fault)
+        except LabStateError as error:
+            raise InvalidDrill(f"this lab cannot have the fault {fault.action}: {error}") from error
+
+    async def prepare_partial_failure(self, region: str, fault: Fault) -> bool:
+        """Prepare the region before the probes start. A node must be restarted once before its clock can be set."""
+        await self._send_fault("prepare-fault", region, fault)
+        return fault.action == "clock-jump"
+
+    async def start_partial_failure(self, region: str, fault: Fault, seconds: float) -> None:
+        """Cause a real partial failure, which does not expire, and return once the lab has seen its effect."""
+        await self._send_fault("inject-fault", region, fault)
+
+    async def end_partial_failure(self, region: str) -> None:
+        """End `start_partial_failure`."""
+        await asyncio.to_thread(send_command, self._directory, {"command": "clear-fault", "region": region})
+
+    async def _send_fault(self, command: str, region: str, fault: Fault) -> None:
+        fields = {
+            "type": fault.action,
+            "region": region,
+            "process": fault.process or "",
+            "offset_seconds": fault.offset_seconds,
+        }
+        await asyncio.to_thread(send_command, self._directory, {"command": command, "fault": fields})
 
     def node_of(self, region: str) -> tuple[Path, Sequence[str]]:
         """Return the configuration file of a region's node, and the prefix that runs a command in the region."""

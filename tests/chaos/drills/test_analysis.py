@@ -93,6 +93,33 @@ def test_missed_objective_anomaly_or_abort_fails_the_drill() -> None:
     assert not any(judge(run).passed for run in (inconsistent, aborted, unfinished))
 
 
+def test_reactions_to_a_partial_failure_are_measured_and_fail_if_they_never_happen() -> None:
+    def measure(run: RunRecord) -> dict[str, tuple[float | None, bool]]:
+        report = judge(run, lost_tags=None, failed_pulls=0, diagnosis_seconds=15, reroute_seconds=3, repair_seconds=30)
+        return {objective.name: (objective.measured, objective.passed) for objective in report.objectives[:-1]}
+
+    run = leader_loss()
+    fault = run.faults[0]
+    fault.definition = Fault(action="hang", process="metadata")
+    fault.diagnosed_at = 112
+    fault.repaired_at = 124
+    assert measure(run) == {
+        "failed_pulls": (15, False),
+        "diagnosis_seconds": (2, True),
+        "reroute_seconds": (3.5, False),
+        "repair_seconds": (14, True),
+    }
+
+    fault.diagnosed_at = fault.repaired_at = None
+    run.attempts = attempts("pull") + attempts("push", (110, 118))
+    stays = [Move(99, "eu")]
+    returns = [Move(99, "eu"), Move(111, "us"), Move(112, "eu")]
+    leaves_afterwards = [Move(99, "eu"), Move(126, "us")]
+    for moves in (stays, returns, leaves_afterwards):
+        run.moves = {"eu": moves, "other": [Move(99, "eu"), Move(111, "us")]}
+        assert list(measure(run).values()) == [(0, True), (None, False), (None, False), (None, False)]
+
+
 def test_drill_whose_fault_was_refused_says_so_and_judges_no_objective(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-import pytest
+from unittest.mock import Mock
 
-from chaos.drills.plan import Step, check_step, select_regions
-from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill
+import pytest
+from msgspec.structs import replace
+
+from chaos.drills.diagnosis import find_diagnosis, is_repaired
+from chaos.drills.plan import Step, check_step, make_plan, require_cluster_version, require_healthy, select_regions
+from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill, find_drill, load_drill
 from node.features.operations.members.status import ClusterStatus, MemberRow
+from node.features.operations.regions.api import RegionList
 from node.features.placement.copies.api import BlobSafety, MemberBlobs
+from node.schemas.status import CheckResult
 
 pytestmark = pytest.mark.fast
 
@@ -54,3 +60,45 @@ def test_blobs_with_one_copy_prevent_a_wipe_and_cause_a_warning_for_a_kill() -> 
         check("wipe", "eu", status, 2)
     (warning,) = check("kill", "eu", status, 2)
     assert warning == "blobs that only eu can supply, and that cannot be pulled during the fault: 2"
+
+
+def with_check(status: ClusterStatus, region: str, result: CheckResult) -> ClusterStatus:
+    rows = [replace(row, checks=(result,)) if row.region == region else row for row in status.members]
+    return replace(status, members=tuple(rows))
+
+
+@pytest.mark.parametrize("kind", ["live", "local"])
+async def test_clock_jump_is_refused_outside_the_lab(kind: str) -> None:
+    with pytest.raises(InvalidDrill, match="runs only in the lab"):
+        await make_plan(load_drill(find_drill("clock-jump")), Mock(kind=kind), "canary")
+
+
+def test_partial_failures_are_refused_during_an_upgrade() -> None:
+    status = replace(cluster("us", "eu", "ap"), cluster_version=10)
+    require_cluster_version(load_drill(find_drill("partition")), status)
+    with pytest.raises(InvalidDrill, match="needs cluster version 11, but the cluster has version 10"):
+        require_cluster_version(load_drill(find_drill("store-outage")), status)
+
+
+def test_drill_does_not_start_while_a_check_fails() -> None:
+    status = cluster("us", "eu", "ap")
+    require_healthy(with_check(status, "eu", CheckResult("disk", "warning", "low")), RegionList(()))
+    with pytest.raises(ClusterNotReady, match=r"m1 fails its disk check \(full\)"):
+        require_healthy(with_check(status, "eu", CheckResult("disk", "degraded", "full")), RegionList(()))
+
+
+def test_only_the_right_check_of_the_right_region_is_a_diagnosis() -> None:
+    status = with_check(cluster("us", "eu", "ap"), "eu", CheckResult("store", "failed", "timed out"))
+    assert find_diagnosis(Fault(action="store-outage"), ["eu"], status) == "the store check of m1: timed out"
+    assert not find_diagnosis(Fault(action="store-outage"), ["us"], status)
+    assert not find_diagnosis(Fault(action="disk-full"), ["eu"], status)
+    assert not find_diagnosis(Fault(action="silence"), ["eu"], status)
+
+
+def test_hung_process_is_not_repaired_while_it_fails_its_check_or_its_member_is_down() -> None:
+    hang = Fault(action="hang", process="replicator")
+    healthy = cluster("us", "eu", "ap")
+    assert is_repaired(hang, ["eu"], healthy)
+    assert not is_repaired(hang, ["eu"], with_check(healthy, "eu", CheckResult("replicator", "failed", "silent")))
+    down = replace(healthy, members=tuple(replace(row, up=False) for row in healthy.members))
+    assert not is_repaired(hang, ["eu"], down)

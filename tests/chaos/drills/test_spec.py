@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from chaos.drills.cli import list_drills
 from chaos.drills.spec import InvalidDrill, built_in_files, find_drill, load_drill, with_overrides
 
 pytestmark = pytest.mark.fast
@@ -17,7 +20,15 @@ def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
     destructive = {name for name, each in drills.items() if any(fault.is_destructive for fault in each.faults)}
     assert destructive == {"disk-loss", "quorum-loss", "restore"}
     reversible = {"region-loss", "leader-loss", "partition", "slow-link", "planned-failover", "rolling-restart"}
-    assert drills.keys() - destructive == reversible
+    partial = {"store-outage", "disk-full", "hung-process", "clock-jump", "silent-region"}
+    assert drills.keys() - destructive == reversible | partial
+
+
+def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:
+    rows = json.loads(CliRunner().invoke(list_drills, ["--json"]).stdout)
+    reasons = {row["name"]: row["reason"] for row in rows if not row["live"]}
+    destructive = dict.fromkeys(("disk-loss", "quorum-loss", "restore"), "it is destructive")
+    assert reasons == destructive | {"clock-jump": "it needs the lab's clocks"}
 
 
 @pytest.mark.parametrize(
@@ -32,6 +43,10 @@ def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
         ("{name: a, faults: [{action: burn}]}", "burn"),
         ("{name: a, faults: [{action: kill, seconds: .nan}]}", "seconds"),
         ("{name: a, faults: [{action: delay}]}", "needs delay_ms"),
+        ("{name: a, faults: [{action: hang}]}", "needs process"),
+        ("{name: a, faults: [{action: hang, process: supervisor}]}", "supervisor"),
+        ("{name: a, faults: [{action: clock-jump}]}", "needs offset_seconds"),
+        ("{name: a, faults: [{action: clock-jump, offset_seconds: -30}]}", "at least 600 s"),
         ("{name: a, faults: [{action: hook, start: 'true'}]}", "needs start and stop"),
         ("{name: a, faults: [{action: isolate, region: majority}]}", "majority"),
         ("{name: a, faults: [{action: wipe, region: each}]}", "cannot have the region each"),

@@ -15,6 +15,15 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(600)
 
+# What another member must report about each partial failure.
+DIAGNOSES = {
+    "store-outage": "the store check",
+    "disk-full": "the disk check",
+    "hung-process": "the metadata check",
+    "clock-jump": "the clock check",
+    "silent-region": "is down",
+}
+
 
 @pytest.fixture(scope="module", params=["raft", "etcd"])
 def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
@@ -37,3 +46,4 @@ def test_built_in_drill_passes(directory: Path, name: str) -> None:
     report = json.loads((directory / name / "report.json").read_text())
     assert report["faults"]
     assert (report["rpo"]["lost_tags"] > 0) == (name == "restore")
+    assert DIAGNOSES.get(name, "") in report["faults"][0]["diagnosis"]

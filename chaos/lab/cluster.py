@@ -231,12 +231,7 @@ def create_lab(
         algorithms = topology.congestion_control if wan.info.kind == "namespaces" else {}
         nodes = {
             name: _create_node(
-                work_dir / name,
-                authority,
-                wan,
-                lab_id,
-                lab_settings=settings,
-                congestion_control=algorithms.get(name, ""),
+                work_dir / name, authority, wan, lab_id, lab_settings=settings, congestion=algorithms.get(name, "")
             )
             for name in topology.regions
         }
@@ -277,7 +272,7 @@ def _create_node(
     lab_id: str,
     *,
     lab_settings: LabSettings,
-    congestion_control: str,
+    congestion: str,
 ) -> NodeProcess:
     name = directory.name
     endpoints = wan.endpoints[name]
@@ -289,7 +284,7 @@ def _create_node(
         "listen.peer_api": endpoints.peer_api,
         "listen.allow_unauthenticated": True,
         "telemetry.access_log": lab_settings.access_log,
-        "cluster.congestion_control": congestion_control,
+        "cluster.congestion_control": congestion,
         **enroll_member(directory, authority, peer_addresses),
         "cluster.default_copies": lab_settings.default_copies,
         **lab_settings.wal,

@@ -89,7 +89,8 @@ class ProcessHealth:
     def outcome(self, now: float) -> Outcome:
         """Return the result of the process's check."""
         self._update(now)
-        if self.silence and self.silence.seconds >= SILENT_SECONDS:
+        is_retrying = self._is_failing and self._up_since is None  # The last failure explains more than a slow retry.
+        if self.silence and self.silence.seconds >= SILENT_SECONDS and not is_retrying:
             return Outcome("failed", f"{self._title} is hung: {self.silence}", _HUNG_CURE)
         if self._is_failing:
             return Outcome("failed", f"{self._title} keeps failing: {self._reason}", _FAILING_CURE)

@@ -48,8 +48,10 @@ def test_process_that_cannot_start_fails_with_its_own_report_until_it_is_up(heal
     health.record_exit(106, KILLED, is_own_report=False)
     assert health.outcome(107) == PASSED
     assert health.outcome(108).cause == f"the metadata server keeps failing: {CORRUPT}"
-    assert health.outcome(1000).state == "failed"
+    health.silence = Silence(LOOP, 9, STOPPED)
+    assert CORRUPT in health.outcome(1000).cause
 
+    health.silence = None
     health.record_up(1001)
     assert health.outcome(1001) == PASSED
 

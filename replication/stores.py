@@ -347,8 +347,12 @@ class Download(Protocol):
 class DownloadStore(Protocol):
     """Storage for partly downloaded blobs."""
 
-    async def open_download(self, digest: Digest, size_bytes: int, parts: bytes = b"") -> Download:
+    async def open_download(
+        self, digest: Digest, size_bytes: int, parts: bytes = b"", *, is_for_cache: bool = False
+    ) -> Download:
         """Lock and return an earlier partial download of the blob, or start a new one.
+
+        A download for the cache must leave more space free than others, so that the cache does not prevent pushes.
 
         Raises:
             StoreFull: there is no space for the whole blob in addition to what the active downloads still need.

@@ -6,6 +6,7 @@ complete new one. All other generations are garbage, and are removed at the next
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import sqlite3
@@ -22,6 +23,8 @@ SCHEMA_VERSION = 7  # This no longer changes. The cluster version determines the
 # Read on import, so that it matches the code even if the files on disk are upgraded later.
 SCHEMA = Path(__file__).with_name("schema.sql").read_text(encoding="utf-8")
 CACHED_STATEMENTS = 512
+MAX_WAL_BYTES = 64 * 1024 * 1024  # The size at which the `-wal` file is checkpointed. A small volume allows 1/128.
+INDEX_ROOM_BYTES = 256 * 1024  # Enough for the `-shm` file, which the first connection builds again.
 
 CURRENT = "CURRENT"
 _NAME = re.compile(r"db-([1-9][0-9]{0,17})\.sqlite")
@@ -242,14 +245,15 @@ def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
     Raises:
         StateRejected: the state has an unsupported version or belongs to another cluster.
     """
+    wal_bytes = min(MAX_WAL_BYTES, _volume_bytes(path) // 128 or MAX_WAL_BYTES)
     connection = _connect(path, "rw")
     try:
         _check_owner(path, read_meta(connection).cluster_id, cluster_id)
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute("PRAGMA synchronous = NORMAL")
         # The unit is pages. This is a fallback for when the background checkpointer cannot keep up.
-        connection.execute("PRAGMA wal_autocheckpoint = 16384")
-        connection.execute(f"PRAGMA journal_size_limit = {64 * 1024 * 1024}")
+        connection.execute(f"PRAGMA wal_autocheckpoint = {wal_bytes // 4096}")
+        connection.execute(f"PRAGMA journal_size_limit = {wal_bytes}")
         connection.execute(f"PRAGMA cache_size = -{64 * 1024}")
     except BaseException:
         connection.close()
@@ -260,10 +264,12 @@ def open_writer(path: Path, cluster_id: str) -> sqlite3.Connection:
 def open_reader(path: Path) -> sqlite3.Connection:
     """Open a read-only connection for one thread at a time. It keeps working if the writer dies.
 
+    If the disk has no room for the `-shm` file, the connection keeps that index in memory until a writer has built it.
+
     Raises:
         StateRejected: the state has an unsupported version.
     """
-    connection = _connect(path, "ro")
+    connection = _connect(path, "ro" if _can_build_index(path) else "ro&readonly_shm=1")
     try:
         read_meta(connection)
         connection.execute(f"PRAGMA cache_size = -{16 * 1024}")
@@ -271,6 +277,46 @@ def open_reader(path: Path) -> sqlite3.Connection:
         connection.close()
         raise
     return connection
+
+
+def require_room(directory: Path) -> None:
+    """Check that a writer could build the `-shm` file. A half-built one would break the readers that do without it.
+
+    Raises:
+        OSError: the volume is full or read-only.
+    """
+    if not disk.has_room(directory, INDEX_ROOM_BYTES):
+        code = errno.EROFS if disk.space(directory).is_read_only else errno.ENOSPC
+        raise OSError(code, os.strerror(code), str(directory))
+
+
+def keep_wal_files(directory: Path) -> None:
+    """Create the `-wal` and `-shm` files again after the writer has closed, and with that deleted them.
+
+    Readers need both, and could not create them once the volume is read-only or has no free inodes.
+    """
+    with suppress(StateRejected, sqlite3.Error, OSError):
+        if path := current(directory):
+            open_reader(path).close()
+
+
+def _can_build_index(path: Path) -> bool:
+    """Return whether there is room for the `-shm` file. If not, create it empty, which a read-only index requires."""
+    try:
+        if disk.has_room(path.parent, INDEX_ROOM_BYTES):
+            return True
+        # An existing file is not opened, because closing it would release the SQLite locks of this process.
+        with suppress(FileExistsError):
+            Path(f"{path}-shm").touch(0o600, exist_ok=False)
+    except OSError:
+        return True  # SQLite reports the cause.
+    return False
+
+
+def _volume_bytes(path: Path) -> int:
+    with suppress(OSError):
+        return disk.space(path.parent).total_bytes
+    return 0
 
 
 def _connect(path: Path, mode: str) -> sqlite3.Connection:

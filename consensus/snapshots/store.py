@@ -9,7 +9,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import shutil
 import sqlite3
 import threading
 from collections.abc import Callable
@@ -274,11 +273,11 @@ def check_free_space(directory: Path, size_bytes: int, free_bytes: int) -> None:
         SnapshotUnavailable: the directory is not accessible.
     """
     try:
-        free = shutil.disk_usage(directory).free
+        free = disk.space(directory).free_bytes
     except OSError as error:
         raise SnapshotUnavailable(f"cannot check the free space in {directory}: {error}") from error
     if free < size_bytes + free_bytes:
         raise SnapshotFull(
             f"not enough disk space in {directory} for a snapshot: it needs {size_bytes} bytes, {free} are free, "
-            f"and {free_bytes} must stay free (storage.min_free_bytes)"
+            f"and {free_bytes} must stay free (see storage.min_free_bytes)"
         )

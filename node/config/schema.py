@@ -209,7 +209,12 @@ class AuditConfig(Section, frozen=True):
 
     enabled: Annotated[bool, Meta(description="Whether this node writes audit files under <data_dir>/audit.")] = True
     max_bytes: Annotated[
-        int, Meta(ge=1024**2), Meta(description="The total size of the audit files above which the oldest are deleted.")
+        int,
+        Meta(ge=1024**2),
+        Meta(
+            description="The total size of the audit files above which the oldest are deleted. On a volume below "
+            "8 GiB, the default shrinks in proportion."
+        ),
     ] = 1024**3
     max_age_seconds: Annotated[
         Positive, Meta(description="The time, in seconds, after its last record at which an audit file is deleted.")
@@ -301,8 +306,11 @@ class StorageConfig(Section, frozen=True):
     min_free_bytes: Annotated[
         int,
         Meta(ge=0),
-        Meta(description="The free disk space, in bytes, below which uploads are rejected. Pulls keep working."),
-    ] = 256 * 1024 * 1024
+        Meta(
+            description="The free disk space, in bytes, below which uploads are rejected. Pulls and deletions keep "
+            "working. On a volume below 8 GiB, the default is a quarter of the volume."
+        ),
+    ] = 2 * 1024**3
     scrub_bytes_per_second: Annotated[
         int,
         Meta(ge=0),
@@ -316,7 +324,8 @@ class StorageConfig(Section, frozen=True):
         Meta(ge=0),
         Meta(
             description="The maximum total size, in bytes, of cached blobs: those that other nodes store and that the "
-            "replication policy does not require here. The least recently read are evicted first. 0 means no limit."
+            "replication policy does not require here. The least recently read are evicted first. With 0, only the "
+            "free space limits the cache."
         ),
     ] = 0
     backup_destinations: Annotated[
@@ -417,14 +426,19 @@ class WalConfig(Section, frozen=True):
     """The write-ahead log (WAL) that stores metadata changes."""
 
     segment_bytes: Annotated[
-        int, Meta(ge=65536), Meta(description="The size, in bytes, at which the log starts a new segment file.")
+        int,
+        Meta(ge=65536),
+        Meta(
+            description="The size, in bytes, at which the log starts a new segment file. On a volume below "
+            "8 GiB, the default shrinks in proportion."
+        ),
     ] = 64 * 1024 * 1024
     retain_bytes: Annotated[
         int,
         Meta(ge=65536),
         Meta(
             description="The amount of recent log to retain, in bytes. Older entries are removed once a durable "
-            "checkpoint covers them."
+            "checkpoint covers them. On a volume below 8 GiB, the default shrinks in proportion."
         ),
     ] = 256 * 1024 * 1024
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shutil
 
 from consensus.system import clock, disk
 from consensus.system.clock import ClockJumps
@@ -41,7 +40,7 @@ async def _update_gauges(uploads: UploadStore, config: Config) -> None:
     gauges = metrics.metrics()
     gauges.uploads.set(uploads_by_owner.total())
     gauges.free_bytes.set(disk.free_bytes(config.data))
-    gauges.size_bytes.set(shutil.disk_usage(config.data).total)
+    gauges.size_bytes.set(disk.space(config.data).total_bytes)
     gauges.min_free_bytes.set(config.storage.min_free_bytes)
 
 

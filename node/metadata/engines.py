@@ -26,6 +26,7 @@ from node.pki.credentials import credential_paths, require_valid
 from node.pki.reloading import Reloading
 from node.runtime.alarm import raise_alarm
 from node.runtime.data_swap import PREVIOUS_DIRECTORY
+from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import NodeIdentity
 
 if TYPE_CHECKING:
@@ -207,7 +208,7 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
         raise
 
     snapshots = config.data / "snapshots"
-    free_bytes = config.storage.min_free_bytes
+    free_bytes = SpaceLimit.SNAPSHOTS.bytes_for(config)
     snapshot_sync = SnapshotSync.open(
         cluster_log, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes
     )

@@ -34,7 +34,7 @@ from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from node.config.schema import Config
-from node.metadata import engines
+from node.metadata import engines, growth
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.stored_state import LAST_CONFIRMED_FILE
@@ -103,6 +103,7 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
     config = spec.config
     identity = NodeIdentity.from_config(config)
     _check_log_not_lost(config)
+    files.require_room(config.data)
     async with engines.open_engine(config, identity, FaultFile(Path(spec.runtime)).link_delay) as engine:
         snapshot_sync = engine.member.snapshot_sync if engine.member else None
         state = StateMachine.open(config.data / "state", identity.cluster_id, spec.open_commit_counter())
@@ -126,6 +127,7 @@ async def open_replica(spec: ProcessSpec) -> AsyncIterator[tuple[Replica, engine
             raise
         finally:
             state.close()
+            files.keep_wal_files(config.data / "state")
 
 
 def _check_log_not_lost(config: Config) -> None:
@@ -203,7 +205,7 @@ async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | N
         open_replica(spec) as (replica, engine),
         run_lease_service(spec, status_writer, replica, engine) as leases,
     ):
-        service = MetadataService(replica, leases)
+        service = MetadataService(replica, leases, require_space=partial(growth.require_space, spec.config))
         report = (lambda: lease_report(leases.report, replica.status.problem)) if leases else None
         transfer_leadership = partial(engines.transfer_leadership, engine.member.log) if engine.member else None
         change_membership = engine.member.log.change_membership if engine.member else None

@@ -126,7 +126,8 @@ class StableIndexTracker(Protocol):
 class MetadataService:
     """The implementation of `node.metadata.rpc.MetadataBackend`.
 
-    A standalone node has no `stability`, because everything that it has applied is stable.
+    A standalone node has no `stability`, because everything that it has applied is stable. `require_space` raises
+    LogFull for a command that must not enter the log.
     """
 
     def __init__(
@@ -135,7 +136,9 @@ class MetadataService:
         stability: StableIndexTracker | None = None,
         *,
         sync_seconds: float = SYNC_TIMEOUT_SECONDS,
+        require_space: Callable[[Command], None] = lambda _: None,
     ) -> None:
+        self._require_space = require_space
         self._replica = replica
         self._stability = stability
         self._quorum = QuorumGuard(lambda: replica.status.quorum, lambda: replica.status.problem)
@@ -189,6 +192,7 @@ class MetadataService:
         Raises:
             LogPartitioned: there is no quorum. Errors from `Replica.propose` also propagate.
         """
+        self._require_space(command)
         async with self._quorum.required():
             result = await self._replica.propose(proposer, sequence, acknowledged, command, actor)
             if self._stability:

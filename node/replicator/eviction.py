@@ -1,4 +1,6 @@
-"""Keeps the cached blobs within `storage.cache_max_bytes`, using the rules in `replication.placement.eviction`.
+"""Evicts cached blobs when they exceed `storage.cache_max_bytes`, or when the disk needs the space for pushes.
+
+The rules are in `replication.placement.eviction`.
 
 The cache is measured whenever it may have changed, using at most a fifth of a core. The last read time of a cached blob
 is recorded on its file, so that it survives a restart.
@@ -30,6 +32,7 @@ from node.metadata.background_reads import BackgroundReader
 from node.metadata.consistency import CatchUpStatus
 from node.replicator.gossip import GossipPeers
 from node.runtime import threads
+from node.runtime.disk_space import SpaceLimit, missing_bytes
 from node.schemas.replication import BlobPresence, DigestsRequest
 from node.storage.base import age_cutoff
 from node.storage.filesystem import FilesystemStore
@@ -40,6 +43,7 @@ from replication.placement.scan import PolicyScan
 from replication.stores import StoreError, StoreFailed
 
 SCAN_INTERVAL_SECONDS = 60.0  # The time between two scans, or the duration of a scan if that is longer.
+SPACE_CHECK_SECONDS = 5.0  # The time between two checks of the free space, while no scan is needed.
 SCAN_SLEEP_FACTOR = 4.0  # After each shard, sleep for this multiple of the time that it took.
 MIN_AGE_SECONDS = 1200.0  # By this age, even a very slow push that found its blob here has recorded that in the log.
 MAX_CANDIDATES = 10_000  # Per scan.
@@ -81,8 +85,12 @@ class CacheEvictor:
         self._measured: object = None  # The shards and the version of the requirements at the last measurement.
 
     async def run(self, read: BackgroundReader) -> None:
-        """Evict blobs until cancelled. Return immediately if the cache has no size limit."""
-        while self._max_bytes:
+        """Evict blobs until cancelled. A cache without a size limit is scanned only while space is low."""
+        while True:
+            if not self._max_bytes and not await self._missing_bytes():
+                await asyncio.sleep(SPACE_CHECK_SECONDS)
+                continue
+
             started_at = clock.monotonic()
             await self._run_round(read)
             settings = await read(partial(current_settings, self._config))
@@ -90,22 +98,28 @@ class CacheEvictor:
 
     async def record_reads(self, digests: Sequence[Digest]) -> None:
         """Update the last read time of blobs that clients have read recently, the most recent one last."""
-        if self._max_bytes:
-            try:
-                await threads.run(self._blobs.writers, partial(self._blobs.touch, digests))
-            except StoreError as error:
-                log.warning("access_time_update_failed", extra={"reason": str(error)})
+        try:
+            await threads.run(self._blobs.writers, partial(self._blobs.touch, digests))
+        except StoreError as error:
+            log.warning("access_time_update_failed", extra={"reason": str(error)})
+
+    async def _missing_bytes(self) -> int:
+        with suppress(OSError):  # The disk check reports this.
+            return await asyncio.to_thread(missing_bytes, self._config, SpaceLimit.EVICTION)
+        return 0
 
     async def _run_round(self, read: BackgroundReader) -> None:
         started_at = clock.monotonic()
         shards = [shard for shard in await self._listing.shards(read) if shard.cached]
         inputs = (shards, await read(self._requirements_version))
-        if inputs == self._measured and not self._is_over_limit:
+        needed_bytes = await self._missing_bytes()
+        if inputs == self._measured and not self._is_over_limit and not needed_bytes:
             return
 
         cached_bytes, candidates = await self._scan_cache(read, shards)
         metrics.metrics().policy.cache_bytes.set(cached_bytes)
-        excess_bytes = bytes_to_evict(cached_bytes, self._max_bytes)
+        over_limit_bytes = bytes_to_evict(cached_bytes, self._max_bytes) if self._max_bytes else 0
+        excess_bytes = max(over_limit_bytes, min(needed_bytes, cached_bytes))
         if excess_bytes and await self._is_caught_up():
             excess_bytes -= await self._evict(read, candidates, excess_bytes, started_at)
 

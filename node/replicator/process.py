@@ -40,6 +40,7 @@ from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, serve_replicator
+from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.runtime.service import background, unless_stopped
@@ -147,12 +148,14 @@ def _open_staging(
     config = spec.config
     prefetches_dir = spec.config.data / UPLOAD_PREFETCH_DIRECTORY
     uploads = FilesystemUploads.open(prefetches_dir, blobs, incarnation=spec.incarnation)
+    push_room_bytes = SpaceLimit.CACHING.bytes_for(config) - SpaceLimit.UPLOADS.bytes_for(config)
     downloads = FilesystemDownloads.open(
         config.data / DOWNLOADS_DIRECTORY,
         blobs,
         incarnation=spec.incarnation,
         uploads=prefetches_dir,
         check_allowed=partial(check_residency, config.node.region, locations),
+        push_room_bytes=push_room_bytes if blobs.stores_locally else 0,
     )
     return uploads, downloads
 

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 
 from consensus.model.names import Digest, StoreId
-from consensus.system import clock, linux
+from consensus.system import clock, disk, linux
 from node.runtime.threads import run as run_in_thread
 from replication.stores import (
     BlobNotFound,
@@ -37,7 +37,8 @@ THREADS = 8
 MAX_RECORD_BYTES = 1024 * 1024
 PROBE_CONTENT = b"Meridian writes this object to check the store. It is not a blob.\n"
 MAX_UNKNOWN_OBJECTS = 100_000  # Per scan.
-_DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
+MIN_UNCHECKED_BYTES = 64 * 1024
+MAX_UNCHECKED_BYTES = 16 * 1024 * 1024
 _NOT_CACHED_ERRNOS = {errno.EAGAIN, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS}
 
 
@@ -90,7 +91,7 @@ def disk_errors(operation: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        error_type = StoreFull if error.errno in _DISK_FULL_ERRNOS else StoreFailed
+        error_type = StoreFull if error.errno in disk.FULL_ERRNOS else StoreFailed
         raise error_type(f"{operation}: {error.strerror}") from error
 
 
@@ -391,15 +392,20 @@ class NodeStore(ABC):
             StoreFull: too little space would remain.
         """
         with disk_errors("checking free disk space"):
-            volume = self._statvfs()
-        if volume.f_bavail * volume.f_frsize < self._min_free_bytes + size_bytes:
+            free_bytes = self._free_bytes()
+        if free_bytes < self._min_free_bytes + size_bytes:
             raise StoreFull(
                 f"not enough disk space: less than the minimum of {self._min_free_bytes} bytes "
                 f"(storage.min_free_bytes) would be free after writing {size_bytes} more bytes"
             )
 
-    def _statvfs(self) -> os.statvfs_result:
-        return os.statvfs(self.directory)
+    @property
+    def space_check_bytes(self) -> int:
+        """The bytes that one upload or download may write between two calls of `require_free_space`."""
+        return min(MAX_UNCHECKED_BYTES, max(MIN_UNCHECKED_BYTES, self._min_free_bytes // 128))
+
+    def _free_bytes(self) -> int:
+        return disk.free_bytes(self.directory)
 
     def close_file(self, descriptor: int) -> None:
         """Close a file that was open for reading, without waiting for a file server."""

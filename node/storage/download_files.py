@@ -26,7 +26,6 @@ from replication.pieces import Pieces
 from replication.stores import DigestMismatch, StoreError, StoreFailed
 
 _READ_BYTES = 1024 * 1024
-_SPACE_CHECK_INTERVAL_BYTES = 16 * 1024 * 1024
 _DATA_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
@@ -155,7 +154,7 @@ class LockedDownload:
             StoreFailed: the disk failed.
         """
         self._unchecked_bytes += len(chunk)
-        if self._unchecked_bytes >= _SPACE_CHECK_INTERVAL_BYTES:
+        if self._unchecked_bytes >= self._store.space_check_bytes:
             self._unchecked_bytes = 0
             self._store.require_free_space()
 

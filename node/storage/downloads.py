@@ -145,7 +145,10 @@ class FilesystemDownloads:
         incarnation: str,
         uploads: Path | None,
         check_allowed: Callable[[Digest], None],
+        *,
+        push_room_bytes: int = 0,
     ) -> None:
+        self._push_room_bytes = push_room_bytes
         self._directory = directory
         self._store = store
         self._incarnation = incarnation
@@ -163,13 +166,14 @@ class FilesystemDownloads:
         incarnation: str,
         uploads: Path | None = None,
         check_allowed: Callable[[Digest], None] = lambda _: None,
+        push_room_bytes: int = 0,
     ) -> FilesystemDownloads:
         """Open the downloads in `directory`, creating it if necessary. Blocks.
 
         `incarnation` means the same as in `FilesystemUploads.open`. `uploads` is a directory of prefetched uploads:
         if one of them holds the beginning of a requested blob, the download takes over its bytes. `check_allowed`
         raises StoreError for a blob that must not be stored here. It is called before a download starts, while it runs,
-        and before it is committed.
+        and before it is committed. Downloads for the cache leave `push_room_bytes` free above the store's minimum.
 
         Raises:
             InvalidStore: `directory` is not on the same file system as the blobs.
@@ -177,15 +181,18 @@ class FilesystemDownloads:
             StoreFailed: the disk failed.
         """
         store.prepare_staging(directory, "downloads")
-        return cls(directory, store, incarnation, uploads, check_allowed)
+        return cls(directory, store, incarnation, uploads, check_allowed, push_room_bytes=push_room_bytes)
 
-    async def open_download(self, digest: Digest, size_bytes: int, parts: bytes = b"") -> FilesystemDownload:
+    async def open_download(
+        self, digest: Digest, size_bytes: int, parts: bytes = b"", *, is_for_cache: bool = False
+    ) -> FilesystemDownload:
         """Resume an interrupted download of the blob, or start a new one."""
         self._check_allowed(digest)
         header = DownloadStateHeader(
             digest, size_bytes, piece_size_for(size_bytes), self._incarnation, checksum_parts(parts)
         )
-        job = partial(self._resume_or_begin, header, PartDigests.for_blob(digest, size_bytes, parts))
+        spare_bytes = self._push_room_bytes if is_for_cache else 0
+        job = partial(self._resume_or_begin, header, PartDigests.for_blob(digest, size_bytes, parts), spare_bytes)
         locked = await threads.acquire(self._store.writers, job, LockedDownload.release)
         return FilesystemDownload(self._store, locked, partial(self._check_allowed, digest))
 
@@ -207,7 +214,9 @@ class FilesystemDownloads:
         """Delete unlocked downloads that have been idle for `idle_seconds`, and return their number."""
         return await threads.run(self._store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds))
 
-    def _resume_or_begin(self, header: DownloadStateHeader, part_digests: PartDigests | None) -> LockedDownload:
+    def _resume_or_begin(
+        self, header: DownloadStateHeader, part_digests: PartDigests | None, spare_bytes: int
+    ) -> LockedDownload:
         resumable = (
             LockedDownload.resume(self._store, candidate, header, part_digests)
             for candidate in _list_subdirectories(self._directory)
@@ -216,7 +225,8 @@ class FilesystemDownloads:
 
         with self._space_lock:
             try:
-                self._require_free_space(locked.missing_bytes if locked else header.size_bytes)
+                missing_bytes = locked.missing_bytes if locked else header.size_bytes
+                self._require_free_space(missing_bytes + spare_bytes)
                 locked = locked or LockedDownload.begin(
                     self._store, self._directory / entropy.new_uuid(), header, part_digests
                 )

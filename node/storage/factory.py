@@ -22,6 +22,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.state.view import StateReader
 from node.config.schema import Config
 from node.runtime import threads
+from node.runtime.disk_space import fit_to_volume
 from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
@@ -55,6 +56,7 @@ async def open_store(
     Raises:
         StoreError: the store cannot be opened.
     """
+    config = await asyncio.to_thread(fit_to_volume, config)  # Commands also open the store.
     if config.s3.bucket:
         return await _open_bucket(config, identity, stack, faults)
 

@@ -21,7 +21,7 @@ from typing import Self, TypeVar
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, StoreId
-from consensus.system import atomic_file, clock
+from consensus.system import atomic_file, clock, disk
 from consensus.system.directories import remove_file
 from consensus.system.disk import sync_directory
 from node.runtime import threads
@@ -449,8 +449,8 @@ class FilesystemStore(NodeStore):
             initialize(self.directory, self._store_id)
             return action(directory)
 
-    def _statvfs(self) -> os.statvfs_result:
-        return self._with_directory(self._root, os.statvfs)
+    def _free_bytes(self) -> int:
+        return self._with_directory(self._root, disk.free_bytes)
 
     def _read_record(self, record: StoreRecord) -> bytes:
         self._require_present()

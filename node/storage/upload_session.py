@@ -40,7 +40,6 @@ from replication.stores import (
 _READ_BYTES = 1024 * 1024
 _PARALLEL_HASH_MIN_BYTES = 1024 * 1024  # Smaller batches are not worth hashing in another thread.
 _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
-_SPACE_CHECK_INTERVAL_BYTES = 16 * 1024 * 1024
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
 _FILE_SERVER_SKEW_MS = 3_600_000  # On a network file system, the times of files come from another clock.
 _CONTENDED_MS = 1000
@@ -140,7 +139,7 @@ class LockedUpload:
         self._parts = PartHasher()
         self._committed: BlobDescriptor | None = None
         # The offset of the last check of the free space. The first write makes a check.
-        self._space_checked_offset = -_SPACE_CHECK_INTERVAL_BYTES
+        self._space_checked_offset = -self._store.space_check_bytes
         self._write_back_offset = 0  # The offset up to which writeback has been started.
         self.failure: StoreError | None = None
         self.offset = 0
@@ -244,8 +243,8 @@ class LockedUpload:
             get_hash = self._store.hashers.submit(get_hash).result
 
         try:
-            if self.offset + size - self._space_checked_offset >= _SPACE_CHECK_INTERVAL_BYTES:
-                self._store.require_free_space()
+            if self.offset + size - self._space_checked_offset >= self._store.space_check_bytes:
+                self._store.require_free_space(size)
                 self._space_checked_offset = self.offset
             with disk_errors("writing an upload"):
                 self._write(chunks)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,7 +19,7 @@ from typing import Protocol
 
 import msgspec
 
-from consensus.system import clock
+from consensus.system import clock, disk
 from node.access import ANONYMOUS
 from node.config.schema import Config
 from node.schemas.api import Time
@@ -279,7 +278,7 @@ def _current_file(config: Config, directory: Path) -> Path:
         return files[-1]
 
     sizes = [file.stat().st_size for file in files]
-    if shutil.disk_usage(directory).free < config.storage.min_free_bytes:
+    if disk.free_bytes(directory) < config.storage.min_free_bytes:
         budget = min(budget, max(sum(sizes), 3 * file_bytes))  # The log needs the remaining space, so stop growing.
     while files and sum(sizes) + file_bytes > budget:
         files.pop(0).unlink(missing_ok=True)

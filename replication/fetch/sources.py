@@ -144,6 +144,7 @@ class BlobRequest:
 
     `sources` lists the other stores that have the blob. `priority` applies while no reader is waiting for it.
     `traceparent` names the span in which the request was created. A transfer belongs to the trace that started it.
+    `is_for_cache` means that only the pulls of clients need the blob here.
     """
 
     digest: Digest
@@ -152,6 +153,7 @@ class BlobRequest:
     parts: bytes = b""  # The packed part digests, as in BlobDescriptor.
     pushed_ms: int = 0  # The time of the push, or 0 if unknown.
     priority: Priority = Priority.PREFETCH
+    is_for_cache: bool = False
     traceparent: str = field(default_factory=tracing.traceparent, compare=False)
 
     @property

@@ -172,7 +172,10 @@ class Transfer(TransferProgress):
             if self.already_present:
                 return
 
-        download = await downloads.open_download(blob_request.digest, blob_request.size_bytes, blob_request.parts)
+        is_optional = blob_request.is_for_cache and blob_request.part_digests is not None  # Passthrough needs them.
+        download = await downloads.open_download(
+            blob_request.digest, blob_request.size_bytes, blob_request.parts, is_for_cache=is_optional
+        )
         self.resumed_bytes = download.pieces.received_bytes
         self._unverified_sources.update((piece, {None}) for piece in download.pieces.unverified_pieces())
         self.download = download

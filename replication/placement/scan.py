@@ -220,4 +220,5 @@ def build_blob_request(
     blob = txn.blob_metadata(digest)
     if blob is None:
         return BlobRequest(digest, size_bytes, sources, priority=priority)
-    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority)
+    is_for_cache = priority <= Priority.PREFETCH
+    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority, is_for_cache)

@@ -10,7 +10,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 MEMORY_DIRECTORY = Path("/dev/shm")  # noqa: S108
-MIN_FREE_BYTES = 2 * 1024**3
+MIN_FREE_BYTES = 6 * 1024**3  # With less, a node with the default reserve would evict its cache.
 
 # The subject of these tests is not the file system. Those of storage, the log and the HTTP server need a real disk.
 _PATHS = ("tests/consensus/state/", "tests/node/content/", "tests/node/features/", "tests/replication/")

@@ -13,6 +13,7 @@ from chaos.harness.images import digest_of
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
 from consensus.state.commands import BlobDescriptor
+from consensus.system import disk
 from node.storage.downloads import FilesystemDownload
 from node.telemetry.records import RequestRecord
 from tests.support.content import MIB, noise
@@ -412,6 +413,19 @@ async def test_blob_is_passed_through_when_disk_is_full(cluster: InProcessCluste
         assert small.content == content[7:8]
         assert not await us.has_blob(digest)
         assert us.download_count() == 0
+
+
+@on_uvloop
+async def test_cache_leaves_room_for_pushes(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    content = noise(3 * MIB, "not cached")
+    async with two_regions(cluster) as (eu, us):
+        digest = await eu.push(content)
+        await us.record_blob(content, eu.store_id)
+        monkeypatch.setattr(disk, "free_bytes", lambda _: 2 * us.blobs._min_free_bytes + MIB)
+        answer = await us.client.get(blob_url(digest))
+        assert (answer.status_code, answer.content) == (200, content)
+        assert (await us.has_blob(digest), us.download_count()) == (False, 0)
+        assert await us.has_blob(await us.push(noise(3 * MIB, "pushed")))
 
 
 @on_uvloop

@@ -13,7 +13,7 @@ import pytest
 from consensus.model.names import StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.state.commands import BlobDescriptor, RecordBlobs
-from consensus.system import clock
+from consensus.system import clock, disk
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config, GcConfig, StorageConfig
 from node.metadata.consistency import StandaloneConsistency
@@ -71,12 +71,14 @@ async def get_status() -> CaughtUpStatus:
 
 
 @asynccontextmanager
-async def running_evictor(node: StoreWithLog, grace_seconds: float) -> AsyncIterator[ConfirmingPeer]:
-    """Run an evictor whose cache has no room for any blob."""
+async def running_evictor(
+    node: StoreWithLog, grace_seconds: float, max_bytes: int = 1
+) -> AsyncIterator[ConfirmingPeer]:
+    """Run an evictor whose cache by default has no room for any blob."""
     assert isinstance(node.store, FilesystemStore)
     peer, settings = (
         ConfirmingPeer(),
-        Config(storage=StorageConfig(cache_max_bytes=1), gc=GcConfig(grace_seconds=grace_seconds)),
+        Config(storage=StorageConfig(cache_max_bytes=max_bytes), gc=GcConfig(grace_seconds=grace_seconds)),
     )
     task = asyncio.create_task(
         CacheEvictor(
@@ -171,3 +173,27 @@ async def test_reads_in_one_report_keep_their_order(tmp_path: Path) -> None:
         node.store.touch(digests)
         cached = [CachedBlob(read_at, digest, size) for digest, size, read_at in node.store.access_times(digests)]
     assert [blob.digest for blob in least_recently_read(cached, len(cached))] == digests
+
+
+async def test_cache_without_a_limit_is_evicted_when_space_is_low(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.replicator.eviction.SCAN_SLEEP_FACTOR", 0.0)
+    monkeypatch.setattr("node.replicator.eviction.SPACE_CHECK_SECONDS", 0.001)
+    now_ms = clock.wall_ms()
+    measurements: list[int] = []
+
+    def measure(_: Path) -> int:
+        is_low = len(measurements) >= 5
+        measurements.append(peer.request_count)
+        return StorageConfig().min_free_bytes * (2 if is_low else 3)
+
+    async with store_with_log(tmp_path) as node:
+        digest = await push(node.stores(), b"content")
+        await node.log.propose(RecordBlobs(APP, REMOTE_STORE, (BlobDescriptor(digest, len(b"content")),)))
+        monkeypatch.setattr(clock, "wall_ms", lambda: now_ms + 3_600_000)
+        monkeypatch.setattr(clock.ClockJumps, "steady_seconds", lambda _: 86_400.0)
+        monkeypatch.setattr(disk, "free_bytes", measure)
+        async with running_evictor(node, grace_seconds=3600, max_bytes=0) as peer:
+            await until(lambda: not node.store.contains(digest))
+        assert measurements[:6] == [0] * 6  # No eviction was prepared while there was enough space.

@@ -21,10 +21,10 @@ from node.features.placement.settings.api import SettingsReport
 from node.health import clock_check
 from node.health.checks import Check
 from node.health.effects import faults
+from node.runtime.disk_space import SpaceLimit
 from node.schemas.status import CheckResult
 
 SLOW_SYNC_SECONDS = 0.05
-LOW_SPACE_FACTOR = 4  # Free space is low below this multiple of `storage.min_free_bytes`.
 EXPIRY_WARNING_DAYS = 14
 SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second region.
 
@@ -50,7 +50,7 @@ class DiskFacts(NamedTuple):
 def check_free_space(config: Config, free_bytes: int) -> Iterator[Finding]:
     """Check the free space of a stopped node. A running node has a health check for it."""
     minimum = config.storage.min_free_bytes
-    if free_bytes < LOW_SPACE_FACTOR * minimum:
+    if free_bytes < SpaceLimit.WARNING.bytes_for(config):
         problem = f"{config.data} has {free_bytes >> 20} MiB free, and uploads are rejected below {minimum >> 20} MiB"
         yield Finding(
             "error" if free_bytes < minimum else "warning", "disk", problem, "Free space, or enlarge the disk."

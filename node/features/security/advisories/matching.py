@@ -29,6 +29,7 @@ from node.features.security.inspection.sandbox import InspectionFailed, ProcessL
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
 from node.registry.purposes import Purpose
+from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
 
@@ -135,9 +136,10 @@ class _Matcher:
         self._scratch.mkdir(exist_ok=True)
         self._index_directory.mkdir(exist_ok=True)
         with tempfile.TemporaryDirectory(dir=self._scratch) as work:
-            paths = {name: await self._copy_parts(name, work) for name in self._feeds}
             draft = Path(work, "index")
-            superseded = await model.BUILD_INDEX.run(model.IndexRequest(str(draft), paths), self._scratch, LIMITS)
+            async with while_space_lasts(self._context.config):
+                paths = {name: await self._copy_parts(name, work) for name in self._feeds}
+                superseded = await model.BUILD_INDEX.run(model.IndexRequest(str(draft), paths), self._scratch, LIMITS)
 
             kept = {name: feed for name, feed in self._feeds.items() if feed.is_synced or name not in superseded}
             await asyncio.to_thread(draft.rename, self._index(_digest_of(kept)))

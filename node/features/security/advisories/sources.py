@@ -33,6 +33,7 @@ from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.resources.kinds import ResourceKind
+from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
 
@@ -131,7 +132,8 @@ async def _sync_if_due(
     needs_repair = not is_intact and not task.failures
     if needs_repair or _seconds_until_due(task, source) <= 0:
         try:
-            conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
+            async with while_space_lasts(context.config):
+                conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
             task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
             task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")

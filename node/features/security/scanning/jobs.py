@@ -43,6 +43,7 @@ from node.registry.checks import ContentDestination
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import OWN_SBOM_ANNOTATION, SIGNATURE_TYPE, ManifestInfo
 from node.registry.purposes import Purpose
+from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.placement.rules import denied_regions
 from replication.stores import StoreError
@@ -103,7 +104,8 @@ class JobRun:
 
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
         try:
-            outcome = await work[self._job.kind](inputs.manifest) if inputs.manifest else None
+            async with while_space_lasts(self._context.config):
+                outcome = await work[self._job.kind](inputs.manifest) if inputs.manifest else None
             await self._finish(outcome)
         except (InspectionFailed, InvalidName, BlobUnknown) as error:
             await self._fail(str(error), is_temporary=False)

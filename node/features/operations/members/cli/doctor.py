@@ -30,6 +30,7 @@ from node.features.placement.settings.api import get_cluster_settings
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
+from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import STORE_REFUSAL_FILE
 from node.schemas.api import ApiRequest
 
@@ -101,7 +102,8 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
         problem = f"the node does not respond, so connections to it were not checked ({reason})"
         yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
         with suppress(OSError):
-            yield from diagnosis.check_free_space(config, disk.free_bytes(_existing_directory(config.data)))
+            free_bytes = disk.free_bytes(_existing_directory(config.data))
+            yield from diagnosis.check_free_space(fit_to_volume(config), free_bytes)
     else:
         yield Finding("warning", "node", f"the other members were not checked ({reason})", "Run this on one of them.")
         yield from diagnosis.check_member_health(config.node.name, report.health)

@@ -46,7 +46,7 @@ def test_disk_findings() -> None:
     expect(diagnosis.check_disk(config(), DiskFacts("tmpfs", 0)), "warning: *tmpfs")
     expect(diagnosis.check_free_space(config(), 1 << 40))
     expect(diagnosis.check_free_space(config(), 1 << 20), "error: *1 MiB free")
-    expect(diagnosis.check_free_space(config(), 1 << 29), "warning: *512 MiB free")
+    expect(diagnosis.check_free_space(config(), 2560 << 20), "warning: *2560 MiB free")
 
 
 def test_risky_settings() -> None:

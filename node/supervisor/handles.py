@@ -10,6 +10,7 @@ import os
 import shutil
 import socket
 import sqlite3
+import stat
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from consensus.compatibility import check_data, upgrade_empty_state
 from consensus.db import files
 from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
-from consensus.system import clock, linux
+from consensus.system import clock, disk, linux
 from consensus.system.directories import make_directory
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
@@ -41,6 +42,11 @@ BACKLOG = 4096
 WAIT_SECONDS = 10.0
 MAX_SOCKET_PATH_BYTES = 100
 MAX_DATA_PATH_BYTES = 440  # SQLite limits paths to 512 bytes, and its files are below the data directory.
+MEMORY_DIRECTORY = Path("/dev/shm")  # noqa: S108  # It takes the runtime files for which the disk has no room.
+METRICS_BYTES_PER_PROCESS = 2 * 1024**2
+OTHER_METRICS_FILES = 6  # Sets of files for the processes other than gateways, and for those that have exited.
+RUNTIME_INODES = 16  # For the sockets and the small files.
+METRICS_INODES_PER_PROCESS = 4
 
 _POLL_SECONDS = 0.05
 _CONGESTION_CONTROLS = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
@@ -61,6 +67,7 @@ class NodeHandles:
 
     identity: NodeIdentity
     runtime: Path
+    metrics_directory: Path
     registry: socket.socket
     admin: socket.socket
     api: socket.socket
@@ -97,9 +104,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         upgrade_empty_state(config.data / "state", config.data / "wal", identity.cluster_id)
         has_data = _state_has_data(config.data / "state")
 
-        runtime = runtime_directory(config)
-        _prepare_runtime(runtime)
-        stack.callback(shutil.rmtree, runtime / METRICS_DIRECTORY, ignore_errors=True)
+        runtime, metrics_directory = stack.enter_context(_runtime_directories(config))
 
         registry = stack.enter_context(_listening(config.listen.address))
         admin = stack.enter_context(_listening(config.listen.admin))
@@ -114,6 +119,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         yield NodeHandles(
             identity,
             runtime,
+            metrics_directory,
             registry,
             admin,
             api,
@@ -184,18 +190,31 @@ def _locked(path: Path, wait_seconds: float) -> Iterator[None]:
 
     This waits up to `wait_seconds` for a previous supervisor that is still exiting.
     """
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    with open(descriptor, "r+", encoding="ascii", errors="replace") as file:
+    descriptor = _open_lock_file(path)
+    try:
         deadline = clock.monotonic() + wait_seconds
         while not _try_lock(descriptor):
             if clock.monotonic() > deadline:
-                file.seek(0)
-                raise HandleUnavailable(f"{path.parent} is in use by the node with pid {file.read(20).strip() or '?'}")
+                pid = os.pread(descriptor, 20, 0).decode("ascii", errors="replace").strip()
+                raise HandleUnavailable(f"{path.parent} is in use by the node with pid {pid or '?'}")
             time.sleep(_POLL_SECONDS)
-        file.truncate(0)
-        file.write(f"{os.getpid()}\n")
-        file.flush()
+
+        with contextlib.suppress(OSError):  # The pid only improves an error message, so a full disk may lose it.
+            content = f"{os.getpid()}\n".encode("ascii")
+            os.pwrite(descriptor, content, 0)
+            os.ftruncate(descriptor, len(content))
         yield
+    finally:
+        os.close(descriptor)
+
+
+def _open_lock_file(path: Path) -> int:
+    try:
+        return os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    except OSError as error:
+        if error.errno != errno.EROFS or not path.exists():
+            raise
+    return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def _try_lock(descriptor: int) -> bool:
@@ -210,8 +229,18 @@ def runtime_directory(config: Config) -> Path:
     """Return the directory for the node's Unix sockets.
 
     This is `node.runtime_dir` if that is set, otherwise `<data>/run`. If that path is too long for a socket, it is a
-    directory under /tmp.
+    directory under /tmp. A node that started without room for the sockets there has them in MEMORY_DIRECTORY.
     """
+    with contextlib.suppress(OSError):
+        memory = _memory_directory(config)
+        status = memory.lstat()
+        is_trusted = stat.S_ISDIR(status.st_mode) and status.st_uid in (os.geteuid(), config.data.stat().st_uid)
+        if is_trusted and (memory / "run").exists():
+            return memory / "run"
+    return _configured_runtime_directory(config)
+
+
+def _configured_runtime_directory(config: Config) -> Path:
     if config.node.runtime_dir:
         return Path(config.node.runtime_dir)
     directory = config.data / "run"
@@ -222,12 +251,68 @@ def runtime_directory(config: Config) -> Path:
     return Path(f"/tmp/meridian-{os.geteuid()}-{name}")  # noqa: S108
 
 
-def _prepare_runtime(directory: Path) -> None:
+def _memory_directory(config: Config) -> Path:
+    """Return this node's directory in memory. Containers may share that memory and use the same path for their data."""
+    status = config.data.stat()
+    key = os.fsencode(f"{config.data.resolve()} {status.st_dev} {status.st_ino}")
+    return MEMORY_DIRECTORY / f"meridian-{hashlib.sha256(key).hexdigest()[:16]}"
+
+
+@contextlib.contextmanager
+def _runtime_directories(config: Config) -> Iterator[tuple[Path, Path]]:
+    """Yield the directories for the sockets and for the metrics. Each is in memory if the disk has no room for it."""
+    memory = _memory_directory(config)
+    runtime = _configured_runtime_directory(config)
+    shutil.rmtree(memory, ignore_errors=True)  # A node that was killed has left it.
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(shutil.rmtree, memory, ignore_errors=True)
+        if not _try_prepare_runtime(runtime):
+            _make_private_directory(memory)
+            runtime = memory / "run"
+            _prepare_runtime(runtime)
+
+        metrics_directory = runtime / METRICS_DIRECTORY
+        shutil.rmtree(metrics_directory, ignore_errors=True)
+        if not _has_room_for_metrics(config, runtime):
+            with contextlib.suppress(OSError, HandleUnavailable):  # Each process then keeps its metrics to itself.
+                _make_private_directory(memory)
+                metrics_directory = memory / METRICS_DIRECTORY
+        stack.callback(shutil.rmtree, metrics_directory, ignore_errors=True)
+        yield runtime, metrics_directory
+
+
+def _try_prepare_runtime(directory: Path) -> bool:
+    """Prepare the runtime directory, and return False if its volume is read-only or cannot hold the sockets."""
+    try:
+        _prepare_runtime(directory)
+    except OSError as error:
+        if error.errno == errno.EROFS or error.errno in disk.FULL_ERRNOS:
+            return False
+        raise
+    return _has_inodes(directory, RUNTIME_INODES)
+
+
+def _has_room_for_metrics(config: Config, runtime: Path) -> bool:
+    processes = (config.node.gateways or len(os.sched_getaffinity(0))) + OTHER_METRICS_FILES
+    has_bytes = disk.free_bytes(runtime) >= processes * METRICS_BYTES_PER_PROCESS
+    return has_bytes and _has_inodes(runtime, RUNTIME_INODES + processes * METRICS_INODES_PER_PROCESS)
+
+
+def _has_inodes(directory: Path, count: int) -> bool:
+    space = disk.space(directory)
+    return not space.total_inodes or space.free_inodes >= count
+
+
+def _make_private_directory(directory: Path) -> None:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    stat = directory.lstat()
-    if directory.is_symlink() or stat.st_uid != os.geteuid():
+    if directory.is_symlink() or directory.lstat().st_uid != os.geteuid():
         raise HandleUnavailable(f"{directory} must be a directory, not a symlink, and be owned by the node's user")
     directory.chmod(0o700)
+
+
+def _prepare_runtime(directory: Path) -> None:
+    _make_private_directory(directory)
     for name in (*SOCKETS, BLOB_COUNTS_FILE, FAULT_FILE, THROTTLE_FILE, UNSUPPORTED_FILE):
         (directory / name).unlink(missing_ok=True)
     if not _is_valid_socket_directory(directory):

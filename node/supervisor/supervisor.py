@@ -39,8 +39,9 @@ from node.health.probing import log_change
 from node.health.table import HealthTable
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
+from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import IdentityError
-from node.runtime.launch import METRICS_DIRECTORY, SUPERSEDED_SIGNAL, ProcessSpec
+from node.runtime.launch import SUPERSEDED_SIGNAL, ProcessSpec
 from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program
@@ -100,7 +101,7 @@ def run(config: Config, config_path: Path | None) -> int:
                 loader.read_initial_password(config)
             if config.cluster.members:
                 _prepare_credentials(config)
-            variables = metrics.prepare_metrics(handles.runtime / METRICS_DIRECTORY)
+            variables = metrics.prepare_metrics(handles.metrics_directory)
             environment = {**loader.environment(), **variables, **_GRPC_ENVIRONMENT}
             reason = asyncio.run(NodeSupervisor(config, config_path, handles, environment).serve())
     except (HandleUnavailable, IdentityError, VersionUnsupported, ConfigError, TlsConfigError, OSError) as error:
@@ -116,7 +117,12 @@ def _prepare_credentials(config: Config) -> None:
     if config.cluster.ca_key:
         from node.pki.shared_key import update_certificate  # Otherwise the supervisor needs no X.509 library.
 
-        update_certificate(config)
+        try:
+            update_certificate(config)
+        except OSError as error:  # The present certificate may last until the maintenance process can renew it.
+            if not credentials.credential_paths(config).certificate.exists():
+                raise
+            log.warning("certificate_check_failed", extra={"reason": str(error)})
     credentials.read_files(config)
 
 
@@ -298,7 +304,7 @@ class NodeSupervisor:
     def _make_spec(self, name: str, config: Config, ready_descriptor: int) -> ProcessSpec:
         return ProcessSpec(
             name=name,
-            config=config,
+            config=fit_to_volume(config),
             runtime=str(self._handles.runtime),
             incarnation=self._incarnation,
             started_ms=self._started_ms,

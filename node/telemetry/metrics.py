@@ -417,12 +417,12 @@ def prepare_metrics(directory: Path) -> dict[str, str]:
     reason for a restart.
 
     Raises:
-        OSError: the directory could not be created or emptied.
+        OSError: the directory could not be emptied.
     """
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     for file in directory.glob("*.db"):
         file.unlink()
     with contextlib.suppress(OSError):  # `metrics` will hit the same error and log it.
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         _allocate(directory, os.getpid())
     loader.export(_DIRECTORY_VARIABLE, str(directory))
     return {_DIRECTORY_VARIABLE: str(directory)}

@@ -22,6 +22,7 @@ from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
 from consensus.state.view import ReadTxn, StateReader
+from consensus.system import disk
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
@@ -51,6 +52,7 @@ from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, ProcessSpec
 from node.runtime.service import unless_stopped
 from node.storage.base import NodeStore
+from node.storage.disk_probe import DiskProbe
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner
 from node.storage.probe import StoreProbe
 from node.telemetry.audit import open_auditor
@@ -96,6 +98,8 @@ async def serve(launch: ProcessSpec) -> None:
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
         launch.report_started()
+        disk_check = keep_probing(health.table, Check.DISK, DiskProbe(config))
+        stack.push_async_callback(_cancel, asyncio.create_task(disk_check))
 
         stack.enter_context(export_spans(launch.name, config))
         observer = RequestObserver(launch.name, config.telemetry)
@@ -104,7 +108,8 @@ async def serve(launch: ProcessSpec) -> None:
         if inputs is None:
             return
         gateway = await assemble_gateway(inputs, stack)
-        if not config.cluster.members:
+        can_replay_log = disk.has_room(config.data, files.INDEX_ROOM_BYTES)
+        if not config.cluster.members and can_replay_log:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
         servers = await _start_servers(gateway, observer, tls)
 

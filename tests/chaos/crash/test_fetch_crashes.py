@@ -104,21 +104,21 @@ def test_killed_node_resumes_partial_download(regions: TwoRegions) -> None:
     eventually(lambda: not regions.downloads())
 
 
-def test_frozen_replicator_fails_only_pulls_of_remote_blobs(regions: TwoRegions) -> None:
+def test_frozen_replicator_fails_no_pull(regions: TwoRegions) -> None:
     remote_content, local_content = b"remote" * 9, b"local" * 9
     remote_digest = regions.push(remote_content)
     with regions.us.client() as client:
         local_digest = push_blob(client, local_content)
-        os.kill(regions.us.child_pid("replicator"), signal.SIGSTOP)
-        # The replicator stays frozen, so any response proves that the gateway stopped waiting for it.
+        replicator = regions.us.child_pid("replicator")
+        os.kill(replicator, signal.SIGSTOP)
         response = client.get(f"/v2/team/app/blobs/{remote_digest}")
-        assert (response.status_code, response.json()["errors"][0]["detail"]["digest"]) == (503, remote_digest)
-        assert int(response.headers["retry-after"]) > 0
+        assert (response.status_code, response.content) == (200, remote_content)
         assert client.get(f"/v2/team/app/blobs/{local_digest}").content == local_content
         assert client.head(f"/v2/team/app/blobs/{remote_digest}").status_code == 200
-        ready = regions.us.admin("/readyz")
-        assert (ready.status_code, ready.json()["replicator"]) == (200, "not responding")
-        os.kill(regions.us.child_pid("replicator"), signal.SIGCONT)
+        eventually(lambda: regions.us.admin("/readyz").json()["replicator"] != "ok")
+        assert regions.us.admin("/readyz").status_code == 200
+        assert regions.us.child_pid("replicator") == replicator  # The pulls did not wait for its replacement.
+        os.kill(replicator, signal.SIGCONT)
         eventually(lambda: client.get(f"/v2/team/app/blobs/{remote_digest}").content == remote_content)
 
 

@@ -279,8 +279,8 @@ class Supervised:
         log.error("process_hung", extra=extra | output.take_all()._asdict())
 
     def _log_output(self, child: ChildProcess, output: NativeOutput) -> None:
-        if evidence := output.take_new():
-            log.warning("process_output", extra={"child": self.name, "pid": child.pid, **evidence._asdict()})
+        if parsed := output.take_new():
+            log.warning("process_output", extra={"child": self.name, "pid": child.pid, **parsed._asdict()})
 
     def _clean_up(self, child: ChildProcess) -> None:
         self.is_started = False

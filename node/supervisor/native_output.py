@@ -18,7 +18,7 @@ TAIL_CHARACTERS = 4000
 _STACK = re.compile(r"^((?:Current thread|Thread) 0x.*\n)((?:  .*\n)*)", re.MULTILINE)
 
 
-class Evidence(NamedTuple):
+class ParsedOutput(NamedTuple):
     """The Python stacks in a child's output, and the end of the remaining text."""
 
     stacks: str
@@ -37,14 +37,14 @@ class NativeOutput:
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._reader, self._read)
 
-    def take_new(self) -> Evidence | None:
+    def take_new(self) -> ParsedOutput | None:
         """Return the output that has not been taken yet, or None if there is none."""
         self._read()
         new_bytes = self._new_bytes
         self._new_bytes = 0
         return parse_output(self._content[-new_bytes:]) if new_bytes else None
 
-    def take_all(self) -> Evidence:
+    def take_all(self) -> ParsedOutput:
         """Return the output, including what was taken earlier."""
         self.take_new()
         return parse_output(self._content)
@@ -62,7 +62,7 @@ class NativeOutput:
             self._new_bytes += len(content)
 
 
-def parse_output(content: bytes) -> Evidence:
+def parse_output(content: bytes) -> ParsedOutput:
     """Separate the stacks from other text.
 
     A log field has a limited length, so equal stacks appear once, and the most useful ones come first: that of the
@@ -78,4 +78,4 @@ def parse_output(content: bytes) -> Evidence:
     stacks = "\n".join(heading + frames for frames, heading in headings.items())
 
     other_lines = filter(None, _STACK.sub("", text).splitlines())
-    return Evidence(stacks, "\n".join(other_lines)[-TAIL_CHARACTERS:])
+    return ParsedOutput(stacks, "\n".join(other_lines)[-TAIL_CHARACTERS:])

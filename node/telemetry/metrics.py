@@ -49,7 +49,7 @@ _DIRECTORY_VARIABLE = "PROMETHEUS_MULTIPROC_DIR"
 _FILE_SIZES = {"counter": 1 << 19, "histogram": 1 << 20, "gauge_livesum": 1 << 16, "gauge_livemostrecent": 1 << 16}
 _EXITED_PID = 0  # The placeholder pid under which the totals of exited processes are stored.
 GAUGE_SECONDS = 10.0  # The gauges of a process expire this long after its last heartbeat.
-_HEARTBEAT_GAUGE = "meridian_heartbeat"  # The time of that heartbeat on the monotonic clock. It is not exported.
+_HEARTBEAT_GAUGE = "last_heartbeat"  # The time of that heartbeat on the monotonic clock. It is not exported.
 _LOCK_SECONDS = 0.5
 _LOCK_POLL_SECONDS = 0.01
 

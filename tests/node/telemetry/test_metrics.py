@@ -357,7 +357,7 @@ for age in (GAUGE_SECONDS - 1, GAUGE_SECONDS + 1):
     for line in ("\nmeridian_is_leader 1", "\nmeridian_uploads_open 5"):
         assert (line in current, line in expired) == (True, False)
     assert sample(expired.encode(), "meridian_log_compactions_total") == 1
-    assert "meridian_heartbeat" not in current
+    assert "last_heartbeat" not in current
 
 
 HOLD_LOCK = "import fcntl\nfcntl.flock(os.open(os.environ['PROMETHEUS_MULTIPROC_DIR'], 0), fcntl.LOCK_EX)\n"

@@ -106,6 +106,10 @@ class RaftStorage:
             _check_log_covers_state(directory, wal.last_index, applied)
             storage = cls(wal, hard_state)
             storage._load_memberships(applied, membership)
+            last_term = storage.term(storage.last_index) or 0
+            if last_term > hard_state.stored.term:
+                # A snapshot was from a later term. The core starts in that term, and would never store it.
+                hard_state.save_vote(last_term, None)
         except BaseException:
             wal.close()
             raise

@@ -177,10 +177,10 @@ def find_corruption_evidence(file: BinaryIO, salt: int, bad_offset: int) -> int 
 def corruption_message(path: Path, offset: int, problem: str) -> str:
     """Build the message of a LogCorrupt error: the location, the problem and the recovery steps."""
     return (
-        f"{path}, offset {offset}: {problem}. Nothing was changed. The log is corrupt on disk; do not edit or delete "
-        f"its files. Check the disk's health and inspect the bytes (xxd -s {offset} -l 256 {path}). Then restore a "
-        "standalone node from a backup. On a cluster member, run `meridian cluster rejoin` instead. "
-        "See docs/how-to/recover-a-node.md."
+        f"the log is corrupt in {path}, offset {offset}: {problem}. Nothing was changed; do not edit or delete the "
+        f"log's files. Check the disk's health and inspect the bytes (xxd -s {offset} -l 256 {path}). Then stop the "
+        "node. On a cluster member, run `meridian cluster rejoin`. On a standalone node, use `meridian backup "
+        "restore`. See docs/how-to/recover-a-node.md."
     )
 
 

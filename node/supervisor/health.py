@@ -93,7 +93,8 @@ class ProcessHealth:
         if self.silence and self.silence.seconds >= SILENT_SECONDS and not is_retrying:
             return Outcome("failed", f"{self._title} is hung: {self.silence}", _HUNG_CURE)
         if self._is_failing:
-            return Outcome("failed", f"{self._title} keeps failing: {self._reason}", _FAILING_CURE)
+            cause, _, cure = self._reason.partition(". ")  # An error names its cure after the first sentence.
+            return Outcome("failed", f"{self._title} keeps failing: {cause}", cure or _FAILING_CURE)
         if self._is_being_replaced:
             return Outcome("failed", f"{self._title} is hung and is being replaced: {self._hang}", _HUNG_CURE)
         if self.has_hung_recently(now):

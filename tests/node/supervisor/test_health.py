@@ -8,7 +8,9 @@ from node.supervisor.health import WARNING_SECONDS, ProcessHealth, combine_gatew
 from node.supervisor.silence import STOPPED, Silence
 
 LOOP = Heartbeat(1, 1, Pace.LOOP, "event loop")
-CORRUPT = "LogCorrupt: segment 7 is damaged. Run `meridian cluster rejoin`."
+CAUSE = "LogCorrupt: segment 7 is damaged"
+CURE = "Run `meridian cluster rejoin`."
+CORRUPT = f"{CAUSE}. {CURE}"
 KILLED = "the process was killed by signal 9 (Killed)"
 
 
@@ -47,9 +49,10 @@ def test_process_that_cannot_start_fails_with_its_own_report_until_it_is_up(heal
     health.record_exit(105, CORRUPT, is_own_report=True)
     health.record_exit(106, KILLED, is_own_report=False)
     assert health.outcome(107) == PASSED
-    assert health.outcome(108).cause == f"the metadata server keeps failing: {CORRUPT}"
+    assert health.outcome(108).cause == f"the metadata server keeps failing: {CAUSE}"
+    assert health.outcome(108).cure == CURE
     health.silence = Silence(LOOP, 9, STOPPED)
-    assert CORRUPT in health.outcome(1000).cause
+    assert CAUSE in health.outcome(1000).cause
 
     health.silence = None
     health.record_up(1001)

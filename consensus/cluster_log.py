@@ -446,13 +446,19 @@ def _has_cut_over(wal: Wal, target: EtcdTarget) -> bool:
     return entry.is_membership and Membership.decode(entry.payload).etcd == target
 
 
+def etcd_membership(directory: Path) -> Membership | None:
+    """Return the newest membership that a member has seen on etcd, or None on Raft. Raises LogCorrupt and OSError."""
+    stored = _read_file(directory)
+    return stored.membership if stored else None
+
+
 def _read_file(directory: Path) -> _EtcdFile | None:
     try:
         return msgspec.json.decode((directory / ETCD_FILE).read_bytes(), type=_EtcdFile)
     except FileNotFoundError:
         return None
     except DECODE_ERRORS as error:
-        raise LogCorrupt(f"{directory / ETCD_FILE} is corrupt: run `meridian cluster rejoin` on this node") from error
+        raise LogCorrupt(f"{directory / ETCD_FILE} is corrupt. Run `meridian cluster rejoin` on this node.") from error
 
 
 def _write_file(directory: Path, content: _EtcdFile) -> None:

@@ -7,6 +7,8 @@
     ├── InvalidPolicy        a replication policy does not parse, or contradicts itself
     ├── InvalidMessage       a lease message does not decode
     ├── StateRejected        a state database belongs to another cluster or is damaged
+    │   ├── StateDamaged         its files are corrupt
+    │   │   └── ManifestDamaged      the bytes of a manifest do not match its digest
     │   └── VersionUnsupported   the state or a log entry needs another release of Meridian
     │       └── VersionTooOld        it is from before the initial cluster version
     ├── CursorExpired        the events that follow a cursor or a time have been trimmed
@@ -74,6 +76,18 @@ class StateRejected(ConsensusError):
     """A state database must not be opened by this version or on this node."""
 
 
+class StateDamaged(StateRejected):
+    """A state database is corrupt. The message consists of the clause `reason` and, if it is known, the cure."""
+
+    def __init__(self, reason: str, cure: str = "") -> None:
+        super().__init__(f"{reason}. {cure}" if cure else reason)
+        self.reason = reason
+
+
+class ManifestDamaged(StateDamaged):
+    """The stored bytes of a manifest do not match its digest."""
+
+
 class VersionUnsupported(StateRejected):
     """The state or a log entry needs another release of Meridian. The message says which, if that is known."""
 
@@ -125,7 +139,7 @@ class MembershipRefused(LogError):
     """The leader has refused a membership change. The message gives the reason and is suitable for an operator."""
 
 
-HaltKind = Literal["copied", "rolled_back", "diverged", "state_mismatch", "removed"]
+HaltKind = Literal["copied", "rolled_back", "diverged", "state_mismatch", "removed", "damaged"]
 
 
 class MemberHalted(LogError):

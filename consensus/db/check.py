@@ -1,7 +1,7 @@
 """Background hashing of the state at one exact log index, so that members can compare their states under load.
 
-The result is a small file in the state directory, which the node's other processes read. It is not synced, and it is
-removed whenever the state is opened or replaced.
+The database is first searched for damage. The result is a small file in the state directory, which the node's
+other processes read. It is not synced, and it is removed whenever the state is opened or replaced.
 """
 
 from __future__ import annotations
@@ -14,15 +14,14 @@ from pathlib import Path
 
 import msgspec
 
+from consensus.db.damage import damage_of, find_damage, report_damage
 from consensus.db.hash import state_hash
+from consensus.db.integrity import PAUSE_SECONDS, STEPS_PER_PAUSE
 from consensus.db.reader import open_reader
 from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.system import clock, entropy
 
 CHECK_FILE = "check"
-
-_STEPS_PER_PAUSE = 10_000  # SQLite instructions, which amount to a few milliseconds of hashing.
-_PAUSE_SECONDS = 0.001
 
 log = logging.getLogger(__name__)
 
@@ -81,17 +80,23 @@ class StateChecker:
 
     def _run(self, connection: sqlite3.Connection, check: StateCheck) -> None:
         # The pauses leave the GIL to the threads that serve clients. A true result interrupts the query.
-        connection.set_progress_handler(lambda: self._stopping.wait(_PAUSE_SECONDS), _STEPS_PER_PAUSE)
+        connection.set_progress_handler(lambda: self._stopping.wait(PAUSE_SECONDS), STEPS_PER_PAUSE)
         try:
             with closing(connection):
-                self._store(msgspec.structs.replace(check, hash=state_hash(connection)))
+                damage = find_damage(connection)
+                digest = "" if damage else state_hash(connection)
         except sqlite3.Error as error:
             if not self._stopping.is_set():
                 log.warning("state_check_failed", extra={"reason": str(error)})
-            # A corrupt file counts as a state that no other member has. Any other error may be temporary.
-            is_corrupt = getattr(error, "sqlite_errorname", "").startswith("SQLITE_CORRUPT")
-            corrupt = msgspec.structs.replace(check, hash=f"corrupt-{entropy.token_bytes(8).hex()}")
-            self._store(corrupt if is_corrupt else None)
+            damage = damage_of(error)
+            if damage is None:  # The error may be temporary.
+                self._store(None)
+                return
+
+        if damage:  # A damaged database counts as a state that no other member has.
+            report_damage(self._directory, damage)
+            digest = f"corrupt-{entropy.token_bytes(8).hex()}"
+        self._store(msgspec.structs.replace(check, hash=digest))
 
     def _store(self, check: StateCheck | None) -> None:
         path = self._directory / CHECK_FILE

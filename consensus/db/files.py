@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-from consensus.errors import StateRejected, VersionTooOld, VersionUnsupported
+from consensus.errors import StateDamaged, StateRejected, VersionTooOld, VersionUnsupported
 from consensus.system import disk, heartbeats
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
@@ -27,6 +27,7 @@ MAX_WAL_BYTES = 64 * 1024 * 1024  # The size at which the `-wal` file is checkpo
 INDEX_ROOM_BYTES = 256 * 1024  # Enough for the `-shm` file, which the first connection builds again.
 
 CURRENT = "CURRENT"
+DAMAGE_SUFFIX = ".damaged"  # See `consensus.db.damage`.
 _NAME = re.compile(r"db-([1-9][0-9]{0,17})\.sqlite")
 _META = (
     "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index,"
@@ -57,22 +58,31 @@ def current(directory: Path) -> Path | None:
     """Return the path of the current database, or None if none has been created.
 
     Raises:
-        StateRejected: the CURRENT file is unusable.
+        StateDamaged: the CURRENT file is unusable.
     """
     try:
         name = (directory / CURRENT).read_text(encoding="ascii").strip()
     except FileNotFoundError:
         return None
     except ValueError as error:
-        raise StateRejected(
-            f"{directory / CURRENT} is not an ASCII text file; {_current_file_hint(directory)}"
-        ) from error
+        raise StateDamaged(f"{directory / CURRENT} is not an ASCII text file", _current_file_hint(directory)) from error
     if not _NAME.fullmatch(name) or not (directory / name).is_file():
-        raise StateRejected(
-            f"{directory / CURRENT} names {name[:80]!r}, which is not an existing database; "
-            f"{_current_file_hint(directory)}"
+        raise StateDamaged(
+            f"{directory / CURRENT} names {name[:80]!r}, which is not an existing database",
+            _current_file_hint(directory),
         )
     return directory / name
+
+
+def database_name(generation: int) -> str:
+    """Return the file name of a generation."""
+    return f"db-{generation}.sqlite"
+
+
+def newest_generation(directory: Path) -> int:
+    """Return the highest generation number that any file in the directory has, or 0."""
+    matches = (_NAME.match(path.name) for path in directory.glob("db-*.sqlite*"))
+    return max((int(match[1]) for match in matches if match), default=0)
 
 
 def generation_number(path: Path) -> int:
@@ -95,9 +105,7 @@ def create(directory: Path, cluster_id: str) -> Path:
     target = directory / "db-1.sqlite"
     for leftover in sorted(directory.glob("db-*.sqlite")):
         if leftover != target or not _is_empty(leftover):
-            raise StateRejected(
-                f"{leftover} exists, but the {CURRENT} file is missing; {_current_file_hint(directory)}"
-            )
+            raise StateDamaged(f"{leftover} exists, but the {CURRENT} file is missing", _current_file_hint(directory))
 
     unfinished = _write_empty(directory, cluster_id)
     _sync(unfinished)
@@ -123,7 +131,7 @@ def install(directory: Path, file: Path) -> Path:
     """
     _sync(file)
     # Pick a number that no file here uses, so that a database is never paired with another one's `-wal` file.
-    target = directory / f"db-{max(_generation_numbers(directory), default=0) + 1}.sqlite"
+    target = directory / database_name(newest_generation(directory) + 1)
     file.rename(target)
     # This also persists the removal of any earlier file with the same name.
     disk.sync_directory(directory)
@@ -142,6 +150,7 @@ def recover(directory: Path) -> None:
     """
     disk.sync_directory(directory)
     remove_others(directory)
+    (directory / f"{CURRENT}{DAMAGE_SUFFIX}").unlink(missing_ok=True)
 
 
 def remove_others(directory: Path) -> None:
@@ -179,7 +188,7 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
 
     Raises:
         VersionUnsupported: this build does not support the state's cluster version.
-        StateRejected: the file is damaged or not a state database.
+        StateDamaged: the file is damaged or not a state database.
     """
     try:
         (version,) = connection.execute("SELECT schema_version FROM meta").fetchone()
@@ -187,8 +196,8 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
     except (sqlite3.DatabaseError, TypeError) as error:
         if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & _PRIMARY_CODE_MASK in _CORRUPTION_CODES:
             path = Path(connection.execute("PRAGMA database_list").fetchone()[2])
-            raise StateRejected(
-                f"{path} is damaged, or not a state database: {error}; {_repair_hint(path.parent)}"
+            raise StateDamaged(
+                f"{path} is damaged, or not a state database: {error}", _repair_hint(path.parent)
             ) from error
         raise
     if meta is None:
@@ -343,11 +352,6 @@ def _check_owner(path: Path, owner: str, cluster_id: str) -> None:
         )
 
 
-def _generation_numbers(directory: Path) -> list[int]:
-    matches = (_NAME.match(path.name) for path in directory.glob("db-*.sqlite*"))
-    return [int(match[1]) for match in matches if match]
-
-
 def _write_empty(directory: Path, cluster_id: str) -> Path:
     """Create an empty database without fsync. One fsync of the whole file is cheaper than several per table."""
     for leftover in directory.glob("new.sqlite*"):
@@ -391,15 +395,15 @@ def _sync(path: Path) -> None:
 
 def _current_file_hint(directory: Path) -> str:
     return (
-        f"write the name of the newest database in {directory} that you trust into {CURRENT} or, "
+        f"To recover, write the name of the newest database in {directory} that you trust into {CURRENT} or, "
         "if the log is still complete, move the directory away so that the state is rebuilt from the log"
     )
 
 
 def _repair_hint(directory: Path) -> str:
     return (
-        f"check the disk and stop the node. If the log is complete (it has the segment 00000000000000000001.log), "
+        f"Check the disk and stop the node. If the log is complete (it has the segment 00000000000000000001.log), "
         f"move {directory} away so that the state is rebuilt; "
-        "otherwise restore the log and the state from the same backup on a standalone node, or run "
-        "`meridian cluster rejoin` on a cluster member. See docs/how-to/recover-a-node.md"
+        "otherwise restore a standalone node with `meridian backup restore`. A cluster member repairs itself while "
+        "a majority of the voters is healthy. See docs/how-to/recover-a-node.md"
     )

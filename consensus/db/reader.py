@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from consensus.db import files
+from consensus.db.damage import damage_of, report_damage
 from consensus.errors import StateRejected
 
 _MAX_ATTEMPTS = 100  # A retry is needed only if another generation was installed, which takes several fsyncs.
@@ -64,9 +65,18 @@ class DatabaseReader:
         count = self._commit_count()
         if count is None or count != self._count_at_version:
             connection = self.connection()
-            self._version = connection, connection.execute("PRAGMA data_version").fetchone()[0]
+            try:
+                self._version = connection, connection.execute("PRAGMA data_version").fetchone()[0]
+            except sqlite3.DatabaseError as error:
+                self.report_if_damaged(error)
+                raise
             self._count_at_version = count
         return self._version
+
+    def report_if_damaged(self, error: BaseException) -> None:
+        """Report the damage that an error from the connection shows, if any, to the node's other processes."""
+        if damage := damage_of(error):
+            report_damage(self._directory, damage, self.generation)
 
     def close(self) -> None:
         """Close the connection. Calling this again has no effect."""
@@ -116,11 +126,13 @@ def _open(directory: Path) -> tuple[_CurrentFile, _Opened]:
             ) from error
         try:
             opened = _connect(directory)
-        except (StateRejected, sqlite3.OperationalError):
+        except (StateRejected, sqlite3.DatabaseError) as error:
             replaced = not _is_current(current_file)
             current_file.close()
             if replaced:
                 continue
+            if damage := damage_of(error):
+                report_damage(directory, damage)
             raise
         except BaseException:
             current_file.close()

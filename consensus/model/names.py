@@ -6,6 +6,7 @@ Create these values by parsing, so that every instance is well formed. The gramm
 
 from __future__ import annotations
 
+import hashlib
 import re
 from dataclasses import dataclass
 from functools import lru_cache, total_ordering
@@ -65,6 +66,10 @@ class Digest:
     def packed(self) -> bytes:
         """The binary form stored in the state: one algorithm byte and the raw hash, 33 or 65 bytes in total."""
         return _ALGORITHM_CODE[self.algorithm] + bytes.fromhex(self.hex)
+
+    def matches(self, content: bytes) -> bool:
+        """Return whether this is the digest of `content`."""
+        return hashlib.new(self.algorithm, content).hexdigest() == self.hex
 
     def __str__(self) -> str:
         return f"{self.algorithm}:{self.hex}"

@@ -7,6 +7,9 @@ In the request, `name` and `offset` describe what the receiver already has. The 
 that follow. If the requested snapshot is no longer stored, they belong to another snapshot and start at offset 0.
 `after` is the receiver's applied index, and only a newer snapshot is sent.
 
+A node whose state is damaged refuses every request. An empty request therefore shows whether a node could send a
+snapshot, without making it take one: such a node responds with "invalid", also in release 0.10.
+
 Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. Each stream occupies one of the gRPC
 server's threads, so the number of streams is limited and each must have a deadline.
 """
@@ -52,6 +55,7 @@ class SnapshotService:
     applied index, so that the node can take a new snapshot. `authenticate` raises StreamRejected if the caller is not
     a member. `first_index` returns the index at which this node's log begins. A new transfer never uses a snapshot
     that leaves a gap before that index, because the receiver would need another snapshot right away.
+    `is_damaged` returns whether this node's state is known to be damaged.
     """
 
     def __init__(
@@ -61,7 +65,10 @@ class SnapshotService:
         on_needed: Callable[[int], None] = lambda _: None,
         authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None,
         first_index: Callable[[], int] = lambda: 1,
+        *,
+        is_damaged: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_damaged = is_damaged
         self._store = store
         self._cluster_id = cluster_id
         self._on_needed = on_needed
@@ -79,6 +86,10 @@ class SnapshotService:
             self._authenticate(context)
         except StreamRejected as error:
             yield _header("refused", str(error))
+            return
+
+        if self._is_damaged():
+            yield _header("refused", "its state is damaged")
             return
 
         seconds = context.time_remaining()
@@ -132,6 +143,27 @@ def _chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
     except (SnapshotDamaged, OSError):
         # The receiver detects that the stream ended early.
         _logger.exception("snapshot_unreadable", extra={"snapshot": reader.metadata.name})
+
+
+def probe_sender(sender: grpc.Channel, seconds: float) -> str:
+    """Return the reason why a node cannot send a snapshot, or "" if it is running and knows of no damage.
+
+    The call blocks for at most `seconds`.
+    """
+    call: Any = sender.unary_stream(f"/{SERVICE}/Read", None, None)(b"", timeout=seconds)
+    try:
+        header = next(iter(call), b"")
+    except grpc.RpcError:
+        return "it has halted or is unreachable"
+    finally:
+        call.cancel()
+
+    match _unpack(header):
+        case ["invalid", _]:
+            return ""
+        case [_, text]:
+            return str(text)[:200]
+    return "its response is malformed"
 
 
 class SnapshotFetcher:

@@ -12,9 +12,12 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 
+from consensus.db import files
 from consensus.db.backup import STEP_SECONDS
+from consensus.db.damage import find_damage, report_damage
 from consensus.db.snapshot import CHUNK_BYTES, SnapshotMeta, describe, is_name
 from consensus.errors import SnapshotDamaged, SnapshotFull, SnapshotUnavailable, StateRejected
 from consensus.state.machine import StateMachine
@@ -151,6 +154,7 @@ class SnapshotWriter:
     ) -> None:
         self._unfinished = unfinished
         self._state = state
+        self._generation = state.generation
         self._finish = finish
         self._applied: int | None = None
         self._ended = False
@@ -196,11 +200,17 @@ class SnapshotWriter:
         Raises:
             SnapshotFull: the disk is full.
             SnapshotRejected: the snapshot is too large to be sent.
-            SnapshotUnavailable: the snapshot cannot be written, or is not a valid database.
+            SnapshotUnavailable: the snapshot cannot be written, or is damaged. The state is then reported as damaged.
         """
         if self._applied is None or self._ended:
             raise ValueError("cannot finish a snapshot that is not fully copied or has already ended")
         self._ended = True
+        try:
+            self._require_intact()
+        except BaseException:
+            self._finish(self._unfinished, None)
+            raise
+
         metadata = self._finish(self._unfinished, term)
         assert metadata is not None
         return metadata
@@ -211,6 +221,16 @@ class SnapshotWriter:
             self._ended = True
             self._backup.abandon()
             self._finish(self._unfinished, None)
+
+    def _require_intact(self) -> None:
+        try:
+            with closing(files.open_immutable(self._unfinished)) as connection:
+                damage = find_damage(connection)
+        except sqlite3.Error as error:
+            raise SnapshotUnavailable(f"the copy of the state is not a valid database: {error}") from error
+        if damage:
+            report_damage(self._state.directory, damage, self._generation)
+            raise SnapshotUnavailable(f"the copy of the state is not a valid database: {damage.reason}")
 
 
 class SnapshotReader:

@@ -35,6 +35,25 @@ _logger = logging.getLogger(__name__)
 InThread = Callable[[Callable[[], _T]], Awaitable[_T]]
 
 
+async def download(fetcher: SnapshotFetcher, incoming: PartialSnapshot, sender: grpc.Channel) -> None:
+    """Run a fetcher until `incoming` is complete, and close the channel.
+
+    It raises the errors of `SnapshotFetcher.fetch`, and gives up after STALL_SECONDS without progress.
+    """
+    try:
+        while True:
+            progress = incoming.name, incoming.offset
+            try:
+                await asyncio.to_thread(partial(fetcher.fetch, [sender], seconds=STALL_SECONDS))
+                break
+            except SnapshotUnavailable:
+                if progress == (incoming.name, incoming.offset):
+                    raise
+    finally:
+        fetcher.cancel()
+        sender.close()
+
+
 class SnapshotSync:
     """The coordinator that takes, fetches and installs one node's snapshots.
 
@@ -80,10 +99,19 @@ class SnapshotSync:
         incoming = PartialSnapshot.open(directory / "incoming", free_bytes=free_bytes)
         return cls(log, store, incoming, cluster_id, connect)
 
-    def service(self, authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None) -> SnapshotService:
-        """Return the gRPC service from which other nodes fetch snapshots. See `SnapshotService` for `authenticate`."""
+    def service(
+        self,
+        authenticate: Callable[[grpc.ServicerContext], object] = lambda _: None,
+        is_damaged: Callable[[], bool] = lambda: False,
+    ) -> SnapshotService:
+        """Return the gRPC service from which other nodes fetch snapshots. `SnapshotService` describes the arguments."""
         return SnapshotService(
-            self._store, self._cluster_id, self._on_needed, authenticate, lambda: self._log.status.first_index
+            self._store,
+            self._cluster_id,
+            self._on_needed,
+            authenticate,
+            lambda: self._log.status.first_index,
+            is_damaged=is_damaged,
         )
 
     async def take_on_demand(self, state: StateMachine, in_thread: InThread[object]) -> None:
@@ -147,19 +175,7 @@ class SnapshotSync:
         fetcher = SnapshotFetcher(
             self._incoming, self._cluster_id, after=after, is_cut=lambda: self.link_delay(sender) == CUT
         )
-        channel = self._connect(sender)
-        try:
-            while True:
-                progress = self._incoming.name, self._incoming.offset
-                try:
-                    await asyncio.to_thread(partial(fetcher.fetch, [channel], seconds=STALL_SECONDS))
-                    break
-                except SnapshotUnavailable:
-                    if progress == (self._incoming.name, self._incoming.offset):
-                        raise
-        finally:
-            fetcher.cancel()
-            channel.close()
+        await download(fetcher, self._incoming, self._connect(sender))
 
         applied = self._incoming.applied
         try:

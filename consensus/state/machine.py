@@ -141,6 +141,11 @@ class StateMachine:
         return self._meta.cluster_version
 
     @property
+    def directory(self) -> Path:
+        """The directory that holds the database."""
+        return self._directory
+
+    @property
     def generation(self) -> int:
         """The generation number of the database being written. Readers of any other generation see stale data."""
         return self._generation

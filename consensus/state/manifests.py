@@ -187,6 +187,8 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
         if _fails_precondition(tag, command):
             return ctx.conflict(tag.mod_index, (tag.digest,) if tag.digest else ())
 
+    if stored:
+        _restore_content(ctx, stored.id, command)
     if command.content is None:
         drop_staged(ctx, command.repository, command.digest)
     repository = repository or get_or_create_repository(ctx, command.repository)
@@ -364,8 +366,17 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
 def _content_matches(command: PutManifest, content: bytes | None, stored_bytes: int) -> bool:
     if content is None:
         return command.size_bytes == stored_bytes
-    digest = command.digest
-    return len(content) == command.size_bytes and hashlib.new(digest.algorithm, content).hexdigest() == digest.hex
+    return len(content) == command.size_bytes and command.digest.matches(content)
+
+
+def _restore_content(ctx: ApplyContext, content_id: int, command: PutManifest) -> None:
+    """Replace stored bytes that have been damaged with those of a repeated push. An intact state does not change."""
+    content = command.content
+    if content is None:
+        content = assemble_staged(ctx, command.repository, command.digest)
+        if content is None or not command.digest.matches(content):
+            return
+    ctx.write("UPDATE contents SET bytes = ?1 WHERE id = ?2 AND bytes IS NOT ?1", content, content_id)
 
 
 def _find_references(ctx: ApplyContext, repository: int | None, command: PutManifest) -> _References:

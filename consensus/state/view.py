@@ -35,6 +35,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 from consensus.db import files
+from consensus.db.damage import verified_manifest
 from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
@@ -133,11 +134,19 @@ class ReadTxn:
     """A read transaction, created by `StateReader`.
 
     Use it in a `with` block that contains no `await`. Any method may raise `sqlite3.Error` if the disk fails.
+    `on_error` is called with any exception that ends the block.
     """
 
-    __slots__ = ("_applied", "_compiled", "_connection", "_kinds", "_meta", "generation", "mod_index")
+    __slots__ = ("_applied", "_compiled", "_connection", "_kinds", "_meta", "_on_error", "generation", "mod_index")
 
-    def __init__(self, connection: sqlite3.Connection, generation: int, compiled: CompiledCache) -> None:
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        generation: int,
+        compiled: CompiledCache,
+        on_error: Callable[[BaseException], None] = lambda _: None,
+    ) -> None:
+        self._on_error = on_error
         self._connection = connection
         self._compiled = compiled
         self._meta: _Meta | None = None
@@ -150,10 +159,15 @@ class ReadTxn:
         self._connection.execute("BEGIN")
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         try:
+            if error is not None:
+                self._on_error(error)
             if self._applied is None:
                 self._applied = self._read_meta().applied
+        except sqlite3.DatabaseError as meta_error:
+            self._on_error(meta_error)
+            raise
         finally:
             if self._connection.in_transaction:
                 self._connection.execute("COMMIT")
@@ -190,14 +204,14 @@ class ReadTxn:
         return ManifestView(Digest.from_bytes(digest), media_type, size_bytes, mod_index)
 
     def manifest(self, repository: RepositoryName, digest: Digest) -> tuple[ManifestView, bytes] | None:
-        """Return a manifest in the repository together with its content, or None."""
+        """Return a manifest in the repository together with its content, or None. Raises ManifestDamaged."""
         row = self._row(queries.WITH_BYTES, repository.value, digest.packed)
         if row is None:
             self._observe_missing(repository, tombstones.MANIFEST, digest.packed)
             return None
         _, media_type, size_bytes, mod_index, _, content = row
         self.observe(mod_index)
-        return ManifestView(digest, media_type, size_bytes, mod_index), content
+        return ManifestView(digest, media_type, size_bytes, mod_index), verified_manifest(digest, content)
 
     def has_repository(self, repository: RepositoryName) -> bool:
         """Return whether the repository exists. Its first blob, mount or manifest creates it, permanently."""
@@ -507,7 +521,8 @@ class ReadTxn:
 class StateReader:
     """A reader of the state in `directory`. Use it from one thread at a time.
 
-    `commit_count` is described in `DatabaseReader`. Any method may raise `sqlite3.Error` if the disk fails.
+    `commit_count` is described in `DatabaseReader`. Any method may raise `sqlite3.Error` if the disk fails. Any
+    damage that a read finds is reported (see `consensus.db.damage`).
 
     Raises:
         StateRejected: the state does not exist yet, or has an unsupported version.
@@ -531,7 +546,7 @@ class StateReader:
         if self._compiled_from is not connection:
             self._compiled = {}
             self._compiled_from = connection
-        return ReadTxn(connection, self._reader.generation, self._compiled)
+        return ReadTxn(connection, self._reader.generation, self._compiled, self._reader.report_if_damaged)
 
     def read(self, function: Callable[[ReadTxn], T]) -> T:
         """Call a function in one read transaction and return its result. Its exceptions propagate."""

@@ -103,6 +103,11 @@ def booted_ms() -> int:
     return wall_ms() - int(1000 * boottime())
 
 
+def thread_cpu_seconds() -> float:
+    """Return the CPU time that the calling thread has used."""
+    return time.thread_time()
+
+
 def monotonic() -> float:
     """Return the seconds on a monotonic clock, for durations and deadlines within one boot."""
     return time.monotonic()

@@ -250,11 +250,8 @@ class GrpcTransport:
     def _channel_arguments(
         self, peer: str, max_receive_bytes: int
     ) -> tuple[str, grpc.ChannelCredentials, list[tuple[str, Any]]]:
-        credentials = self.credentials
         name = dns_name(peer, self.authenticator.cluster_id)
-        tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
-        options = [("grpc.max_receive_message_length", max_receive_bytes), ("grpc.ssl_target_name_override", name)]
-        return self._addresses.get(peer, _NO_ADDRESS), tls, [*_CHANNEL_OPTIONS, *options]
+        return self._addresses.get(peer, _NO_ADDRESS), *_channel_settings(name, self.credentials, max_receive_bytes)
 
     def _report_link_change(self, peer: str, up: bool) -> None:
         if self._on_link_change is not None:
@@ -265,6 +262,20 @@ class GrpcTransport:
             now = clock.monotonic()
             for link in self._links.values():
                 link.tick(now)
+
+
+def service_channel(peer: str, address: str, cluster_id: str, credentials: TlsCredentials) -> grpc.Channel:
+    """Open a channel as `GrpcTransport.channel` does, for a node that runs no transport. The caller must close it."""
+    name = dns_name(peer, cluster_id)
+    return grpc.secure_channel(address, *_channel_settings(name, credentials, _MAX_SERVICE_RECEIVE_BYTES))
+
+
+def _channel_settings(
+    name: str, credentials: TlsCredentials, max_receive_bytes: int
+) -> tuple[grpc.ChannelCredentials, list[tuple[str, Any]]]:
+    tls = grpc.ssl_channel_credentials(credentials.ca, credentials.key, credentials.certificate)
+    options = [("grpc.max_receive_message_length", max_receive_bytes), ("grpc.ssl_target_name_override", name)]
+    return tls, [*_CHANNEL_OPTIONS, *options]
 
 
 def _listen(server: grpc.Server, address: str, credentials: Callable[[], TlsCredentials]) -> int:

@@ -89,6 +89,7 @@ from typing import Any
 
 import msgspec
 
+from consensus.db.damage import damage_of
 from consensus.errors import (
     InvalidCommand,
     InvalidManifest,
@@ -135,6 +136,9 @@ _UNAVAILABLE = ErrorRule(
 )
 _STORAGE_FAILED = ErrorRule(
     503, "UNAVAILABLE", 5, "storage error on this node. Retry shortly, or see the node's log for details.", logged=True
+)
+_STATE_DAMAGED = ErrorRule(
+    503, "UNAVAILABLE", 5, "this node's metadata is damaged. Retry shortly, or use another region.", logged=True
 )
 _FULL = ErrorRule(
     507, "STORAGE_FULL", 0, "the registry is out of storage space. Pulls work, but pushes need free space."
@@ -232,6 +236,8 @@ def rule_for(error: BaseException) -> ErrorRule:
     """Return the rule for an exception, falling back to its base classes and then to a 500."""
     if isinstance(error, InvalidName) and error.kind in _MALFORMED_NAMES:
         return _MALFORMED_NAMES[error.kind]
+    if damage_of(error):
+        return _STATE_DAMAGED
     return next((RULES[kind] for kind in type(error).__mro__ if kind in RULES), _UNEXPECTED)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus.db.damage import verified_manifest
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.state import reachability
@@ -40,7 +41,7 @@ class AttachmentEdge(NamedTuple):
 
 
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
-    """Return a manifest, or None if the repository does not have it."""
+    """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
     query = (
         "SELECT c.id, m.media_type, m.subject, m.time_ms, m.actor, c.bytes FROM contents c"
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
@@ -51,7 +52,7 @@ def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRo
 
     content, media_type, packed_subject, pushed_ms, pushed_by, body = rows[0]
     subject = Digest.from_bytes(packed_subject) if packed_subject else None
-    return ManifestRow(content, media_type, subject, pushed_ms, pushed_by, body)
+    return ManifestRow(content, media_type, subject, pushed_ms, pushed_by, verified_manifest(digest, body))
 
 
 def children(txn: ReadTxn, repository: int | None, parent: Digest) -> list[Digest]:

@@ -92,11 +92,11 @@ def test_state_hash_covers_the_bytes_of_manifests(tmp_path: Path) -> None:
 
 
 def test_slow_check_delays_neither_apply_nor_a_later_check(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(check, "_STEPS_PER_PAUSE", 1)
-    monkeypatch.setattr(check, "_PAUSE_SECONDS", 3600)
+    monkeypatch.setattr(check, "STEPS_PER_PAUSE", 1)
+    monkeypatch.setattr(check, "PAUSE_SECONDS", 3600)
     with open_state(tmp_path) as (state, _):
         state.apply(LOG)
         assert (read_check(tmp_path).index, read_check(tmp_path).hash) == (CHECK_INDEX, "")
-        monkeypatch.setattr(check, "_STEPS_PER_PAUSE", 10**9)
+        monkeypatch.setattr(check, "STEPS_PER_PAUSE", 10**9)
         state.apply([entry(LAST_INDEX + 1, CheckState())])
         assert finished_check(tmp_path).hash == state.hash()

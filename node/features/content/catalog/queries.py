@@ -9,6 +9,8 @@ from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
 
+from consensus.db.damage import verified_manifest
+from consensus.model.names import Digest
 from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepository, ListedTag, with_tag_order
 from consensus.state.view import ReadTxn
 
@@ -80,9 +82,13 @@ def get_manifest(txn: ReadTxn, repository: int, digest: bytes) -> ListedManifest
 
 
 def manifest_bytes(txn: ReadTxn, content: int, max_bytes: int) -> bytes | None:
-    """Return the bytes of a `ListedManifest`, or None if there are more than `max_bytes`."""
-    rows = txn.query("SELECT bytes FROM contents WHERE id = ? AND size_bytes <= ?", content, max_bytes)
-    return rows[0][0] if rows else None
+    """Return the bytes of a `ListedManifest`, or None if there are more than `max_bytes`. Raises ManifestDamaged."""
+    rows = txn.query("SELECT digest, bytes FROM contents WHERE id = ? AND size_bytes <= ?", content, max_bytes)
+    if not rows:
+        return None
+
+    packed, body = rows[0]
+    return verified_manifest(Digest.from_bytes(packed), body)
 
 
 def find_repositories(txn: ReadTxn, text: str, sort: SortKey, *, descending: bool) -> list[FoundRepository]:

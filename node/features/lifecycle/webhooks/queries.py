@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest
 from consensus.state.view import ReadTxn
 
@@ -33,7 +34,7 @@ def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
 
 
 def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> EventManifest | None:
-    """Return a manifest, or None if the repository with this id does not have it."""
+    """Return a manifest, or None if the repository with this id does not have it. Raises ManifestDamaged."""
     query = (
         "SELECT c.bytes, m.media_type, m.artifact_type, m.image_bytes, m.subject IS NOT NULL"
         " OR EXISTS (SELECT 1 FROM tags INDEXED BY tags_by_content WHERE repository = ?1 AND content = c.id)"
@@ -44,7 +45,9 @@ def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> Even
         return None
 
     body, media_type, artifact_type, image_bytes, has_tag_or_subject = rows[0]
-    return EventManifest(body, media_type, artifact_type, image_bytes, bool(has_tag_or_subject))
+    return EventManifest(
+        verified_manifest(digest, body), media_type, artifact_type, image_bytes, bool(has_tag_or_subject)
+    )
 
 
 def cluster_id(txn: ReadTxn) -> str:

@@ -27,7 +27,7 @@ from node.features.operations.backup.restore import RestoredBackup, begin_restor
 from node.features.operations.backup.schedule import list_backup_schedules
 from node.features.operations.backup.source import open_source
 from node.features.operations.backup.streams import BackupError, ShowProgress
-from node.features.operations.backup.verify import DamagedFile, verify_backups
+from node.features.operations.backup.verify import DamagedFile, remedy_for, verify_backups
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
 from node.units import format_size
@@ -192,7 +192,7 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
             _show_each("  image", file.images)
         click.echo(f"backups verified: {len(ids)}; damaged or missing files: {len(damaged)}")
     if damaged:
-        remedy = "the next backup replaces them" if all(file.marked for file in damaged) else "take a new backup"
+        remedy = remedy_for(damaged)
         raise click.ClickException(f"{destination} has damaged or missing files: {remedy}. See docs/how-to/back-up.md")
 
 

@@ -180,8 +180,20 @@ async def _store_blobs(
 async def _store_state(
     archive: BackupArchive, backup_id: str, path: Path, kinds: KindCatalog, blobs: Mapping[Digest, int]
 ) -> _StateFile:
-    """Write a state that lists `blobs`. Raises BackupError if the destination no longer has all of them."""
+    """Write a state that lists `blobs`.
+
+    Raises:
+        BackupError: a restore would refuse the state, or the destination no longer has all of the blobs.
+    """
     await asyncio.to_thread(state.detach, path, kinds, blobs)
+    try:
+        await asyncio.to_thread(state.validate, path, None)
+    except DamagedContent as error:
+        raise BackupError(
+            f"no backup was made, because it could not be restored: {error}. Run `meridian doctor`, and check the disk "
+            f"of {path.parent.parent}"
+        ) from error
+
     state_file = await asyncio.to_thread(_describe, path)
     await archive.write(STATES + backup_id, read_file(path), state_file.size_bytes)
 

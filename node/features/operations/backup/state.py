@@ -8,7 +8,6 @@ that the backup holds.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import re
 import sqlite3
 from collections import defaultdict
@@ -21,9 +20,10 @@ from typing import TypeVar
 import msgspec
 
 from consensus.db import files
-from consensus.db.reader import open_reader
+from consensus.db.damage import damage_of, find_damage, report_damage, verified_manifest
+from consensus.db.reader import DatabaseReader
 from consensus.db.upgrades import upgrade_schema
-from consensus.errors import InvalidName, StateRejected, VersionUnsupported
+from consensus.errors import InvalidName, ManifestDamaged, StateRejected, VersionUnsupported
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.cluster import stored_membership
 from consensus.state.resources import list_resources
@@ -32,7 +32,7 @@ from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.errors import RegionDenied
 from node.features.operations.backup import queries
-from node.features.operations.backup.streams import DamagedContent
+from node.features.operations.backup.streams import BackupError, DamagedContent
 from node.registry.checks import ContentChecks
 from node.resources.kinds import KindCatalog
 
@@ -40,10 +40,26 @@ T = TypeVar("T")
 
 
 def copy_state(directory: Path, path: Path) -> tuple[str, int]:
-    """Copy a node's state in one read transaction, and return its cluster id and log index."""
-    with closing(open_reader(directory)) as source, closing(sqlite3.connect(path)) as copy:
-        source.backup(copy)
-        queries.disable_write_ahead_log(copy)
+    """Copy a node's state in one read transaction, and return its cluster id and log index.
+
+    Raises:
+        BackupError: the state is damaged. That has been reported to the node.
+    """
+    with closing(DatabaseReader(directory)) as reader, closing(sqlite3.connect(path)) as copy:
+        try:
+            reader.connection().backup(copy)
+            queries.disable_write_ahead_log(copy)
+            damage = find_damage(copy)
+        except sqlite3.DatabaseError as error:
+            damage = damage_of(error)
+            if damage is None:
+                raise
+        if damage:
+            report_damage(directory, damage, reader.generation)
+            raise BackupError(
+                f"no backup was made, because the state database of this node is damaged: {damage.reason}. "
+                "`meridian doctor` shows the cure. In a cluster, you can also back up on another member"
+            )
 
         meta = files.read_meta(copy)
         membership = stored_membership(copy)
@@ -69,8 +85,9 @@ def validate(path: Path, index: int | None) -> None:
                 raise DamagedContent("the database is corrupt")
 
             for digest, content in queries.manifest_contents(connection):
-                if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
-                    raise DamagedContent(f"the manifest {digest} does not match its digest")
+                verified_manifest(digest, content)
+    except ManifestDamaged as error:
+        raise DamagedContent(error.reason) from error
     except VersionUnsupported:
         raise
     except (sqlite3.DatabaseError, StateRejected, InvalidName, KeyError, TypeError) as error:

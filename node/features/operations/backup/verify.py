@@ -10,7 +10,7 @@ import msgspec
 
 from consensus.model.names import Digest
 from node.features.operations.backup import state
-from node.features.operations.backup.archive import BackupArchive, damage_marker
+from node.features.operations.backup.archive import OBJECTS, BackupArchive, damage_marker
 from node.features.operations.backup.streams import (
     Chunks,
     DamagedContent,
@@ -33,6 +33,19 @@ class DamagedFile(msgspec.Struct):
     backups: list[str] = []
     images: list[str] = []
     marked: bool = False
+
+
+def remedy_for(damaged: Sequence[DamagedFile]) -> str:
+    """Return a clause that tells the operator what to do about the files."""
+    blobs = [file for file in damaged if file.file.startswith(OBJECTS)]
+    if len(blobs) < len(damaged):
+        return (
+            "a backup whose own files are listed cannot be restored by this release. Run `meridian doctor`, in case "
+            "the node's database is the cause, and take a new backup. Then delete backups/ID of each damaged one"
+        )
+    if all(file.marked for file in blobs):
+        return "the next backup replaces them"
+    return "delete them and take a new backup, which replaces them"
 
 
 async def verify_backups(archive: BackupArchive, ids: Sequence[str], show: ShowProgress) -> list[DamagedFile]:

@@ -19,6 +19,7 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.harness.images import descriptor_of
+from consensus.db.damage import read_damage
 from consensus.db.reader import open_reader
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_MANIFEST
@@ -53,6 +54,7 @@ from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, NodeIdentit
 from node.storage.base import StoreRecord
 from node.storage.filesystem import FilesystemStore
 from tests.support.access import advance_wall_clock
+from tests.support.consensus import damage
 from tests.support.consensus.images import manifest
 from tests.support.consensus.invariants import recount_quotas
 from tests.support.consensus.manifests import APP, apply_manifest
@@ -178,6 +180,27 @@ async def test_verify_names_damage_and_the_next_backup_repairs_it(registry: Regi
         path = registry.root / "backup" / name
         path.write_bytes(path.read_bytes()[:-1].replace(b'"blobs":3', b'"blobs":2'))
         assert [each.file for each in await registry.verify()] == [name]
+
+
+@pytest.mark.parametrize("part", ["manifest", "page", "schema"])
+async def test_state_that_could_not_be_restored_is_not_backed_up(registry: Registry, part: str) -> None:
+    registry.push("v1")
+    good = await registry.create()
+    state_dir = registry.root / "state"
+    if part == "manifest":
+        ((content,),) = registry.node.views.read(lambda txn: txn.query("SELECT bytes FROM contents"))
+        damage.change_manifest(state_dir, content)
+    elif part == "page":
+        damage.zero_root_page(state_dir, "tags")
+    else:
+        with closing(sqlite3.connect(damage.database_in(state_dir))) as connection:
+            connection.execute("DROP INDEX tags_by_mod_index")
+
+    with pytest.raises(BackupError, match="no backup was made"):
+        await registry.create()
+    assert await registry.archive.ids() == await registry.archive.ids(STATES) == [good.manifest.id]
+    assert bool(read_damage(state_dir)) == (part != "schema")
+    assert (await registry.restore()).missing_images == []
 
 
 async def test_blobs_that_no_store_supplies_are_reported(registry: Registry) -> None:

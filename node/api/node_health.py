@@ -235,10 +235,11 @@ def _in_order(results: dict[Check, CheckResult]) -> list[CheckResult]:
 
 def _alarm_results(alarm: Alarm) -> dict[Check, CheckResult]:
     halted = Outcome.from_message("failed", alarm.message)
-    return {
-        Check.METADATA: _result(Check.METADATA, Outcome("failed", "halted", halted.cure)),
-        Check.CLUSTER: _result(Check.CLUSTER, halted),
-    }
+    results = {Check.METADATA: _result(Check.METADATA, Outcome("failed", "halted", halted.cure))}
+    if alarm.kind == "damaged":
+        damaged = Outcome("degraded" if alarm.allows_reads else "failed", alarm.reason, halted.cure)
+        return results | {Check.STATE: _result(Check.STATE, damaged)}
+    return results | {Check.CLUSTER: _result(Check.CLUSTER, halted)}
 
 
 def _check_cluster(metadata: MetadataStatus) -> Outcome:

@@ -18,6 +18,7 @@ import msgspec
 import uvloop
 
 from consensus.db import files
+from consensus.db.damage import damage_of
 from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
@@ -41,13 +42,14 @@ from node.http.server import HttpServer
 from node.metadata.consistency import Consistency, StandaloneConsistency, wait_until_caught_up
 from node.metadata.lease_reads import LeaseReader
 from node.metadata.rpc import MetadataClient
+from node.metadata.state_health import probe_state
 from node.metadata.stored_state import DataDirectoryState
 from node.metadata.watch import REQUEST_INTERVAL_SECONDS, StateWatch
 from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime import malloc
-from node.runtime.alarm import read_alarm
+from node.runtime.alarm import client_refusal
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, ProcessSpec
 from node.runtime.service import unless_stopped
@@ -67,6 +69,7 @@ ADMIN_LIMITS = LimitsConfig(
 )
 SOCKET_LIMITS = LimitsConfig(connections=512)
 ADMIN_DRAIN_SECONDS = 2.0
+REPAIR_POLL_SECONDS = 0.25
 SPARE_DESCRIPTORS = 1024  # File descriptors reserved for blobs, uploads and other files.
 
 log = logging.getLogger("node.gateway")
@@ -101,6 +104,8 @@ async def serve(launch: ProcessSpec) -> None:
         disk_check = keep_probing(health.table, Check.DISK, DiskProbe(config))
         stack.push_async_callback(_cancel, asyncio.create_task(disk_check))
 
+        state_check = keep_probing(health.table, Check.STATE, partial(probe_state, config))
+        stack.push_async_callback(_cancel, asyncio.create_task(state_check))
         stack.enter_context(export_spans(launch.name, config))
         observer = RequestObserver(launch.name, config.telemetry)
         stack.callback(observer.close)
@@ -231,7 +236,7 @@ def _create_lease_reader(
         metadata.sync,
         stale_seconds=launch.config.registry.max_staleness_seconds,
         observe=observer.record_read,
-        halted=lambda: "this member has halted; use another region" if read_alarm(launch.config.data) else "",
+        halted=partial(client_refusal, launch.config.data),
         stored_state=stored_state,
     )
 
@@ -254,6 +259,8 @@ async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: Asy
 async def _open_state(launch: ProcessSpec, watch: StateWatch, stopping: asyncio.Event) -> StateReader | None:
     """Wait for the state database and open it. The metadata server creates it when it first starts."""
     directory = launch.config.data / "state"
+    if launch.config.cluster.members and not await unless_stopped(_until_not_damaged(directory), stopping):
+        return None
     if files.current(directory) is None:
         log.info("gateway_waiting", extra={"reason": f"no state database in {directory} yet"})
         if not await unless_stopped(watch.until_state_exists(), stopping):
@@ -261,6 +268,18 @@ async def _open_state(launch: ProcessSpec, watch: StateWatch, stopping: asyncio.
 
     commit_counter = launch.open_commit_counter()
     return StateReader(directory, commit_counter.read) if commit_counter else StateReader(directory)
+
+
+async def _until_not_damaged(directory: Path) -> None:
+    """Wait while a member's database is too damaged to be opened. Its metadata server replaces it."""
+    while True:
+        try:
+            StateReader(directory).close()
+        except (StateRejected, sqlite3.Error) as error:
+            if damage_of(error):
+                await asyncio.sleep(REPAIR_POLL_SECONDS)
+                continue
+        return
 
 
 async def _cancel(task: asyncio.Task[object]) -> None:

@@ -29,6 +29,7 @@ from node.features.loaded import CONTROLLERS, KIND_CATALOG
 from node.maintenance.bucket_cleanup import clean_up_bucket
 from node.maintenance.certificate_expiry import report_certificate_expiry
 from node.maintenance.clock_skew import ClockSkewCheck
+from node.maintenance.state_integrity import check_state_periodically
 from node.maintenance.upload_purge import run_upload_purge
 from node.management.controllers import Controller, ControllerContext, create_context, run_controllers
 from node.metadata.background_reads import background_reader
@@ -148,6 +149,7 @@ def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Contr
     always = partial(Controller, on_every_member=True, needs_store=False)
     controllers = [
         always("upload-purge", lambda context: run_upload_purge(context.uploads, config)),
+        always("state-integrity", lambda _: check_state_periodically(config.data / "state")),
         always("certificate-expiry", lambda _: report_certificate_expiry(config.listen)),
     ]
     if config.cluster.members:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from consensus.compatibility import check_data
 from consensus.db import files
+from consensus.db.damage import read_damage
 from consensus.errors import LogUnavailable
 from consensus.log.standalone import LOG_START, StandaloneLog
 from consensus.model.members import EtcdTarget, Member, Membership
@@ -213,7 +214,10 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
         cluster_log, snapshots, identity.cluster_id, transport.channel, free_bytes=free_bytes
     )
     snapshot_sync.link_delay = link_delay
-    handlers.add(snapshot_sync.service(transport.authenticator.authenticate).handler())
+    service = snapshot_sync.service(
+        transport.authenticator.authenticate, lambda: bool(read_damage(config.data / "state"))
+    )
+    handlers.add(service.handler())
     return LogEngine(cluster_log, MemberComponents(cluster_log, snapshot_sync, transport, incarnation, handlers.add))
 
 

@@ -7,7 +7,8 @@ serving reads in the meantime.
 A cluster member starts serving immediately, with or without a quorum. Operations that need a quorum wait and are then
 rejected. They succeed again, without intervention, as soon as there is a quorum.
 
-While the node has an alarm (`node.runtime.alarm`), this process opens nothing and only reports the alarm.
+While the node has an alarm (`node.runtime.alarm`), this process opens nothing and only reports the alarm. The
+exception is a damaged database, which it replaces if it can (`node.metadata.repair`).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import asyncio
 import logging
 import signal
 import sqlite3
+import threading
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -25,7 +27,9 @@ from typing import Any
 import uvloop
 
 from consensus.db import files
-from consensus.errors import ConsensusError, MemberHalted, VersionUnsupported
+from consensus.db.damage import Damage, damage_of, read_damage, report_damage
+from consensus.db.integrity import check_integrity
+from consensus.errors import ConsensusError, LogCorrupt, MemberHalted, VersionUnsupported
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.service import LeaseService
 from consensus.leases.shared_status import LeaseStatusWriter, boot_id, open_shared_status
@@ -35,13 +39,15 @@ from consensus.state.machine import StateMachine
 from consensus.system import clock
 from node.config.schema import Config
 from node.metadata import engines, growth
+from node.metadata.repair import StateRepair
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.stored_state import LAST_CONFIRMED_FILE
-from node.runtime.alarm import Alarm, raise_alarm, read_alarm
+from node.runtime.alarm import Alarm, raise_alarm, read_alarm, set_damage_alarm
 from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
+from node.runtime.service import unless_stopped
 from node.schemas.leases import lease_report
 from node.telemetry import metrics
 from node.telemetry.heartbeat import start_heartbeat
@@ -49,7 +55,8 @@ from node.telemetry.logs import configure_logging
 
 LOG_CREATED_FILE = "log-created"  # Exists in the data directory once a standalone node has had a log.
 METRICS_INTERVAL_SECONDS = 1.0
-WATCH_SECONDS = 0.25  # The interval between checks for an alarm and for a new certificate.
+WATCH_SECONDS = 0.25  # The interval between checks for an alarm, for damage and for a new certificate.
+STANDALONE_WATCH_SECONDS = 1.0
 
 log = logging.getLogger("node.metadata")
 
@@ -151,21 +158,69 @@ async def serve(spec: ProcessSpec) -> None:
     stopping = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopping.set)
     start_heartbeat(stopping)
-    status_writer = _reset_lease_status(spec)
+    _reset_lease_status(spec)
 
-    alarm = read_alarm(spec.config.data)
-    if alarm is None:
-        try:
-            await _serve_replica(spec, status_writer, stopping)
-        except MemberHalted as error:
-            _reset_lease_status(spec)
-            alarm = raise_alarm(spec.config.data, error.kind, str(error))
-    if alarm is not None:
-        await _report_alarm(spec, alarm, stopping)
+    try:
+        await _serve_and_repair(spec, stopping)
+    except MemberHalted as error:
+        _reset_lease_status(spec)
+        set_damage_alarm(spec.config.data, None)
+        _report_alarm(spec, raise_alarm(spec.config.data, error.kind, str(error)))
+        await stopping.wait()
     log.info("metadata_stopped")
 
 
-async def _report_alarm(spec: ProcessSpec, alarm: Alarm, stopping: asyncio.Event) -> None:
+async def _serve_and_repair(spec: ProcessSpec, stopping: asyncio.Event) -> None:
+    """Serve until `stopping`, except while the database is damaged. Raises MemberHalted for any other alarm."""
+    data_dir = spec.config.data
+    repair = StateRepair(spec)
+    while not stopping.is_set():
+        status_writer = _reset_lease_status(spec)
+        alarm = read_alarm(data_dir)
+        if alarm and alarm.kind != "damaged":
+            raise MemberHalted(alarm.kind, alarm.reason)
+
+        damage = repair.damage()
+        if damage and await repair.must_stop(damage):
+            await _repair(spec, repair, damage, stopping)
+            continue
+
+        if alarm:
+            set_damage_alarm(data_dir, None)
+        metrics.metrics().alarm.labels("damaged").set(0)
+        try:
+            await _serve_replica(spec, status_writer, repair, stopping)
+        except (ConsensusError, sqlite3.Error) as error:
+            if not await asyncio.to_thread(_is_caused_by_damage, data_dir / "state", error):
+                raise
+
+
+async def _repair(spec: ProcessSpec, repair: StateRepair, damage: Damage, stopping: asyncio.Event) -> None:
+    alarm = repair.alarm_for(damage)
+    set_damage_alarm(spec.config.data, alarm)
+    _report_alarm(spec, alarm)
+    try:
+        await unless_stopped(repair.run(), stopping)
+    except LogCorrupt as error:
+        reason, _, cure = str(error).partition(". ")
+        set_damage_alarm(spec.config.data, Alarm("damaged", f"{alarm.reason}, and {reason}", cure=cure))
+        await stopping.wait()
+
+
+def _is_caused_by_damage(state_dir: Path, error: Exception) -> bool:
+    """Report the damage behind an error of the replica, if there is any. Return whether such a report exists."""
+    if damage := damage_of(error):
+        report_damage(state_dir, damage)
+    elif isinstance(error, sqlite3.IntegrityError):  # An index may contradict its table.
+        check_integrity(state_dir, threading.Event())
+    else:
+        return False
+
+    reported = read_damage(state_dir)  # A full disk has no room for the report.
+    return reported is not None and not reported.is_contained
+
+
+def _report_alarm(spec: ProcessSpec, alarm: Alarm) -> None:
     log.critical("member_halted", extra={"kind": alarm.kind, "reason": alarm.message})
     if read_alarm(spec.config.data) is None:
         # The alarm could not be stored. Without a last confirmation, the gateways still serve no stale reads.
@@ -177,30 +232,37 @@ async def _report_alarm(spec: ProcessSpec, alarm: Alarm, stopping: asyncio.Event
     for gauge in (gauges.caught_up, gauges.is_leader):
         gauge.set(0)
     spec.report_started()
-    await stopping.wait()
 
 
-async def _watch_member(config: Config, member: engines.MemberComponents | None, stopping: asyncio.Event) -> None:
-    """Wait for `stopping`. Until then, pick up a member's new certificates, and raise MemberHalted on an alarm."""
-    if member is None:
-        await stopping.wait()
-        return
+async def _watch_files(
+    config: Config, member: engines.MemberComponents | None, repair: StateRepair, stopping: asyncio.Event
+) -> None:
+    """Wait for `stopping`, or for damage that requires a stop.
 
-    credentials = engines.watch_credentials(config, member.transport.credentials)
+    Until then, pick up a member's new certificates, and raise MemberHalted on an alarm.
+    """
+    credentials = engines.watch_credentials(config, member.transport.credentials) if member else None
 
-    def check_files() -> None:
-        if alarm := read_alarm(config.data):
-            raise MemberHalted(alarm.kind, alarm.reason)
-        member.transport.credentials = credentials()
+    def check_files() -> Damage | None:
+        if member and credentials:
+            alarm = read_alarm(config.data)
+            if alarm and alarm.kind != "damaged":
+                raise MemberHalted(alarm.kind, alarm.reason)
+            member.transport.credentials = credentials()
+        return repair.damage()
 
     while not stopping.is_set():
         with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_SECONDS):
+            async with asyncio.timeout(WATCH_SECONDS if member else STANDALONE_WATCH_SECONDS):
                 await stopping.wait()
-        await asyncio.to_thread(check_files)
+        damage = await asyncio.to_thread(check_files)
+        if damage and not stopping.is_set() and await repair.must_stop(damage):
+            return
 
 
-async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | None, stopping: asyncio.Event) -> None:
+async def _serve_replica(
+    spec: ProcessSpec, status_writer: LeaseStatusWriter | None, repair: StateRepair, stopping: asyncio.Event
+) -> None:
     async with (
         open_replica(spec) as (replica, engine),
         run_lease_service(spec, status_writer, replica, engine) as leases,
@@ -214,7 +276,7 @@ async def _serve_replica(spec: ProcessSpec, status_writer: LeaseStatusWriter | N
         async with server, service.track_caught_up(spec.report_ready):
             spec.report_started()
             log.info("metadata_serving", extra={"applied": replica.applied})
-            watch = _watch_member(spec.config, engine.member, stopping)
+            watch = _watch_files(spec.config, engine.member, repair, stopping)
             failures = [replica.failed, leases.failed] if leases else [replica.failed]
             await _wait_or_fail(watch, *failures)
 

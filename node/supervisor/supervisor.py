@@ -29,6 +29,7 @@ from pathlib import Path
 
 import msgspec
 
+from consensus.db.damage import read_damage
 from consensus.errors import VersionUnsupported
 from consensus.system import clock, entropy
 from node.config import loader
@@ -74,6 +75,7 @@ MEMBER_MODULES = (
     "consensus.snapshots.sync",
     "consensus.transport.grpc",
     "node.gateway.peer_api",
+    "node.metadata.state_replacement",
     "node.replicator.process",
 )
 AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")
@@ -230,6 +232,11 @@ class NodeSupervisor:
             if can_serve(metadata, gateways, has_data=has_data):
                 systemd.notify("READY=1", "STATUS=Serving")
                 return
+            if self._config.cluster.members and read_damage(self._config.data / "state"):
+                # The start begins again after the repair, which the node must not interrupt.
+                started_at = clock.monotonic()
+                for gateway in gateways:
+                    gateway.failures = 0
             timed_out = clock.monotonic() - started_at > self._config.supervisor.start_timeout_seconds
             self._start_failure = start_failure(metadata, gateways, has_data=has_data, timed_out=timed_out)
             if self._start_failure:

@@ -205,7 +205,7 @@ class Metrics:
 
         self.alarm: Gauge = _gauge(
             "meridian_alarm",
-            "1 while this member has halted, by kind: copied, rolled_back, diverged, state_mismatch or removed.",
+            "1 while the node is halted, by kind: copied, rolled_back, diverged, state_mismatch, removed or damaged.",
             "kind",
             summed=True,
         )

@@ -28,7 +28,7 @@ from node.schemas.base import Schema
 INTERVAL_SECONDS = 6 * 3600.0
 DUE_CHECK_SECONDS = 600.0
 
-CheckStatus = Literal["ok", "differs", "undecided", "pending", "skipped", "halted", "unreachable"]
+CheckStatus = Literal["ok", "differs", "undecided", "pending", "skipped", "halted", "damaged", "unreachable"]
 
 
 class CheckIndex(ApiRequest, frozen=True):
@@ -43,7 +43,7 @@ class MemberCheck(Schema, frozen=True):
     Attributes:
         status: "ok" if it agrees with a majority of the voters, "differs" if it disagrees and will halt, "undecided"
             if there is no majority, and "pending" until it has a hash. It is "skipped" if the member passed the index
-            through a snapshot or has restarted since.
+            through a snapshot or has restarted since, and "damaged" until its corrupt database is repaired.
         reason: The kind of a halted member's alarm, or the reason why the member is unreachable.
     """
 
@@ -59,8 +59,8 @@ class CheckReport(Schema, frozen=True):
 
     Attributes:
         index: The log index of the hashes. It is higher than the requested one if a later check has replaced it.
-        result: "consistent" if all members have the same hash, "mismatch" if hashes differ or a member has halted, and
-            otherwise "incomplete".
+        result: "consistent" if all members have the same hash, "mismatch" if hashes differ or a member is halted or
+            damaged, and otherwise "incomplete".
     """
 
     index: int
@@ -99,7 +99,7 @@ def summarize(index: int, replies: Sequence[MemberHashes | UnreachableMember], v
     members = tuple(_member_check(reply, index, majority) for reply in replies)
 
     hashes_differ = len(set(by_member.values())) > 1
-    if hashes_differ or any(member.status == "halted" for member in members):
+    if hashes_differ or any(member.status in ("halted", "damaged") for member in members):
         return CheckReport(index=index, result="mismatch", members=members)
     is_complete = all(member.status == "ok" for member in members)
     return CheckReport(index=index, result="consistent" if is_complete else "incomplete", members=members)
@@ -112,7 +112,7 @@ def _member_check(reply: MemberHashes | UnreachableMember, index: int, majority:
     state_hash = reply.state.hash if reply.state.index == index else ""
     status: CheckStatus
     if reply.alarm:
-        status = "halted"
+        status = "damaged" if reply.alarm == "damaged" else "halted"
     elif not state_hash:
         is_pending = reply.state.index == index or reply.applied < index
         status = "pending" if is_pending else "skipped"

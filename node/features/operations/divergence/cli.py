@@ -43,10 +43,12 @@ REPLAY_SECONDS = 600.0  # A durable push waits for copies in other regions.
 def check(client: ApiClient, timeout: float, as_json: bool) -> None:
     """Check that all members have the same metadata.
 
-    Every member hashes its whole state at one log index, while it keeps serving clients. A member whose hash differs
-    from that of a majority of the voters halts. The leader also starts a check every six hours.
+    Every member searches its database for damage and hashes its whole state at one log index, while it keeps serving
+    clients. A damaged member repairs itself, and any other whose hash differs from that of a majority of the voters
+    halts. The leader also starts a check every six hours.
 
-    Exits with code 1 if hashes differ or a member has halted, and with code 3 if a member did not take part.
+    Exits with code 1 if hashes differ or a member is halted or damaged, and with code 3 if a member did not take
+    part.
 
     \b
     Example:

@@ -16,6 +16,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from consensus.db.check import StateCheck, read_check
+from consensus.db.damage import read_damage
 from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASHES_KEPT, log_hash_at
 from consensus.errors import HaltKind
 from consensus.state.cluster import get_membership
@@ -41,7 +42,7 @@ class HashesRequest(Schema, frozen=True):
 
 
 class MemberHashes(Schema, frozen=True):
-    """A member's hashes. `log` omits the indexes that it has no hash for, and `alarm` is set if it has halted."""
+    """A member's hashes. `log` omits the indexes that it has no hash for. `alarm` is set if it is halted or damaged."""
 
     member: str
     region: str
@@ -74,7 +75,11 @@ async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes
 
     def query(txn: ReadTxn) -> MemberHashes:
         membership = get_membership(txn)
-        alarm = read_alarm(context.this_member.state_dir.parent)
+        state_dir = context.this_member.state_dir
+        state_check = read_check(state_dir)  # A check reports any damage before it stores its result.
+        alarm_kind = "damaged" if read_damage(state_dir) else ""
+        if alarm := read_alarm(state_dir.parent):
+            alarm_kind = alarm.kind
         log_hashes = {index: txn.inspect(partial(log_hash_at, index=index)) for index in request.indexes}
         return MemberHashes(
             member=context.this_member.member,
@@ -82,8 +87,8 @@ async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes
             cluster_id=membership.cluster_id if membership else "",
             applied=txn.applied,
             log={index: value for index, value in log_hashes.items() if value},
-            state=read_check(context.this_member.state_dir),
-            alarm=alarm.kind if alarm else "",
+            state=state_check,
+            alarm=alarm_kind,
         )
 
     return await context.this_member.read(query)

@@ -224,7 +224,8 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         fix = "Use 3 or 5 voters in different regions: see `meridian cluster token` and `update --role`."
         yield Finding("warning", "voters", warning, fix)
     for row in status.members:
-        if row.alarm:
+        is_shown_as_check = any(result.cause in row.alarm for result in faults(row.checks, [Check.STATE]))
+        if row.alarm and not is_shown_as_check:
             yield alarm_finding(row.member, row.alarm)
         yield from check_member_health(row.member, member_problems(status, row))
         if row.certificate_expires_ms is not None:

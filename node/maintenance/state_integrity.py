@@ -1,0 +1,32 @@
+"""The periodic search for damage in the parts of the database that no client reads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+
+from consensus.db.integrity import check_integrity
+from consensus.system import clock
+
+MIN_PAUSE_SECONDS = 10.0
+MAX_PAUSE_SECONDS = 6 * 3600.0
+PAUSE_RATIO = 500  # A pause is this many times as long as the CPU time of the search before it.
+
+
+async def check_state_periodically(state_dir: Path) -> None:
+    """Search the state until cancelled. A larger state is searched less often. Raises the errors of the search."""
+    stopping = threading.Event()
+
+    def search() -> float:
+        started = clock.thread_cpu_seconds()
+        check_integrity(state_dir, stopping)
+        return clock.thread_cpu_seconds() - started
+
+    cpu_seconds = 0.0
+    try:
+        while True:
+            await asyncio.sleep(min(max(PAUSE_RATIO * cpu_seconds, MIN_PAUSE_SECONDS), MAX_PAUSE_SECONDS))
+            cpu_seconds = await asyncio.to_thread(search)
+    finally:
+        stopping.set()

@@ -208,3 +208,4 @@ nav:
           - decisions/0057-a-feature-is-one-package.md
           - decisions/0058-work-follows-changes.md
           - decisions/0059-one-table-of-health-checks.md
+          - decisions/0060-a-member-repairs-its-database.md

@@ -38,8 +38,6 @@ OK = "ok"
 NOT_RESPONDING = "not responding"
 
 _CHILD_CHECKS = (Check.GATEWAYS, Check.METADATA, Check.REPLICATOR, Check.MAINTENANCE)
-_WAIT_FOR_PROCESS = "The process may be starting or overloaded. If this lasts for a minute, read the log of the node."
-_CHECK_THE_CLUSTER = "See `meridian cluster status` and docs/how-to/check-a-cluster.md."
 
 
 @dataclass(slots=True)
@@ -113,7 +111,7 @@ class Health:
         return self._combine(metadata, replicator)
 
     async def readiness(self, excluded: Container[str] = ()) -> tuple[bool, dict[str, str]]:
-        """Return whether the node is ready, and OK or the cause for each check. Checks in `excluded` have no effect."""
+        """Return whether the node is ready, and a summary of each check. Checks in `excluded` have no effect."""
         return self._readiness(await self.checks(), excluded)
 
     async def report(self) -> NodeStatus:
@@ -166,7 +164,7 @@ class Health:
         if config.cluster.members and metadata:
             _add(results, Check.CLUSTER, _check_cluster(metadata))
         if self.replicator:
-            outcome = PASSED if replicator else Outcome("warning", NOT_RESPONDING, _WAIT_FOR_PROCESS)
+            outcome = PASSED if replicator else Outcome("warning", NOT_RESPONDING)
             _add(results, Check.REPLICATOR, outcome)
 
         with suppress(OSError):
@@ -180,18 +178,18 @@ class Health:
         """A failing store or a full disk does not affect readiness, because the node can still serve pulls."""
         needed = {*NEEDED_FOR_READINESS, Check.STORE} if self.store_refusal() else NEEDED_FOR_READINESS
         failed = [result for result in failures(results, needed) if result.name not in excluded]
-        return not failed, {result.name: result.cause or OK for result in results}
+        return not failed, {result.name: _summarize(result) for result in results}
 
     def _check_state(self) -> Outcome:
         if self._applied() is not None:
             return PASSED
-        return Outcome("failed", "cannot be read", "Read the log of the node, and see docs/how-to/recover-a-node.md.")
+        return Outcome("failed", "cannot be read")
 
     def _check_metadata(self, status: MetadataStatus | None) -> Outcome:
         if status is None:
-            return Outcome("failed", NOT_RESPONDING, _WAIT_FOR_PROCESS)
+            return Outcome("failed", NOT_RESPONDING)
         if not self.launch.config.cluster.members and not status.caught_up:
-            return Outcome("failed", f"replaying the log: applied {status.applied} of {status.commit} entries", "Wait.")
+            return Outcome("failed", f"replaying the log: applied {status.applied} of {status.commit} entries")
         return PASSED
 
     async def _replicator_status(self) -> ReplicatorSummary | None:
@@ -229,13 +227,18 @@ def _add(results: dict[Check, CheckResult], check: Check, outcome: Outcome) -> N
         results[check] = observed
 
 
+def _summarize(result: CheckResult) -> str:
+    """Return OK, or the cause and any cure."""
+    return f"{result.cause}. {result.cure}" if result.cure else result.cause or OK
+
+
 def _in_order(results: dict[Check, CheckResult]) -> list[CheckResult]:
     return [results[check] for check in Check if check in results]
 
 
 def _alarm_results(alarm: Alarm) -> dict[Check, CheckResult]:
     halted = Outcome.from_message("failed", alarm.message)
-    results = {Check.METADATA: _result(Check.METADATA, Outcome("failed", "halted", halted.cure))}
+    results = {Check.METADATA: _result(Check.METADATA, Outcome("failed", "halted"))}
     if alarm.kind == "damaged":
         damaged = Outcome("degraded" if alarm.allows_reads else "failed", alarm.reason, halted.cure)
         return results | {Check.STATE: _result(Check.STATE, damaged)}
@@ -253,4 +256,4 @@ def _check_cluster(metadata: MetadataStatus) -> Outcome:
     else:
         leader = metadata.leader
         cause = f"applied index {metadata.applied}, but the leader {leader} has not confirmed that it is the latest"
-    return Outcome("failed", cause, _CHECK_THE_CLUSTER)
+    return Outcome("failed", cause)

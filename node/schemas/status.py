@@ -16,7 +16,7 @@ class CheckResult(Schema, frozen=True):
         name: The name of the check, such as "store".
         state: "warning" is a risk that has no effect yet. "degraded" means that reads work, but writes do not.
         cause: What is wrong. Empty if the state is "ok".
-        cure: What the operator should do.
+        cure: What the operator should do. Empty if the check has seen only a symptom.
         age_seconds: The time since the check was made.
     """
 
@@ -42,7 +42,7 @@ class NodeStatus(Schema, frozen=True):
 
     Attributes:
         ready: Whether /readyz succeeds.
-        checks: For each health check, "ok" or the cause of its state. /readyz returns the same.
+        checks: For each health check, "ok", or the cause and the cure. /readyz returns the same.
         health: The health checks in full.
     """
 

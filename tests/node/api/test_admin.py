@@ -152,7 +152,7 @@ async def test_silent_supervisor_fails_livez_and_hides_its_expired_reports(tmp_p
 async def test_readyz_prefers_the_cause_that_the_supervisor_reports(tmp_path: Path) -> None:
     async with admin_client(gateway_spec(tmp_path)) as (health, client):
         health.table.report(Check.METADATA, Outcome("failed", "its WAL is corrupt", "Rejoin."), valid_seconds=600)
-        assert (await client.get("/readyz")).json()["metadata"] == "its WAL is corrupt"
+        assert (await client.get("/readyz")).json()["metadata"] == "its WAL is corrupt. Rejoin."
         health.table.report(Check.METADATA, PASSED, valid_seconds=600)
         assert (await client.get("/readyz")).json()["metadata"] == "not responding"
 

@@ -27,6 +27,7 @@ from node.schemas.status import CheckResult
 SLOW_SYNC_SECONDS = 0.05
 EXPIRY_WARNING_DAYS = 14
 SINGLE_COPY_SECONDS = 600.0  # The time that a new blob gets to reach a second region.
+_UNKNOWN_CURE = "If this lasts for a minute, read the log of that node, and see docs/how-to/troubleshoot.md."
 
 Severity = Literal["error", "warning", "hint"]
 
@@ -121,7 +122,7 @@ def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator
     for result in results:
         if result.state != "ok":
             severity: Severity = "error" if result.is_fault else "warning"
-            yield Finding(severity, result.name, f"{member}: {result.cause}", result.cure)
+            yield Finding(severity, result.name, f"{member}: {result.cause}", result.cure or _UNKNOWN_CURE)
 
 
 def check_links(links: Sequence[PortProbe], without_raft: Collection[str] = ()) -> Iterator[Finding]:

@@ -193,7 +193,7 @@ def test_write_waits_once_for_the_lease_of_a_frozen_holder(regions: IsolatedRegi
 def test_gateway_rejects_reads_after_its_lease_expires(regions: IsolatedRegions) -> None:
     """The region's metadata server is frozen while another region writes.
 
-    The gateways cannot tell whether their state is durable, so they do not serve it even as a stale read.
+    The gateways refuse linearizable reads, and mark every other answer as stale.
     """
     local = follower(regions)
     remote = regions.leader()
@@ -202,9 +202,11 @@ def test_gateway_rejects_reads_after_its_lease_expires(regions: IsolatedRegions)
     with frozen_child(regions.nodes[local].child_pid("metadata")):
         with frozen(*regions.nodes[local].pids_of("gateway")):
             regions.push(remote, b"new")
-        for headers in (STRICT, EXPLAIN):
-            response = get(regions, local, **headers)
-            assert (response.status_code, read_mode(response)) == (503, "refused")
+        response = get(regions, local, **STRICT)
+        assert (response.status_code, read_mode(response)) == (503, "refused")
+        response = get(regions, local, **EXPLAIN)
+        assert (response.content, read_mode(response)) == (b"old", "stale")
+        assert int(response.headers["meridian-stale"]) > 0
     eventually(lambda: get(regions, local, **STRICT).content == b"new")
     eventually(lambda: all(map(holds_lease, leases(regions))))
 

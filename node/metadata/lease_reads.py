@@ -39,6 +39,7 @@ READ_TIMEOUT_SECONDS = 8.0  # Long enough for a slow election, or for the lease 
 STRICT_READ_TIMEOUT_SECONDS = 2.8  # The timeout for a request that explicitly prefers an error to stale data.
 ELECTION_WAIT_SECONDS = 5.0  # After this long without leader contact, no new leader is expected soon.
 DURABLE_WAIT_SECONDS = 2.5  # How long a stale read waits for the metadata server to make the data durable.
+CATCH_UP_SECONDS = 3.0  # How long reads wait for a metadata server that has just regained contact with a leader.
 
 _STABLE_POLL_SECONDS = 0.001  # Interval between checks of the lease status while reads wait for the stable index.
 _POLL_SECONDS = 0.05  # Interval between checks while a read waits for a read index or for its age to be known.
@@ -188,6 +189,7 @@ class LeaseReader(Generic[S]):
     ) -> None:
         self._stored_state = stored_state
         self._started_at = clock.boottime()
+        self._contact_seen_at = NEVER  # When a read first saw the present contact with a leader.
         self._halted = halted
         self._state_reader = state_reader
         self._lease_status = lease_status
@@ -399,9 +401,21 @@ class LeaseReader(Generic[S]):
 
     def _is_unconfirmed(self) -> bool:
         """Return whether the metadata server has stopped confirming the state. A node that starts gets time for it."""
+        if self._stored_state is None:
+            return False
         confirmed_at, _ = self._last_confirmed()
-        unconfirmed_seconds = clock.boottime() - max(confirmed_at, self._started_at)
-        return self._stored_state is not None and unconfirmed_seconds >= read_rules.UNCONFIRMED_SECONDS
+        if self._is_catching_up(confirmed_at):
+            return False
+        return clock.boottime() - max(confirmed_at, self._started_at) >= read_rules.UNCONFIRMED_SECONDS
+
+    def _is_catching_up(self, confirmed_at: float) -> bool:
+        """Return whether reads have seen contact with a leader, but no confirmation, for less than CATCH_UP_SECONDS."""
+        if self._lease_status() is None or self._is_partitioned():
+            self._contact_seen_at = NEVER
+            return False
+        if self._contact_seen_at <= confirmed_at:
+            self._contact_seen_at = clock.boottime()
+        return clock.boottime() - self._contact_seen_at < CATCH_UP_SECONDS
 
     def _is_too_old(self) -> bool:
         confirmed_at, _ = self._last_confirmed()

@@ -190,23 +190,23 @@ def test_write_waits_once_for_the_lease_of_a_frozen_holder(regions: IsolatedRegi
     eventually(lambda: holds_lease(next(each for each in leases(regions) if each["member"] == name)))
 
 
-def test_gateway_rejects_reads_after_its_lease_expires(regions: IsolatedRegions) -> None:
-    """The region's metadata server is frozen while another region writes.
-
-    The gateways refuse linearizable reads, and mark every other answer as stale.
-    """
+def test_gateway_serves_only_stale_reads_after_its_lease_expires(regions: IsolatedRegions) -> None:
+    """The region's metadata server is frozen while another region writes."""
     local = follower(regions)
     remote = regions.leader()
     regions.push(remote, b"old")
     eventually(lambda: serves_under_lease(regions, local, b"old"))
     with frozen_child(regions.nodes[local].child_pid("metadata")):
         with frozen(*regions.nodes[local].pids_of("gateway")):
+            written_at = time.monotonic()
             regions.push(remote, b"new")
         response = get(regions, local, **STRICT)
         assert (response.status_code, read_mode(response)) == (503, "refused")
+
+        requested_at = time.monotonic()
         response = get(regions, local, **EXPLAIN)
         assert (response.content, read_mode(response)) == (b"old", "stale")
-        assert int(response.headers["meridian-stale"]) > 0
+        assert int(response.headers["meridian-stale"]) >= requested_at - written_at
     eventually(lambda: get(regions, local, **STRICT).content == b"new")
     eventually(lambda: all(map(holds_lease, leases(regions))))
 

@@ -491,6 +491,23 @@ async def test_failed_metadata_server_leads_to_stale_reads_that_wait_only_once(n
 
 
 @on_virtual_time
+async def test_member_that_regains_contact_gets_time_to_confirm_its_state(node: Node) -> None:
+    reader = LeaseReader(
+        node.state_reader, node.status_reader.read, node._sync, stale_seconds=HOUR, stored_state=FakeStoredState()
+    )
+    await asyncio.sleep(100)
+    node.sync = no_leader
+    node.partition()
+    assert (await traced_read(reader, blob_query(1))).mode is ReadMode.STALE
+
+    node.set_status(leader_contact_at=clock.boottime())
+    reading = asyncio.create_task(traced_read(reader, blob_query(1)))
+    await asyncio.sleep(1)
+    node.sync = lambda: 2
+    assert (await reading).mode is ReadMode.READ_INDEX
+
+
+@on_virtual_time
 async def test_quick_restart_of_the_metadata_server_causes_no_stale_read(node: Node) -> None:
     stored = FakeStoredState()
     reader = LeaseReader(

@@ -24,6 +24,7 @@ from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shar
 from consensus.proposer import Proposer
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import disk
+from consensus.system.tasks import in_background
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
@@ -102,10 +103,10 @@ async def serve(launch: ProcessSpec) -> None:
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
         launch.report_started()
         disk_check = keep_probing(health.table, Check.DISK, DiskProbe(config))
-        stack.push_async_callback(_cancel, asyncio.create_task(disk_check))
+        await stack.enter_async_context(in_background(disk_check))
 
         state_check = keep_probing(health.table, Check.STATE, partial(probe_state, config))
-        stack.push_async_callback(_cancel, asyncio.create_task(state_check))
+        await stack.enter_async_context(in_background(state_check))
         stack.enter_context(export_spans(launch.name, config))
         observer = RequestObserver(launch.name, config.telemetry)
         stack.callback(observer.close)
@@ -118,7 +119,7 @@ async def serve(launch: ProcessSpec) -> None:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)
         servers = await _start_servers(gateway, observer, tls)
 
-        stack.push_async_callback(_cancel, asyncio.create_task(malloc.trim_periodically()))
+        await stack.enter_async_context(in_background(malloc.trim_periodically()))
         gc.collect()
         gc.freeze()  # The objects created so far are permanent, so Python's collector can skip them.
         health.registry = OK
@@ -195,7 +196,7 @@ async def _open_inputs(
     health.storage = GatewayStorage(state, uploads)
 
     cluster = None
-    consistency: Consistency = StandaloneConsistency(state)
+    consistency: Consistency
     if config.cluster.members:
         from node.gateway.cluster_wiring import connect  # Only cluster members load the peer client.
 
@@ -206,6 +207,10 @@ async def _open_inputs(
         lease_reader = _create_lease_reader(launch, state, health.metadata, observer, stored_state)
         stack.push_async_callback(lease_reader.close)
         consistency = lease_reader
+    else:
+        consistency = StandaloneConsistency(state)
+        marking = consistency.mark_stale_until_caught_up(watch, config.data / "state")
+        await stack.enter_async_context(in_background(marking))
 
     return GatewayInputs(
         launch=launch,
@@ -247,12 +252,12 @@ async def _open_guarded_store(health: Health, identity: NodeIdentity, stack: Asy
     blobs = await open_store(health.launch.config, identity, stack, faults, for_gateway=True)
     guard = StoreGuard(health.launch.config, blobs)
     await guard.inspect()
-    stack.push_async_callback(_cancel, asyncio.create_task(guard.watch()))
+    await stack.enter_async_context(in_background(guard.watch()))
     health.store_guard = guard
 
     probe = StoreProbe(blobs, guard.refusal)
     stack.push_async_callback(probe.close)
-    stack.push_async_callback(_cancel, asyncio.create_task(keep_probing(health.table, Check.STORE, probe)))
+    await stack.enter_async_context(in_background(keep_probing(health.table, Check.STORE, probe)))
     return blobs
 
 
@@ -280,11 +285,6 @@ async def _until_not_damaged(directory: Path) -> None:
                 await asyncio.sleep(REPAIR_POLL_SECONDS)
                 continue
         return
-
-
-async def _cancel(task: asyncio.Task[object]) -> None:
-    task.cancel()
-    await asyncio.wait([task])
 
 
 def _limits(config: Config) -> LimitsConfig:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from consensus.log.port import Entry
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
+from node.errors import StateUnconfirmed
 from node.metadata.consistency import StandaloneConsistency
+from node.metadata.lease_reads import ReadMode, ReadOptions, read_options
 
 
 @pytest.fixture
@@ -47,3 +51,26 @@ async def test_query_error_propagates_and_closes_the_transaction(reader: StateRe
         await StandaloneConsistency(reader).read(query)
     state.apply([noop_entry(state.applied + 1)])
     assert await StandaloneConsistency(reader).read(applied) == state.applied
+
+
+async def test_reads_are_marked_as_stale_until_the_log_is_replayed(reader: StateReader, tmp_path: Path) -> None:
+    consistency = StandaloneConsistency(reader)
+    replayed = asyncio.Event()
+    watch = Mock(until_caught_up=replayed.wait)
+    marking = asyncio.create_task(consistency.mark_stale_until_caught_up(watch, tmp_path / "state"))
+    await asyncio.sleep(0)
+
+    options = ReadOptions()
+    read_options.set(options)
+    await consistency.read(applied)
+    assert [trace.mode for trace in options.traces] == [ReadMode.STALE]
+    assert consistency.try_fast_read(lambda: Mock(value=1)) is None
+    options.strict = True
+    with pytest.raises(StateUnconfirmed):
+        await consistency.read(applied)
+
+    replayed.set()
+    await marking
+    await consistency.read(applied)
+    assert len(options.traces) == 1
+    assert consistency.try_fast_read(lambda: Mock(value=1)) == 1

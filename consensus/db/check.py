@@ -22,6 +22,7 @@ from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.system import clock, entropy
 
 CHECK_FILE = "check"
+DAMAGED_PREFIX = "corrupt-"  # The start of the random hash that stands for a damaged database.
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +96,7 @@ class StateChecker:
 
         if damage:  # A damaged database counts as a state that no other member has.
             report_damage(self._directory, damage)
-            digest = f"corrupt-{entropy.token_bytes(8).hex()}"
+            digest = f"{DAMAGED_PREFIX}{entropy.token_bytes(8).hex()}"
         self._store(msgspec.structs.replace(check, hash=digest))
 
     def _store(self, check: StateCheck | None) -> None:

@@ -15,7 +15,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from consensus.db.check import StateCheck, read_check
+from consensus.db.check import DAMAGED_PREFIX, StateCheck, read_check
 from consensus.db.damage import read_damage
 from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASHES_KEPT, log_hash_at
 from consensus.errors import HaltKind
@@ -80,6 +80,9 @@ async def hashes(context: MemberContext, request: HashesRequest) -> MemberHashes
         alarm_kind = "damaged" if read_damage(state_dir) else ""
         if alarm := read_alarm(state_dir.parent):
             alarm_kind = alarm.kind
+        if state_check.hash.startswith(DAMAGED_PREFIX) and not alarm_kind:
+            state_check = StateCheck()  # The damage is gone, so this hash must not halt the member.
+
         log_hashes = {index: txn.inspect(partial(log_hash_at, index=index)) for index in request.indexes}
         return MemberHashes(
             member=context.this_member.member,

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from consensus.db.check import StateCheck
+from consensus.db.check import CHECK_FILE, StateCheck
+from consensus.db.damage import Damage, report_damage, withdraw_damage
+from consensus.state.machine import StateMachine
+from consensus.state.view import StateReader
 from node.cluster.client import UnreachableMember
+from node.features.operations.divergence import compare
 from node.features.operations.divergence.check import summarize
 from node.features.operations.divergence.compare import MemberHashes, find_mismatch, indexes_to_compare
+from tests.support.consensus.states import CLUSTER
 
 VOTERS = ("eu", "us", "ap")
 
@@ -46,6 +55,25 @@ def test_only_a_majority_of_all_voters_halts_a_member(
 ) -> None:
     mismatch = find_mismatch(own, others, VOTERS)
     assert (mismatch and (mismatch.kind, mismatch.is_decided)) == expected
+
+
+async def test_member_whose_damage_is_gone_does_not_halt_for_an_earlier_check(tmp_path: Path) -> None:
+    state_dir = tmp_path / "state"
+    StateMachine.open(state_dir, CLUSTER).close()
+    report_damage(state_dir, Damage("a manifest", is_contained=True))
+    (state_dir / CHECK_FILE).write_bytes(msgspec.json.encode(StateCheck(5, "corrupt-1234")))
+
+    with closing(StateReader(state_dir)) as reader:
+
+        async def read(query: Any) -> Any:
+            return reader.read(query)
+
+        context = Mock(this_member=Mock(member="eu", region="eu", state_dir=state_dir, read=read))
+        assert (await compare.hashes.handler(context, compare.HashesRequest())).alarm == "damaged"
+        withdraw_damage(state_dir)
+        own = await compare.hashes.handler(context, compare.HashesRequest())
+
+    assert find_mismatch(replace(own, cluster_id="c"), [member("us"), member("ap")], VOTERS) is None
 
 
 def test_indexes_reach_back_to_voters_that_are_behind() -> None:

@@ -130,6 +130,16 @@ def test_repeated_push_restores_a_manifest_and_the_report_is_withdrawn(directory
     assert (search(directory), read_damage(directory)) == (None, None)
 
 
+def test_report_of_an_invalid_text_is_not_withdrawn(directory: Path) -> None:
+    with closing(sqlite3.connect(damage.database_in(directory))) as connection, connection:
+        connection.execute("UPDATE manifests SET media_type = CAST(x'ff' AS TEXT)")
+    with closing(StateReader(directory)) as reader, pytest.raises(sqlite3.OperationalError):
+        reader.read(lambda txn: txn.resolve(APP, TAG))
+
+    expected = Damage("a text is not valid UTF-8")
+    assert (search(directory), read_damage(directory)) == (expected, expected)
+
+
 @each_damage
 def test_no_snapshot_is_taken_of_a_damaged_state(directory: Path, tmp_path: Path, part: str) -> None:
     DAMAGES[part](directory)

@@ -12,7 +12,6 @@ from node.runtime.disk_space import SpaceLimit, missing_bytes
 MAX_NEW_RESOURCE_BYTES = 16 * 1024  # Enough for a retention policy, a join token or the record of a user who logs in.
 
 _ADDING_COMMANDS = (
-    commands.RecordBlobs,
     commands.MountBlob,
     commands.MountBlobIfUnchanged,
     commands.StageContent,
@@ -25,6 +24,8 @@ _ADDING_COMMANDS = (
 
 def grows_state(command: commands.Command) -> bool:
     """Return whether a command adds content. All others remove something, or change little of what exists."""
+    if isinstance(command, commands.RecordBlobs):
+        return command.create_links  # Residency and the removal of a member wait for the records of further copies.
     if isinstance(command, commands.MoveTags):
         return any(move.current is None for move in command.moves)
     if isinstance(command, commands.WriteResources):

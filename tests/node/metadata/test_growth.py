@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from consensus.errors import LogFull
 from consensus.model.names import Tag
@@ -38,6 +39,7 @@ def test_growth_is_refused_below_half_of_the_reserve(command: Command, monkeypat
     "command",
     [
         DeleteTag(REPOSITORY, TAG, None),
+        replace(record(1), create_links=False),  # A denied blob is deleted only after a copy has been recorded.
         SweepBlobs(REPOSITORY, (numbered_digest(1),), 1),
         MoveTags((TagMove(REPOSITORY, TAG, numbered_digest(2), numbered_digest(1)),), "rollback"),
         WriteResources((ResourceWrite("Group", "without-a-member", LARGE_SPEC, expected=7),)),

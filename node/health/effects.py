@@ -13,8 +13,8 @@ NEEDED_FOR_READINESS = frozenset({Check.REGISTRY, Check.STATE, Check.METADATA, C
 NEEDED_FOR_CLIENTS = frozenset({Check.STATE, Check.STORE, Check.DISK, Check.CLOCK, Check.REPLICATOR, Check.SUPERVISOR})
 # With a fault in one of these, the leader's controllers do not work.
 NEEDED_FOR_LEADERSHIP = NEEDED_FOR_CLIENTS | {Check.MAINTENANCE}
-# After a failure of one of these, a member cannot scan or verify images.
-NEEDED_FOR_JOBS = frozenset({Check.STORE, Check.MAINTENANCE})
+# With a fault in one of these, a member cannot scan or verify images.
+NEEDED_FOR_JOBS = frozenset({Check.STORE, Check.DISK, Check.MAINTENANCE})
 
 
 def faults(results: Iterable[CheckResult], among: Collection[str] = tuple(Check)) -> list[CheckResult]:

@@ -20,7 +20,7 @@ from consensus.state.scans.queries import has_jobs, has_results
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import run_all
-from node.cluster.client import UnreachableMember
+from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import TooLarge
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.assignment import (
@@ -42,7 +42,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import SIGNER_KINDS
-from node.health.effects import NEEDED_FOR_JOBS, failures
+from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
 from node.metadata.background_reads import throttle
@@ -103,7 +103,7 @@ class _Planner:
             queues = await self._context.read(queries.job_queues)
             _report_queues(queues)
             if queues or self._unreachable:
-                self._unreachable = await self._find_unreachable()
+                self._unreachable = await find_unfit_members(self._context.cluster)
 
             for queue in queues:
                 moves = await self._context.read(partial(self._plan_moves, queue.member))
@@ -113,15 +113,6 @@ class _Planner:
                 await asyncio.sleep(CHECK_SECONDS)
             else:
                 await self._context.until(has_jobs, JOB_QUEUE)
-
-    async def _find_unreachable(self) -> frozenset[str]:
-        """Return the other members that do not respond, or whose checks show that they cannot run jobs."""
-        replies = await self._context.cluster.call_others(member_health, HealthRequest())
-        return frozenset(
-            reply.member
-            for reply in replies
-            if isinstance(reply, UnreachableMember) or failures(reply.checks, NEEDED_FOR_JOBS)
-        )
 
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()
@@ -185,6 +176,16 @@ class _Planner:
         if not membership:
             return {NO_MEMBER}
         return {member.name for member in membership.members} - self._unreachable
+
+
+async def find_unfit_members(cluster: ClusterClient) -> frozenset[str]:
+    """Return the other members that do not respond, or whose checks show that they cannot run jobs."""
+    replies = await cluster.call_others(member_health, HealthRequest())
+    return frozenset(
+        reply.member
+        for reply in replies
+        if isinstance(reply, UnreachableMember) or faults(reply.checks, NEEDED_FOR_JOBS)
+    )
 
 
 def _report_queues(queues: list[queries.JobQueue]) -> None:

@@ -23,10 +23,12 @@ from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
 from node.features.security.scanning.planner import JOB_QUEUE
 from node.management.controllers import Controller, ControllerContext
+from node.runtime.disk_space import SpaceLimit, missing_bytes
 from replication.stores import StoreError
 
 CONCURRENCY = {JobKind.SCAN: max(1, (os.cpu_count() or 1) // 4), JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
 MAX_RETRY_SECONDS = 60.0
+FULL_DISK_RETRY_SECONDS = 5.0
 LOOKAHEAD = 4  # The jobs of each kind to read in addition to those that are running or have failed.
 GIVE_UP_SECONDS = 3600.0  # A job that has kept failing for this long gets a failure as its result.
 
@@ -83,6 +85,10 @@ class _Worker:
         failing_since = self._failed[job].since if job in self._failed else clock.monotonic()
         is_last_attempt = clock.monotonic() > failing_since + GIVE_UP_SECONDS
         try:
+            if await asyncio.to_thread(missing_bytes, self._context.config, SpaceLimit.GROWTH):
+                failing_since = clock.monotonic()  # A full disk is no fault of the image, so the job keeps waiting.
+                self._failed[job] = _Failure(failing_since, retry_at=failing_since + FULL_DISK_RETRY_SECONDS)
+                return
             await JobRun(self._context, job).run(is_last_attempt=is_last_attempt)
         except Exception as error:
             is_expected = isinstance(error, ConsensusError | RegistryError | StoreError | sqlite3.Error | OSError)

@@ -4,6 +4,7 @@ import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -248,6 +249,22 @@ async def test_lost_layer_does_not_hold_up_other_scans_and_finally_fails(
     assert (await node.api.get("/scans/team/app", reference="lost"))["status"] == "pending"
     monkeypatch.setattr(worker, "GIVE_UP_SECONDS", 0)
     assert "could not be fetched" in (await node.report("team/app", "lost"))["reason"]
+
+
+async def test_scan_waits_for_free_space_instead_of_failing(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    missing_bytes = Mock(return_value=1)
+    monkeypatch.setattr(worker, "missing_bytes", missing_bytes)
+    monkeypatch.setattr(worker, "GIVE_UP_SECONDS", 0)
+    monkeypatch.setattr(worker, "FULL_DISK_RETRY_SECONDS", 0.01)
+    await node.push("team/app", IMAGE, "v1")
+    await node.api.post("/scans/team/app", reference="v1")
+    await until(lambda: missing_bytes.call_count > 3)
+    assert (await node.api.get("/scans/team/app", reference="v1"))["status"] == "pending"
+
+    missing_bytes.return_value = 0
+    assert (await node.report("team/app", "v1"))["status"] == "completed"
 
 
 async def test_external_scanner_adds_findings_and_keeps_them_through_an_outage(

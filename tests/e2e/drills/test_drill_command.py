@@ -196,6 +196,16 @@ def test_live_cluster_heals_when_the_fault_of_a_killed_runner_expires(machine: M
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive  # The probes keep their rate regardless of the load.
+@pytest.mark.parametrize("name", ["store-outage", "disk-full", "hung-process", "silent-region"])
+def test_partial_failure_is_diagnosed_and_survived_on_a_live_cluster(machine: Machine, name: str) -> None:
+    print(drill(machine, 0, "run", name, "--target=live", "--yes"))
+    result = report(machine)
+    assert result["faults"][0]["diagnosis"]
+    assert result["rto_seconds"]["push"] > 0  # The clients have noticed the fault.
+
+
+@pytest.mark.slow
 def test_signal_aborts_a_drill_and_runs_the_hook_that_reverts_its_fault(machine: Machine) -> None:
     file = drill_file(machine, action="hook", seconds=900, start="echo $DRILL_REGION >down", stop="mv down up")
     with start(machine, "run", file, "--target=live", "--yes") as process:

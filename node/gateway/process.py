@@ -102,7 +102,7 @@ async def serve(launch: ProcessSpec) -> None:
         await admin.start(socket.socket(fileno=launch.admin_descriptor))
         stack.push_async_callback(admin.drain, ADMIN_DRAIN_SECONDS)
         launch.report_started()
-        disk_check = keep_probing(health.table, Check.DISK, DiskProbe(config))
+        disk_check = keep_probing(health.table, Check.DISK, DiskProbe(config, launch.open_fault_file()))
         await stack.enter_async_context(in_background(disk_check))
 
         state_check = keep_probing(health.table, Check.STATE, partial(probe_state, config))

@@ -114,6 +114,7 @@ class NodeStore(ABC):
 
     def __init__(self, directory: Path, min_free_bytes: int, threads: int = THREADS) -> None:
         self.directory = directory
+        self.is_full_in_drill: Callable[[], bool] = lambda: False
         self._min_free_bytes = min_free_bytes
         self._scratch = memoryview(bytearray(CACHED_READ_MAX_BYTES))
         self._nowait_supported = True
@@ -391,6 +392,8 @@ class NodeStore(ABC):
         Raises:
             StoreFull: too little space would remain.
         """
+        if self.is_full_in_drill():
+            raise StoreFull("not enough disk space: a drill has injected the fault disk-full")
         with disk_errors("checking free disk space"):
             free_bytes = self._free_bytes()
         if free_bytes < self._min_free_bytes + size_bytes:

@@ -9,6 +9,7 @@ from node.config.schema import Config
 from node.health.checks import PASSED, Outcome
 from node.health.probing import PROBE_TIMEOUT_SECONDS
 from node.runtime.disk_space import SpaceLimit
+from node.runtime.faults import FaultFile
 from node.units import format_size
 
 HUNG_SECONDS = 10.0  # A busy disk is not a fault, so a probe may take this long.
@@ -16,19 +17,25 @@ PROBE_BYTES = 4096
 
 _FREE_SPACE = "Delete images or other files on that volume, or enlarge it. See docs/how-to/manage-disk-space.md."
 _REPAIR = "Read the kernel's log on that machine, and repair or replace the disk."
+_FULL_IN_DRILL = Outcome(
+    "degraded", "a drill has injected the fault disk-full, so uploads are refused", "Wait until the drill has ended."
+)
 
 
 class DiskProbe:
     """The probe for `node.health.probing.keep_probing`. It never reports "failed", because pulls need no writes."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, faults: FaultFile | None = None) -> None:
         self._config = config
+        self._faults = faults
         self._running: asyncio.Task[Outcome] | None = None  # A disk that hangs blocks only this one thread.
         self._started_at = 0.0
         self._outcome = PASSED
 
     async def __call__(self) -> Outcome:
         """Measure the volume and allocate a small file. This takes at most PROBE_TIMEOUT_SECONDS."""
+        if self._faults and self._faults.has("disk-full"):
+            return _FULL_IN_DRILL
         if self._running is None:
             self._running = asyncio.create_task(asyncio.to_thread(inspect_volume, self._config), name="disk-probe")
             self._started_at = clock.monotonic()

@@ -75,6 +75,7 @@ async def open_store(
         await asyncio.to_thread(blobs.prepare)
     if faults:
         blobs.injected_outage = faults.store_outage
+        blobs.is_full_in_drill = partial(faults.has, "disk-full")
     return blobs
 
 
@@ -168,6 +169,7 @@ async def _open_bucket(
     stack.callback(s3.close)
     if faults:
         s3.injected_outage = faults.store_outage
+        blobs.is_full_in_drill = partial(faults.has, "disk-full")
     return blobs
 
 

@@ -121,6 +121,21 @@ def test_region_leaves_clients_unanswered_until_the_fault_is_cleared(cluster: Pr
     assert status(us, MANIFEST) == 200
 
 
+def test_region_with_a_full_disk_refuses_uploads_and_leaves_dns_but_serves_pulls(cluster: ProcessCluster) -> None:
+    us = cluster["us"]
+    push(us, "v1")
+    inject(cluster["eu"], "us", "disk-full").raise_for_status()
+    with us.client() as client:
+        assert client.post("/v2/team/app/blobs/uploads/").status_code == 507
+    eventually(lambda: "fault disk-full" in us.admin("/readyz").json()["disk"])
+    eventually(lambda: status(us, "/healthz") == 503)
+    assert status(us, MANIFEST) == 200
+
+    clear(cluster["ap"], "us")
+    push(us, "v2")
+    eventually(lambda: status(us, "/healthz") == 200)
+
+
 @pytest.mark.parametrize("process", ["replicator", "maintenance"])
 def test_stopped_process_continues_when_the_fault_is_cleared_or_expires(cluster: ProcessCluster, process: str) -> None:
     def hang(seconds: float) -> None:

@@ -80,6 +80,12 @@ async def _restore_planned_state(plan: DrillPlan, target: Target) -> None:
                 raise ClusterNotReady(f"the client {client.site.name} is sent to {client.route.region}")
 
 
+def longest_seconds(step: Step) -> float:
+    """Return how long the probes may push during a step. A drain first waits for the clients' DNS caches to expire."""
+    is_drained = step.fault.action in ("drain", "restart")
+    return step.fault.seconds + (DRAIN_SECONDS if is_drained else 0.0)
+
+
 async def prepare_fault(step: Step, target: Target, prober: Prober, undo: AsyncExitStack, seconds: float) -> Injection:
     """Do the work that precedes a fault, and return the function that injects it. Closing `undo` reverts the fault.
 

@@ -13,7 +13,7 @@ import click
 from chaos.checkers.suite import check_history
 from chaos.drills.analysis import FaultRecord, Missing, RunRecord
 from chaos.drills.diagnosis import watch_diagnosis
-from chaos.drills.faults import prepare_fault
+from chaos.drills.faults import longest_seconds, prepare_fault
 from chaos.drills.plan import DrillPlan, Step, failed_checks
 from chaos.drills.probes import CANARY_TYPE, INTERVAL_SECONDS, ProbeFailed, Prober, verification_seconds
 from chaos.drills.routing import ClientSite, open_clients
@@ -175,7 +175,7 @@ class DrillRunner:
         target = self._target
         prober = self._prober
         is_restore = step.fault.action == "restore"
-        pushes = len(prober.images) + step.fault.seconds * len(prober.clients) / INTERVAL_SECONDS["push"]
+        pushes = len(prober.images) + longest_seconds(step) * len(prober.clients) / INTERVAL_SECONDS["push"]
         verify_seconds = verification_seconds(pushes, self._plan.drill.layer_bytes)
 
         undo = AsyncExitStack()

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 from aiohttp import web
 
-from chaos.drills.faults import prepare_fault
+from chaos.drills.faults import DRAIN_SECONDS, longest_seconds, prepare_fault
 from chaos.drills.plan import Step
 from chaos.drills.probes import CanaryImage, ProbeFailed, Prober
 from chaos.drills.routing import ClientSite, Route, RoutedClient
@@ -102,3 +102,9 @@ async def test_reversal_does_not_overtake_an_injection_that_is_aborted() -> None
     calls: list[str] = []
     await asyncio.wait([task := asyncio.create_task(run())])
     assert (calls, task.cancelled()) == (["injected", "cleared"], True)
+
+
+def test_time_for_checking_the_pushes_covers_those_during_a_drain() -> None:
+    faults = (Fault(action="kill", seconds=5), Fault(action="drain", seconds=5), Fault(action="restart", seconds=5))
+    seconds = [longest_seconds(Step(fault, ("eu",), "")) for fault in faults]
+    assert seconds == [5, 5 + DRAIN_SECONDS, 5 + DRAIN_SECONDS]

@@ -10,7 +10,8 @@ from chaos.powercut.scenario import Ack, RecordAck
 from consensus.log.wal import Wal
 from consensus.raft.identity import Fingerprint, load_identity
 from consensus.system import atomic_file
-from consensus.system.directories import remove_file
+from consensus.system.directories import make_directory, remove_file
+from node.runtime.damaged_copies import DAMAGED_DIRECTORY, keep_copy
 from node.runtime.data_swap import PREVIOUS_DIRECTORY, finish_swap, swap_entries
 
 
@@ -90,6 +91,35 @@ class EmptyDataSwapScenario(DataSwapScenario):
     name: ClassVar[str] = "data swap in an empty directory"
     repeats: ClassVar[int] = 12
     _OLD: ClassVar[dict[str, bytes]] = {}
+
+
+class DamagedCopyScenario:
+    """Keeps a copy of a damaged database, as a member does before it replaces the database."""
+
+    name: ClassVar[str] = "damaged copy"
+    covers: ClassVar[tuple[str, ...]] = ("node/runtime/damaged_copies.py",)
+    dense_changes: ClassVar[int] = 999
+    repeats: ClassVar[int] = 2
+
+    def prepare(self, directory: Path) -> None:
+        """Create the damaged state."""
+        make_directory(directory / "state")
+        atomic_file.put(directory / "state" / "database", b"damaged")
+
+    def run(self, directory: Path, ack: RecordAck) -> None:
+        """Keep the copy, and then remove the original."""
+        if _files(directory / "state"):
+            keep_copy(directory)
+            remove_file(directory / "state" / "database")
+
+    def resume(self, directory: Path, ack: RecordAck) -> None:
+        """Repeat the repair if it has not finished."""
+        self.run(directory, ack)
+
+    def check(self, directory: Path, acks: Sequence[Ack]) -> None:
+        """Check that the original or its copy exists."""
+        places = [directory / "state", *directory.glob(f"{DAMAGED_DIRECTORY}/*")]
+        assert any(_files(place) == {"database": b"damaged"} for place in places), "the damaged database is lost"
 
 
 class FileRemovalScenario:

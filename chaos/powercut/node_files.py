@@ -17,6 +17,7 @@ from typing import ClassVar
 from chaos.disk.volume import SECTOR_BYTES
 from chaos.powercut.exported_files import BackupDirectoryScenario, LayoutScenario
 from chaos.powercut.member_files import (
+    DamagedCopyScenario,
     DataSwapScenario,
     EmptyDataSwapScenario,
     FileRemovalScenario,
@@ -416,6 +417,7 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     BlobScenario(),
     StoreCreationScenario(),
     DownloadScenario(),
+    DamagedCopyScenario(),
     FileRemovalScenario(),
     BackupDirectoryScenario(),
     LayoutScenario(),

@@ -21,7 +21,7 @@ from node.metadata.consistency import Consistency
 from node.metadata.lease_reads import ReadOptions, read_options
 
 READ_WAIT_SECONDS = 0.5  # Probes commonly time out after one or two seconds.
-READ_VALID_SECONDS = 3.0  # The time for which a successful read shows that the node can serve pulls.
+MIN_VALID_SECONDS = 3.0  # A successful read shows for at least this long that the node can serve pulls.
 _UNREADABLE = "cannot serve pulls: the metadata is unreadable or too old"
 
 
@@ -52,7 +52,7 @@ class HealthProbe:
         self._has_peers = has_peers
         self._read_task: asyncio.Task[None] | None = None
         self._has_read_failed = False
-        self._read_succeeded_at = -math.inf
+        self._readable_until = -math.inf
 
     async def __call__(self, *, local: bool) -> str:
         """Return the reason why the node is unhealthy, or "" if it is healthy.
@@ -73,11 +73,11 @@ class HealthProbe:
             except (StateRejected, sqlite3.Error, OSError):
                 return _UNREADABLE
 
-        # A read can wait for seconds during an election, as pulls do. A recent result or the quorum decides meanwhile.
+        # A read can wait for seconds during an election, as pulls do. The last result or the quorum decides meanwhile.
         await asyncio.wait([self._read_task], timeout=READ_WAIT_SECONDS)
         if self._has_read_failed:
             return _UNREADABLE
-        if clock.monotonic() - self._read_succeeded_at < READ_VALID_SECONDS:
+        if clock.monotonic() < self._readable_until:
             return ""
         return _UNREADABLE if await self._check_quorum() else ""
 
@@ -97,11 +97,15 @@ class HealthProbe:
         return "this region is drained" if node.region in active_drains(txn) else ""
 
     async def _try_read(self) -> None:
-        read_options.set(ReadOptions())
+        options = ReadOptions()
+        read_options.set(options)
         try:
             await self._consistency.read(self._check_maintenance)
         except (StateUnconfirmed, StateRejected, sqlite3.Error, OSError):
             self._has_read_failed = True
         else:
             self._has_read_failed = False
-            self._read_succeeded_at = clock.monotonic()
+            # Until the state that was read is too old, a read that has to wait can still end as a stale read.
+            age_seconds = max((trace.age_seconds for trace in options.traces), default=0.0)
+            stale_seconds = self._health.launch.config.registry.max_staleness_seconds - age_seconds
+            self._readable_until = clock.monotonic() + max(MIN_VALID_SECONDS, stale_seconds)

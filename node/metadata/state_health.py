@@ -22,8 +22,9 @@ def describe_damage(config: Config, damage: Damage) -> Outcome:
     """Return the cause and the cure of damage to a node's database."""
     cause = f"the state database is damaged: {damage.reason}"
     if damage.is_contained:
-        cure = _MEMBER_CURE if config.cluster.members else "Check the disk and the memory."
-        return Outcome("degraded", cause, f"{_PUSH_AGAIN} {cure}")
+        if config.cluster.members:
+            return Outcome("degraded", cause, f"{_MEMBER_CURE} If the repair is delayed: {_PUSH_AGAIN}")
+        return Outcome("degraded", cause, f"{_PUSH_AGAIN} Check the disk and the memory.")
     if config.cluster.members:
         return Outcome("failed", cause, _MEMBER_CURE)
 

@@ -23,6 +23,7 @@ _BUCKET_CURE = (
     "Check the S3 service, the network path to it, and the permissions of the node's credentials. "
     "The node recovers by itself when the bucket works again."
 )
+_DRILL_CURE = "Wait until the drill has ended. Its fault expires by itself."
 _DISK_CURE = (
     "Check that the volume is mounted and writable, and read the kernel log (dmesg). "
     "The node recovers by itself when the disk works again."
@@ -43,6 +44,8 @@ class StoreProbe:
 
     async def __call__(self) -> Outcome:
         """Return "failed" if reads fail or are too slow, and "degraded" if only writes do."""
+        if outage := self._blobs.injected_outage():
+            return Outcome("failed", f"{self._blobs.location} cannot be read: {outage}", _DRILL_CURE)
         if problem := await self._read_problem():
             self._forget_finished_write()
             return Outcome("failed", f"{self._blobs.location} cannot be read: {problem}", self._cure)

@@ -85,8 +85,8 @@ def test_reads_continue_when_metadata_server_cannot_start(node: NodeProcess) -> 
         assert failure["error"] == "LogCorrupt"
         assert str(segment.name) in failure["reason"]
         assert client.get("/v2/team/app/manifests/v1").content == manifest
-        ready = node.admin("/readyz")
-        assert (ready.status_code, ready.json()["metadata"]) == (503, "not responding")
+        assert node.admin("/readyz").status_code == 503
+        eventually(lambda: segment.name in node.admin("/readyz").json()["metadata"])
         assert node.admin("/livez").status_code == 200
         response = client.post("/v2/team/app/blobs/uploads/", params={"mount": "sha256:" + "0" * 64, "from": "team/b"})
         assert response.status_code in {202, 503}

@@ -16,7 +16,7 @@ import pytest
 from node.api.health import READ_WAIT_SECONDS, HealthProbe
 from node.api.node_health import OK
 from node.api.oci.app import create_app
-from node.config.schema import Config
+from node.config.schema import Config, RegistryConfig
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import read_options
 from node.metadata.rpc import MetadataStatus
@@ -37,7 +37,7 @@ class FakeNode:
     checks: tuple[CheckResult, ...] = ()
     withdrawal: str = ""
     has_peers: bool = True
-    launch = Mock(runtime="/nonexistent")
+    launch = Mock(config=Config(registry=RegistryConfig(max_staleness_seconds=60)))
 
     def reported_checks(self) -> tuple[CheckResult, ...]:
         return self.checks
@@ -129,12 +129,13 @@ async def test_probes_share_a_slow_read_and_do_not_wait_for_it() -> None:
         assert await statuses() == {200}
 
 
+@pytest.mark.parametrize(("pause_seconds", "status"), [(10, 200), (70, 503)])
 @on_virtual_time
-async def test_local_probe_does_not_repeat_an_old_success() -> None:
+async def test_earlier_read_counts_only_while_stale_reads_are_allowed(pause_seconds: int, status: int) -> None:
     node = FakeNode()
     async with client_of(node) as client:
         assert (await client.get("/healthz?scope=local")).status_code == 200
-        await asyncio.sleep(10)
+        await asyncio.sleep(pause_seconds)
         node.unhealthy = None
         node.read_seconds = 8.0
-        assert (await client.get("/healthz?scope=local")).status_code == 503
+        assert (await client.get("/healthz?scope=local")).status_code == status

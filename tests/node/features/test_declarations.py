@@ -22,7 +22,8 @@ def test_listing_the_features_loads_no_other_code() -> None:
 
 
 def test_every_peer_call_is_served_at_its_own_path() -> None:
-    declared = sum(file.read_text().count("peer_call(") for file in FEATURES_DIRECTORY.rglob("*.py"))
+    files = [*FEATURES_DIRECTORY.rglob("*.py"), *FEATURES_DIRECTORY.with_name("management").glob("*.py")]
+    declared = sum(file.read_text().count("peer_call(") for file in files)
     assert len({call.path for call in PEER_CALLS}) == declared
 
 

@@ -257,7 +257,7 @@ def check_blobs(blobs: BlobSafety) -> Iterator[Finding]:
         if blobs.unreachable_blobs:
             fix += " Unreachable blobs return with their member or its store, so correct the other errors first."
         if blobs.lost_blobs:
-            fix += " Push the images with lost blobs again."
+            fix += " Restore lost blobs, or push them to the member that lost them: see docs/how-to/repair-blobs.md."
         yield Finding("error", "blobs", problem, fix)
     if (blobs.oldest_seconds or 0) > SINGLE_COPY_SECONDS:
         problem = f"{blobs.single_copy_blobs} blobs ({blobs.single_copy_bytes >> 20} MiB) have only one copy"

@@ -52,6 +52,7 @@ def show_images(images: Sequence[AffectedImage], *, truncated: bool) -> None:
         click.echo("no image has a lost or unreachable blob")
         return
     click.echo("\nThese images cannot be pulled. Push them again to repair them.")
+    click.echo("If a running member has lost their blobs, push to that member: see docs/how-to/repair-blobs.md.")
     rows = [row_of(image, tags=",".join(image.tags), members=",".join(image.members)) for image in images]
     show_table(["repository", "tags", "digest", "state", "members"], rows)
     if truncated:

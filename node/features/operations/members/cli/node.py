@@ -77,8 +77,11 @@ def status(client: ApiClient, as_json: bool) -> None:
     if as_json:
         show_json(summary)
     else:
-        del summary["health"]
-        checks = {f"check: {name}": result for name, result in summary.pop("checks").items()}
+        del summary["health"], summary["checks"]
+        checks = {f"check: {name}": result for name, result in report.checks.items()}
+        for check in report.health:
+            if check.state != "ok":
+                checks[f"check: {check.name}"] = f"{check.state}: {report.checks[check.name]}"
         show_table(["item", "value"], [{"item": key, "value": value} for key, value in (summary | checks).items()])
     click.get_current_context().exit(0 if report.ready else NOT_READY)
 

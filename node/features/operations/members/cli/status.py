@@ -146,7 +146,12 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
         yield f"voters running: {running} of {len(voters)}. There is no quorum, so writes fail: see {_GUIDE}"
         return
 
-    count = f"voters up: {sum(member.up for member in voters)} of {len(voters)}"
+    up = sum(member.up for member in voters)
+    if result.engine == "raft" and 2 * up <= len(voters):
+        yield f"The cluster has a quorum, but only {up} of {len(voters)} voters responded in time. Run this again"
+        return
+
+    count = f"voters up: {up} of {len(voters)}"
     yield f"{count}. The cluster can tolerate {format_count(result.tolerated_failures, 'more voter failure')}"
 
     critical = [region for region, survives in result.survives_region_loss.items() if not survives]

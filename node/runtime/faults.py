@@ -21,6 +21,7 @@ from consensus.transport.faults import CUT
 
 FAULT_FILE = "fault"
 CACHE_SECONDS = 0.1  # Every process notices a change within this time.
+STORE_OUTAGE = "a drill has injected the fault store-outage"
 ISOLATED = "isolated by a drill"
 
 FaultType = Literal["isolate", "refuse-clients", "delay", "store-outage", "disk-full", "hang", "ignore-clients"]
@@ -79,7 +80,7 @@ class FaultFile:
 
     def store_outage(self) -> str:
         """Return the error with which the operations of the blob store fail, or "" if they work."""
-        return "a drill has injected the fault store-outage" if self.has("store-outage") else ""
+        return STORE_OUTAGE if self.has("store-outage") else ""
 
     def read(self) -> Fault | None:
         """Return the stored fault, which may have expired. A file that cannot be read counts as no fault."""

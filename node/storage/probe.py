@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from consensus.system import clock
 from node.health.checks import PASSED, Outcome
+from node.runtime.faults import STORE_OUTAGE
 from node.storage.base import NodeStore
 from replication.stores import StoreError, StoreFull
 
@@ -44,11 +45,10 @@ class StoreProbe:
 
     async def __call__(self) -> Outcome:
         """Return "failed" if reads fail or are too slow, and "degraded" if only writes do."""
-        if outage := self._blobs.injected_outage():
-            return Outcome("failed", f"{self._blobs.location} cannot be read: {outage}", _DRILL_CURE)
         if problem := await self._read_problem():
             self._forget_finished_write()
-            return Outcome("failed", f"{self._blobs.location} cannot be read: {problem}", self._cure)
+            cure = _DRILL_CURE if STORE_OUTAGE in problem else self._cure
+            return Outcome("failed", f"{self._blobs.location} cannot be read: {problem}", cure)
         if self._refusal():
             return PASSED
 

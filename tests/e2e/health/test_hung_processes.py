@@ -49,6 +49,7 @@ def require_replacement(
     assert seconds < REPLACEMENT_SECONDS
 
 
+@pytest.mark.exclusive  # It checks time limits.
 def test_hung_metadata_server_replicator_and_gateway(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
@@ -87,6 +88,7 @@ def test_hung_metadata_server_replicator_and_gateway(
             assert len(regions[member].events("process_died")) == 1
 
 
+@pytest.mark.exclusive  # It checks time limits.
 def test_hung_maintenance_process_of_the_leader_and_hung_supervisor(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:

@@ -121,6 +121,7 @@ def move_store(node: NodeProcess, disk: Path) -> None:
     wait_until_ready(node)
 
 
+@pytest.mark.exclusive  # It checks time limits.
 def test_bucket_hangs_and_then_dies(tmp_path: Path) -> None:
     with ExitStack() as servers:
         server = servers.enter_context(with_bucket(tmp_path / "s3"))

@@ -71,7 +71,7 @@ class Withdrawal:
             await asyncio.sleep(CHECK_SECONDS)
 
     async def _has_better_peer(self) -> bool:
-        """Return whether another member is well, or whether none responds, so that this one is probably cut off."""
+        """Return whether another member is well, or whether this one has a failure and is cut off from all others."""
         cluster = self._services.cluster
         has_response = False
         async with aclosing(member_reports(cluster, cluster.others)) as reports:
@@ -79,7 +79,8 @@ class Withdrawal:
                 has_response = True
                 if is_well(report, NEEDED_FOR_CLIENTS):
                     return True
-        return bool(cluster.others) and not has_response
+        is_cut_off = bool(cluster.others) and not has_response
+        return is_cut_off and bool(failures(self._services.reported_checks(), NEEDED_FOR_CLIENTS))
 
     async def _give_up_leadership(self, obstacles: Sequence[CheckResult]) -> None:
         services = self._services

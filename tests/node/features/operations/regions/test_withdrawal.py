@@ -72,6 +72,7 @@ class Leader:
         ([STORE], [report("ap", DISK), report("us", STORE)], False, set()),
         ([STORE], [report("us", reason="this region is drained")], False, set()),
         ([STORE], [], True, set()),  # It cannot stream layers from any member either.
+        ([DISK], [], False, set()),  # It may be the only member that is left.
         ([CLOCK], [], True, {"us"}),
         ([CLOCK], [report("us", STORE)], False, set()),
         ([STORE], [report("us", MAINTENANCE)], True, set()),

@@ -22,7 +22,7 @@ HEARTBEAT_BYTES = _SLOT.size * _SLOTS
 
 
 class Pace(IntEnum):
-    """What the supervisor may expect of a thread."""
+    """The rate of progress that the supervisor may expect of a thread."""
 
     LOOP = 1  # An event loop, which beats about once per second.
     JOB = 2  # Work that normally ends within seconds.

@@ -26,7 +26,7 @@ class Check(StrEnum):
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What a check has observed.
+    """The observation of one check.
 
     Attributes:
         state: "warning" is a risk that has no effect yet. "degraded" means that reads work, but writes do not.

@@ -43,7 +43,7 @@ PROBE_SECONDS = 3.0
 
 
 class Position(NamedTuple):
-    """What a damaged member still knows: the lowest log index that a snapshot may have, and the membership."""
+    """The lowest log index that a snapshot may have, and the membership, as far as a damaged member has them."""
 
     min_index: int
     membership: Membership | None

@@ -1,4 +1,4 @@
-"""What a gateway needs from the disk to serve stale reads without the help of the metadata server (lease rule 9).
+"""The files with which a gateway serves stale reads without the help of the metadata server (lease rule 9).
 
 A stale read needs the time of the last confirmation, and may return only data that a power failure cannot undo. The
 metadata server normally provides both, but it may be dead, hung or unable to write. Neither needs free disk space.

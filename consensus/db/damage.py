@@ -19,6 +19,10 @@ from consensus.model.names import Digest
 from consensus.system import entropy
 
 _MAX_DETAIL_CHARACTERS = 200
+_TEXT_COLUMNS = (
+    "SELECT t.name, group_concat(c.name) FROM sqlite_schema t, pragma_table_info(t.name) c"
+    " WHERE t.type = 'table' AND c.type = 'TEXT' GROUP BY t.name"
+)
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +67,7 @@ def damage_of(error: BaseException | None) -> Damage | None:
 
 
 def find_damage(connection: sqlite3.Connection) -> Damage | None:
-    """Check the pages of a database, its indexes against their tables, and its manifests against their digests.
+    """Check the pages of a database, its indexes against their tables, its texts, and the digests of its manifests.
 
     The time taken is proportional to the size of the database.
 
@@ -75,6 +79,7 @@ def find_damage(connection: sqlite3.Connection) -> Damage | None:
         if result != "ok":
             return Damage(f"the integrity check reports: {_one_clause(result)}")
 
+        _read_all_texts(connection)
         for packed, size_bytes, content in connection.execute("SELECT digest, size_bytes, bytes FROM contents"):
             digest = Digest.from_bytes(packed)
             if len(verified_manifest(digest, content)) != size_bytes:
@@ -86,6 +91,13 @@ def find_damage(connection: sqlite3.Connection) -> Damage | None:
             return damage
         raise
     return None
+
+
+def _read_all_texts(connection: sqlite3.Connection) -> None:
+    """Raise sqlite3.OperationalError if a text is not valid UTF-8, which SQLite's own check accepts."""
+    for table, columns in connection.execute(_TEXT_COLUMNS).fetchall():
+        for _ in connection.execute(f"SELECT {columns} FROM {table} NOT INDEXED"):  # noqa: S608
+            pass
 
 
 def report_damage(directory: Path, damage: Damage, generation: int | None = None) -> None:

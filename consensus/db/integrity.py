@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import sqlite3
 import threading
 from contextlib import closing
 from pathlib import Path
 
-from consensus.db.damage import Damage, damage_of, find_damage, read_damage, report_damage, withdraw_damage
-from consensus.db.hash import state_hash
+from consensus.db.damage import Damage, find_damage, read_damage, report_damage, withdraw_damage
 from consensus.db.reader import DatabaseReader
 
 STEPS_PER_PAUSE = 10_000  # SQLite instructions, which amount to a few milliseconds.
@@ -32,22 +30,9 @@ def check_integrity(directory: Path, stopping: threading.Event) -> Damage | None
         connection = reader.connection()
         connection.set_progress_handler(lambda: stopping.wait(PAUSE_SECONDS), STEPS_PER_PAUSE)
         damage = find_damage(connection)
-        if known and not damage:
-            damage = _find_unreadable_row(connection)
         if damage:
             report_damage(directory, damage, reader.generation)
         elif known and known == read_damage(directory):
             withdraw_damage(directory)
             log.warning("state_damage_gone", extra={"reason": known.reason})
     return damage
-
-
-def _find_unreadable_row(connection: sqlite3.Connection) -> Damage | None:
-    """Read the rows of every table, because SQLite's own check accepts a text that is not valid UTF-8."""
-    try:
-        state_hash(connection)
-    except sqlite3.DatabaseError as error:
-        if damage := damage_of(error):
-            return damage
-        raise
-    return None

@@ -30,11 +30,18 @@ APP = RepositoryName("team/app")
 TAG = Tag("a-tag-to-damage")
 MANIFEST = b'{"a manifest": "with some content"}'
 
+
+def write_invalid_text(directory: Path) -> None:
+    with closing(sqlite3.connect(damage.database_in(directory))) as connection, connection:
+        connection.execute("UPDATE manifests SET media_type = CAST(x'ff' AS TEXT)")
+
+
 DAMAGES: dict[str, Callable[[Path], None]] = {
     "manifest": lambda directory: damage.flip_bit_in(directory, MANIFEST),
     "digest": lambda directory: damage.flip_bit_in(directory, typed_digest(MANIFEST).packed),
     "tag": lambda directory: damage.flip_bit_in(directory, TAG.value.encode()),
     "page": lambda directory: damage.zero_root_page(directory, "tags"),
+    "text": write_invalid_text,
 }
 each_damage = pytest.mark.parametrize("part", DAMAGES)
 
@@ -131,8 +138,7 @@ def test_repeated_push_restores_a_manifest_and_the_report_is_withdrawn(directory
 
 
 def test_report_of_an_invalid_text_is_not_withdrawn(directory: Path) -> None:
-    with closing(sqlite3.connect(damage.database_in(directory))) as connection, connection:
-        connection.execute("UPDATE manifests SET media_type = CAST(x'ff' AS TEXT)")
+    write_invalid_text(directory)
     with closing(StateReader(directory)) as reader, pytest.raises(sqlite3.OperationalError):
         reader.read(lambda txn: txn.resolve(APP, TAG))
 

@@ -112,6 +112,7 @@ PUSHED_MANIFESTS = (
 PUSHED_TAGS = PUSHED_MANIFESTS.replace("manifests p", "tags p")
 LAST_MANIFESTS, LAST_TAGS = (query.replace(" LIMIT", " DESC LIMIT") for query in (PUSHED_MANIFESTS, PUSHED_TAGS))
 RESOURCE_KINDS = "SELECT kind, mod_index, time_ms FROM resource_kinds"
+LOG_TIME = "SELECT log_time_ms FROM meta"
 RESOURCE_SPECS = "SELECT kind, name, spec FROM resources WHERE kind IN"
 NEWEST_REFERENCING = (
     "SELECT content, repository FROM manifest_blobs WHERE repository = (SELECT id FROM repositories WHERE name = ?)"

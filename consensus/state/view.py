@@ -178,6 +178,11 @@ class ReadTxn:
         return self._read_meta().applied if self._applied is None else self._applied
 
     @property
+    def log_time_ms(self) -> int:
+        """The log time, which is the latest Unix time at which an applied entry was proposed."""
+        return int(self.rows(queries.LOG_TIME)[0][0])
+
+    @property
     def cluster_version(self) -> int:
         """The cluster version, which determines the tables that exist."""
         return self._read_meta().cluster_version

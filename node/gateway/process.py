@@ -209,7 +209,8 @@ async def _open_inputs(
         consistency = lease_reader
     else:
         consistency = StandaloneConsistency(state)
-        marking = consistency.mark_stale_until_caught_up(watch, config.data / "state")
+        stale_seconds = config.registry.max_staleness_seconds
+        marking = consistency.mark_stale_until_caught_up(watch, config.data / "wal", stale_seconds)
         await stack.enter_async_context(in_background(marking))
 
     return GatewayInputs(

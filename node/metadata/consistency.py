@@ -11,21 +11,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from consensus.db import files
-from consensus.errors import StateRejected
 from consensus.state.lookup_cache import CachedLookup
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.errors import StateUnconfirmed
-from node.metadata.lease_reads import ReadMode, ReadTrace, read_options
+from node.metadata.lease_reads import ReadMode, ReadOptions, ReadTrace, read_options
+from node.metadata.log_gap import UNKNOWN_TIME_MS, first_unapplied_ms
 from node.metadata.watch import StateWatch
 
 CATCH_UP_TIMEOUT_SECONDS = 15.0
 
+_NOT_REPLAYED = "this node has not replayed its log yet"
 
 T = TypeVar("T")
 
@@ -67,31 +66,53 @@ class StandaloneConsistency:
 
     def __init__(self, state_reader: StateReader) -> None:
         self._state_reader = state_reader
-        self._complete_at_ms: float | None = None  # While the state may be behind: a Unix time at which it was not.
+        self._log_dir: Path | None = None  # It is set while the metadata server has not replayed the log.
+        self._stale_seconds = 0.0
+        self._log_search: asyncio.Future[int | None] | None = None
 
-    async def mark_stale_until_caught_up(self, watch: StateWatch, state_dir: Path) -> None:
-        """Mark reads as stale until the metadata server has replayed the log, which a full disk can prevent."""
-        self._complete_at_ms = 0
-        with suppress(OSError, StateRejected):
-            if database := files.current(state_dir):
-                self._complete_at_ms = 1000 * database.stat().st_mtime
+    async def mark_stale_until_caught_up(self, watch: StateWatch, log_dir: Path, stale_seconds: float) -> None:
+        """Mark reads as stale until the metadata server has replayed the log, which a full disk can prevent.
+
+        If the state lacks a write that is older than `stale_seconds`, reads are refused instead.
+        """
+        self._log_dir = log_dir
+        self._stale_seconds = stale_seconds
         await watch.until_caught_up()
-        self._complete_at_ms = None
+        self._log_dir = None
 
     async def read(self, query: Callable[[ReadTxn], T]) -> T:
-        """Run `query` immediately. Raises StateUnconfirmed if the result may be stale and the client forbids that."""
+        """Run `query` on the local state. Raises StateUnconfirmed if that is too stale for the request."""
         options = read_options.get()
-        if self._complete_at_ms is not None and options is not None:
+        if self._log_dir is not None and options is not None:
             if options.strict:
-                raise StateUnconfirmed("this node has not replayed its log yet")
-            age_seconds = max(0.0, clock.wall_ms() - self._complete_at_ms) / 1000
+                raise StateUnconfirmed(_NOT_REPLAYED)
+            age_seconds = await self._age_seconds(self._log_dir, options)
             index = self._state_reader.applied()
             options.traces.append(ReadTrace(ReadMode.STALE, age_seconds=age_seconds, index=index))
         return self._state_reader.read(query)
 
+    async def _age_seconds(self, log_dir: Path, options: ReadOptions) -> float:
+        """Return the age of the oldest write that the state lacks, or 0. Raises StateUnconfirmed if it is too old."""
+        if self._log_search is None:
+            search = asyncio.to_thread(first_unapplied_ms, log_dir, self._state_reader.applied())
+            self._log_search = asyncio.ensure_future(search)
+        unapplied_ms = await asyncio.shield(self._log_search)
+        if unapplied_ms is None:
+            return 0.0
+
+        missing_since_ms = unapplied_ms
+        if unapplied_ms == UNKNOWN_TIME_MS:  # The missing write is not older than the last applied one.
+            missing_since_ms = self._state_reader.read(lambda txn: txn.log_time_ms)
+        age_seconds = max(0.0, clock.wall_ms() - missing_since_ms) / 1000
+        if options.writes:
+            raise StateUnconfirmed(_NOT_REPLAYED)
+        if age_seconds >= self._stale_seconds:
+            raise StateUnconfirmed(f"{_NOT_REPLAYED}, and its data is older than registry.max_staleness_seconds")
+        return age_seconds
+
     def try_fast_read(self, lookup: Callable[[], CachedLookup[T]]) -> T | None:
         """Return the result of `lookup`, unless it would have to be marked as stale."""
-        return lookup().value if self._complete_at_ms is None else None
+        return lookup().value if self._log_dir is None else None
 
     def record_fast_read(self) -> None:
         """Do nothing: reads are counted by read mode, and a standalone node has only one."""

@@ -26,7 +26,7 @@ class Action(StrEnum):
     PULL_UNVERIFIED = "pull-unverified"  # Pulling an image that an admission policy blocks.
     PUSH = "push"
     DELETE = "delete"
-    GRANT = "grant"  # Managing the role bindings and robots of some repositories.
+    GRANT = "grant"  # Managing the resources of a project, or the role bindings and robots of some repositories.
     AUDIT = "audit"
     INSPECT = "inspect"  # Reading the cluster's status and all of its resources.
     MANAGE = "manage"  # Changing the cluster and all of its resources.
@@ -98,11 +98,11 @@ class Caller:
         """Authorize a request of the OCI API that names no repository: the version check or the catalog."""
         self.authorize(action)
 
-    def may_manage(self, kind: str, spec: Mapping[str, Any]) -> bool:
-        """Return whether the caller may create, change and delete a resource that has this valid spec."""
-        return not self.why_not_manage(kind, spec)
+    def may_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> bool:
+        """Return whether the caller may create, change and delete a resource with a qualified name and a valid spec."""
+        return not self.why_not_manage(kind, name, spec)
 
-    def why_not_manage(self, kind: str, spec: Mapping[str, Any]) -> str:
+    def why_not_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> str:
         """Return the reason why `may_manage` is false, or "" if it is true."""
         return "" if self.allows(Action.MANAGE) else "that needs the permission manage"
 

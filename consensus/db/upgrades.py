@@ -1,4 +1,4 @@
-"""Scheman upgrades, which turn the state of one cluster version into that of the next.
+"""Schema upgrades, which turn the state of one cluster version into that of the next.
 
 `schema.sql` is the schema of the initial cluster version, and is never edited. An upgrade runs inside the transaction
 that applies `RaiseClusterVersion`. All members therefore upgrade at the same log index, and a crash leaves either the
@@ -54,9 +54,21 @@ _PURGE_EVENTS = (
     "CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged'",
 )
 
+# The index of the last change to each `consensus.state.resources.Section`.
+_RESOURCE_SECTIONS = (
+    "CREATE TABLE resource_sections (kind TEXT NOT NULL, project TEXT NOT NULL, mod_index INTEGER NOT NULL,"
+    " PRIMARY KEY (kind, project)) STRICT, WITHOUT ROWID",
+    "INSERT INTO resource_sections SELECT kind, '', mod_index FROM resource_kinds",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
-    11: (*_PENDING_LINKS, *_TAG_ORDER, *_PURGE_EVENTS),
+    11: (
+        *_PENDING_LINKS,
+        *_TAG_ORDER,
+        *_PURGE_EVENTS,
+        *_RESOURCE_SECTIONS,
+    ),
 }
 
 

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
-from consensus.model.spec import ResourceName, ResourceSpec
+from consensus.model.spec import QualifiedName, ResourceSpec
 
 MAX_RULES = 256  # Per kind.
 MAX_PATTERNS = 32
@@ -64,7 +64,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
 class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
     """A replication rule together with the name of its resource, by which reports and metrics refer to it."""
 
-    name: ResourceName
+    name: QualifiedName
 
 
 class ResidencyRule(ResourceSpec, frozen=True, kw_only=True):

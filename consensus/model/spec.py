@@ -8,6 +8,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END
+from consensus.model.projects import PROJECT_PATTERN
 
 ResourceName = Annotated[
     str, Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9._-]*{END}", examples=["team-releases"])
@@ -20,3 +21,15 @@ class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     A spec is stored as JSON without the fields that have their default value, so a released default must never change.
     `__post_init__` may raise ValueError to reject a spec whose fields contradict each other.
     """
+
+    def needed_version(self) -> int:
+        """Return the cluster version that the values need, if an older release cannot decode them, or else 0."""
+        return 0
+
+
+QualifiedName = Annotated[
+    str,
+    Meta(max_length=127, pattern=f"^({PROJECT_PATTERN}/)?[A-Za-z0-9][A-Za-z0-9._-]{{0,62}}{END}"),
+    Meta(examples=["team-releases", "payments/releases"]),
+]
+"""The name under which a resource is stored: `NAME`, or `PROJECT/NAME` if it belongs to a project."""

@@ -355,7 +355,8 @@ class ResourceWrite(_Item, frozen=True):
 class WriteResources(Command, frozen=True):
     """A command that puts and deletes resources atomically.
 
-    `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have.
+    `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have. From
+    cluster version 11 on, a key can also be the label of a `consensus.state.resources.Section`.
     """
 
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES

@@ -2,7 +2,7 @@
 
 Apply stores specs as bytes, because the proposer has validated them (see `node.resources`). A resource's version is the
 log index of its last change. Each kind also has a mod index, which covers deletions, and on which every read of that
-kind depends.
+kind depends. From cluster version 11 on, so has each `Section`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, PROJECTS_VERSION, project_of_resource
 from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
 from consensus.state import events
 from consensus.state.commands import CommandResult, ResourceWrite, ResultReason, ResultStatus, WriteResources
@@ -22,6 +23,7 @@ from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn
 
 _SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
+_SECTION_MOD_INDEX = "SELECT mod_index FROM resource_sections WHERE kind = ? AND project = ?"
 # The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
 _ON_WRITE = {QUOTA_KIND: quotas.write_quota, webhooks.WEBHOOK_KIND: webhooks.write_webhook}
 
@@ -36,6 +38,18 @@ class StoredResource(NamedTuple):
     owner: str
     time_ms: int
     actor: str
+
+
+class Section(NamedTuple):
+    """The resources of one kind in one project. NO_PROJECT selects the cluster-wide ones, and None selects all."""
+
+    kind: str
+    project: str | None
+
+    @property
+    def label(self) -> str:
+        """The key of the section in `WriteResources.unchanged`."""
+        return self.kind if self.project is None else f"{self.kind}/{self.project}"
 
 
 def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult:
@@ -70,8 +84,16 @@ def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
 
 
 def are_unchanged(ctx: ApplyContext, mod_indexes: dict[str, int]) -> bool:
-    """Return whether each of the kinds still has the mod index that a proposer read."""
-    return all(kind_mod_index(ctx, kind) == mod_index for kind, mod_index in mod_indexes.items())
+    """Return whether each of the kinds or sections still has the mod index that a proposer read."""
+    return all(_mod_index_of_label(ctx, label) == mod_index for label, mod_index in mod_indexes.items())
+
+
+def _mod_index_of_label(ctx: ApplyContext, label: str) -> int:
+    kind, separator, project = label.partition("/")
+    if not separator or ctx.cluster_version < PROJECTS_VERSION:
+        return kind_mod_index(ctx, label)
+    row = ctx.row(_SECTION_MOD_INDEX, kind, project)
+    return row[0] if row else 0
 
 
 def conflict(ctx: ApplyContext) -> CommandResult:
@@ -91,6 +113,33 @@ def list_resources(txn: ReadTxn, kind: str, after: str = "", limit: int = -1) ->
     txn.kind_mod_index(kind)
     rows = txn.rows(f"{_SELECT} WHERE kind = ? AND name > ? ORDER BY name LIMIT ?", kind, after, limit)
     return [StoredResource(*row) for row in rows]
+
+
+def list_section(txn: ReadTxn, section: Section) -> list[StoredResource]:
+    """Return the resources of a section, sorted by name. The section of a project's kind `Project` is the project."""
+    kind, project = section
+    if project is None:
+        return list_resources(txn, kind)
+    if kind == PROJECT_KIND:
+        stored = get_resource(txn, kind, project)
+        return [stored] if stored else []
+
+    txn.kind_mod_index(kind)
+    if project == NO_PROJECT:
+        rows = txn.rows(f"{_SELECT} WHERE kind = ? AND instr(name, '/') = 0 ORDER BY name", kind)
+    else:  # "0" follows "/" in ASCII.
+        query = f"{_SELECT} WHERE kind = ? AND name > ? AND name < ? ORDER BY name"
+        rows = txn.rows(query, kind, f"{project}/", f"{project}0")
+    return [StoredResource(*row) for row in rows]
+
+
+def section_mod_index(txn: ReadTxn, section: Section) -> int:
+    """Return the index of the last change to a section, or 0. Before PROJECTS_VERSION it is that of the whole kind."""
+    of_kind = txn.kind_mod_index(section.kind)
+    if section.project is None or txn.cluster_version < PROJECTS_VERSION:
+        return of_kind
+    rows = txn.rows(_SECTION_MOD_INDEX, *section)
+    return rows[0][0] if rows else 0
 
 
 def _can_be_enforced(write: ResourceWrite) -> bool:
@@ -113,4 +162,7 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
         row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
         ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
     ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", write.kind, ctx.index, time_ms)
+    if ctx.cluster_version >= PROJECTS_VERSION:
+        project = project_of_resource(write.kind, write.name)
+        ctx.write("INSERT OR REPLACE INTO resource_sections VALUES (?, ?, ?)", write.kind, project, ctx.index)
     events.record(ctx, event_type, resource=f"{write.kind}/{write.name}")

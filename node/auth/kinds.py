@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from datetime import datetime
 from typing import Annotated, Any, Literal
@@ -10,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
+from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION
 from consensus.model.spec import ResourceName, ResourceSpec
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import ResourceKind, Review
@@ -29,7 +31,8 @@ BUILT_IN_ROLES = {
 }
 
 _NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
-_MEMBER = rf"(user|robot|workload):{_NAME}|(user|group):{_NAME}/[^\x00-\x1f]{{1,190}}"
+_PROJECT_ACCOUNT = f"(robot|workload):{_NAME}/{_NAME}"
+_MEMBER = rf"(user|robot|workload):{_NAME}|{_PROJECT_ACCOUNT}|(user|group):{_NAME}/[^\x00-\x1f]{{1,190}}"
 Member = Annotated[str, Meta(pattern=f"^({_MEMBER}){END}", examples=["user:alice", "robot:ci", "group:corp/devs"])]
 Subject = Annotated[
     str,
@@ -45,6 +48,18 @@ ActionName = Literal[
 ]
 Description = Annotated[str, Meta(max_length=1000, description="A note for people.")]
 Disabled = Annotated[bool, Meta(description="Whether to refuse all of its credentials and tokens.")]
+
+
+def _version_for(subjects: tuple[str, ...]) -> int:
+    names_project_account = any(re.fullmatch(_PROJECT_ACCOUNT, subject) for subject in subjects)
+    return PROJECTS_VERSION if names_project_account else 0
+
+
+class Project(ResourceSpec, frozen=True):
+    """A team's repositories, which are those whose names start with `NAME/`, and the resources that belong to them."""
+
+    description: Description = ""
+    public: Annotated[bool, Meta(description="Whether anyone can list and pull its images without logging in.")] = False
 
 
 class User(ResourceSpec, frozen=True):
@@ -80,6 +95,10 @@ class Group(ResourceSpec, frozen=True):
     ]
     description: Description = ""
 
+    def needed_version(self) -> int:
+        """Return the version that introduced the accounts of projects, if one is named."""
+        return _version_for(self.members)
+
 
 class Role(ResourceSpec, frozen=True):
     """A custom set of actions. The built-in roles are reader, writer, maintainer, auditor and admin."""
@@ -99,6 +118,10 @@ class RoleBinding(ResourceSpec, frozen=True):
     effect: Annotated[Literal["allow", "deny"], Meta(description="Whether to grant or to deny.")] = "allow"
     description: Description = ""
 
+    def needed_version(self) -> int:
+        """Return the version that introduced the accounts of projects, if one is named."""
+        return _version_for(self.subjects)
+
 
 class RateLimit(ResourceSpec, frozen=True):
     """A limit on the requests that each node accepts. A request over any matching limit gets HTTP 429."""
@@ -110,6 +133,10 @@ class RateLimit(ResourceSpec, frozen=True):
         Literal["principal", "address"],
         Meta(description="What has an allowance of its own. Anonymous requests are always counted per address."),
     ] = "principal"
+
+    def needed_version(self) -> int:
+        """Return the version that introduced the accounts of projects, if one is named."""
+        return _version_for(self.subjects)
 
 
 async def review_bindings(review: Review) -> None:
@@ -196,8 +223,17 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
 _BINDINGS: dict[str, Any] = {"review": review_bindings, "related": ("Role", "RoleBinding")}
 
 USER = ResourceKind("User", User)
-ROBOT = ResourceKind("Robot", Robot, review=review_robots, related=("Robot",))
+PROJECT = ResourceKind(PROJECT_KIND, Project, since=PROJECTS_VERSION)
+ROBOT = ResourceKind(
+    "Robot",
+    Robot,
+    review=review_robots,
+    related=("Robot",),
+    max_per_project=100,
+    selects_repositories=False,
+    is_independent=True,
+)
 GROUP = ResourceKind("Group", Group)
-ROLE = ResourceKind("Role", Role, max_count=1000, **_BINDINGS)
-ROLE_BINDING = ResourceKind("RoleBinding", RoleBinding, **_BINDINGS)
+ROLE = ResourceKind("Role", Role, max_count=1000, affects_projects=True, **_BINDINGS)
+ROLE_BINDING = ResourceKind("RoleBinding", RoleBinding, max_per_project=500, is_independent=True, **_BINDINGS)
 RATE_LIMIT = ResourceKind("RateLimit", RateLimit, max_count=1000)

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from consensus.model.projects import project_of_resource, repositories_of
 from node.access import (
     ALL_REPOSITORIES,
     ANONYMOUS,
@@ -111,18 +112,27 @@ class Principal(Caller):
         elif action is not Action.CONNECT and not self._in_scope(action, ALL_REPOSITORIES):
             raise self.denial(action, ALL_REPOSITORIES)
 
-    def why_not_manage(self, kind: str, spec: Mapping[str, Any]) -> str:
+    def why_not_manage(self, kind: str, name: str, spec: Mapping[str, Any]) -> str:
         """Return "" if the caller is an administrator, or the resource gives no access that the caller lacks."""
         if self.allows(Action.MANAGE):
             return ""
 
-        if kind == ROBOT.name:
+        if self.account and (kind, name) == (self.account.kind, self.account.resource):
+            return "an account cannot manage itself"
+
+        project = project_of_resource(kind, name)
+        if project and kind != ROLE_BINDING.name:
+            needed = REPOSITORY_ACTIONS
+            repositories: tuple[str, ...] = (repositories_of(project),)
+        elif kind == ROBOT.name:
             needed = REPOSITORY_ACTIONS
             repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
             if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
                 return "the robot must be confined to your repositories; add --repository (spec.repositories)"
         elif kind != ROLE_BINDING.name:
-            return "that needs the permission manage"
+            return "without a project, that needs the permission manage; add --project (the field `project`)"
+        elif project and not self.allows(Action.GRANT, repositories_of(project)):
+            return f"you do not maintain the project {project}"
         elif spec.get("effect") == "deny":
             return "a deny rule needs the permission manage"
         elif spec["role"] not in self.state.policy.roles:

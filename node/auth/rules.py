@@ -13,8 +13,9 @@ from functools import cached_property
 from typing import NamedTuple
 
 from consensus.model import globs
+from consensus.model.projects import repositories_of
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, Role, RoleBinding
+from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, Project, Role, RoleBinding
 
 ANONYMOUS_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE})
 MAX_CACHED_DECISIONS = 1024  # For each principal.
@@ -107,7 +108,9 @@ class Permissions:
 class Policy:
     """All roles and role bindings, indexed by subject."""
 
-    def __init__(self, roles: Mapping[str, Role], bindings: Mapping[str, RoleBinding]) -> None:
+    def __init__(
+        self, roles: Mapping[str, Role], bindings: Mapping[str, RoleBinding], projects: Mapping[str, Project] = {}
+    ) -> None:
         self.roles = {name: frozenset(map(Action, role.actions)) for name, role in roles.items()} | BUILT_IN_ROLES
         self._rules: defaultdict[tuple[str, str], list[Rule]] = defaultdict(list)
         for name, binding in bindings.items():
@@ -116,6 +119,10 @@ class Policy:
                 source = f"RoleBinding {name} (role {binding.role} for {subject})"
                 limited = actions & ANONYMOUS_ACTIONS if subject == ANONYMOUS else actions
                 self._rules[binding.effect, subject].append(Rule(source, limited, binding.repositories))
+        for name, project in projects.items():
+            if project.public:
+                rule = Rule(f"the public project {name}", BUILT_IN_ROLES["reader"], (repositories_of(name),))
+                self._rules["allow", ANONYMOUS].append(rule)
         self.anonymous = Permissions(self._rules["allow", ANONYMOUS], self._rules["deny", ANONYMOUS], None)
 
     def permissions(self, subjects: Iterable[str]) -> Permissions:

@@ -16,14 +16,25 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys
 from node.auth.credentials import Credential, credentials_of
-from node.auth.kinds import AUTHENTICATED, GROUP, RATE_LIMIT, ROBOT, ROLE, ROLE_BINDING, USER, RateLimit
+from node.auth.kinds import AUTHENTICATED, GROUP, PROJECT, RATE_LIMIT, ROBOT, ROLE, ROLE_BINDING, USER, RateLimit
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
 from node.auth.rules import Decision, Permissions, Policy, Rule
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
 # An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
 EXTERNAL_USER = "ExternalUser"
-_DOCUMENTS = (USER, ROBOT, GROUP, ROLE, ROLE_BINDING, RATE_LIMIT, OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)
+_DOCUMENTS = (
+    PROJECT,
+    USER,
+    ROBOT,
+    GROUP,
+    ROLE,
+    ROLE_BINDING,
+    RATE_LIMIT,
+    OIDC_PROVIDER,
+    LDAP_PROVIDER,
+    WORKLOAD_IDENTITY,
+)
 KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND)
 
 T = TypeVar("T")
@@ -146,13 +157,13 @@ class StateCache:
             return self._cached(txn, (kind,), partial(self._load_accounts, txn, kind))
 
         def build_policy() -> Policy:
-            return Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING))
+            return Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING), _specs(txn, PROJECT))
 
         providers = _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
         accounts = accounts_of(USER.name) + accounts_of(ROBOT.name) + accounts_of(WORKLOAD_IDENTITY.name)
         accounts += [account for account in accounts_of(EXTERNAL_USER) if account.provider in providers]
         return AccessState(
-            policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name), build_policy),
+            policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
             accounts={account.name: account for account in accounts},
             owners={credential_id: account for account in accounts for credential_id in account.credentials},
             memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.spec import ResourceSpec
+from consensus.state.commands import ResourceWrite
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.version import INITIAL_CLUSTER_VERSION
@@ -45,9 +46,10 @@ def since(version: int) -> Meta:
 class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.
 
-    `before` and `after` hold all resources of the kind's `related` kinds, with their secret fields encrypted. The
-    change is committed only if none of those resources has changed in the meantime. `is_delegated` is true if the
-    caller lacks the permission manage.
+    `before` and `after` hold all resources of the kind's `related` kinds that are cluster-wide or belong to a project
+    that the change touches, under their qualified names and with their secret fields encrypted. The change is committed
+    only if none of those resources has changed in the meantime. `is_delegated` is true if the caller lacks the
+    permission manage. Errors, warnings and notes must then describe nothing outside the caller's project.
     """
 
     before: ResourceRows
@@ -69,12 +71,20 @@ class ResourceKind(Generic[S]):
         spec_type: The type of the spec. Its docstring describes the kind.
         since: The lowest cluster version that allows the kind.
         singleton: Whether the kind has at most one resource, whose name is "default".
-        max_count: The maximum number of resources of this kind.
+        max_count: The maximum number of cluster-wide resources of this kind.
+        max_per_project: The maximum number in each project. With 0, a resource cannot belong to a project.
+        selects_repositories: Whether the field `repositories`, if there is one, says what the resource acts on. In a
+            project, it then must be within the project, and defaults to all of it.
         secret_scope: The fields that determine where the secrets are sent, such as a URL. A document that changes one
             of them must supply the secrets again.
         review: A function that checks a change against other resources. It raises ValueError to reject the change.
             Kinds that share a function are reviewed together.
         related: The kinds that `review` needs to see, usually including this one.
+        affects_projects: Whether a cluster-wide resource can contradict those of projects, so `review` needs them all.
+        is_independent: Whether resources of this kind cannot contradict each other. An administrator's change then does
+            not start again if another one changes, so nobody can delay a revocation.
+        on_delete: A function of the qualified names of deleted resources. It returns the writes to other resources
+            that accompany the deletion. They are not authorized or reported.
     """
 
     name: str
@@ -85,6 +95,11 @@ class ResourceKind(Generic[S]):
     secret_scope: tuple[str, ...] = ("url",)
     review: Callable[[Review], Awaitable[None]] | None = None
     related: tuple[str, ...] = ()
+    max_per_project: int = 0
+    selects_repositories: bool = True
+    affects_projects: bool = False
+    is_independent: bool = False
+    on_delete: Callable[[ReadTxn, list[str]], list[ResourceWrite]] | None = None
 
     def __post_init__(self) -> None:
         if repr(self.schema).count("'writeOnly': True") != len(self.secret_fields):
@@ -102,6 +117,11 @@ class ResourceKind(Generic[S]):
     def secret_fields(self) -> tuple[str, ...]:
         """The names of the fields of type `Secret`."""
         return tuple(name for name, schema in self.schema["properties"].items() if schema.get("writeOnly"))
+
+    @cached_property
+    def has_selector(self) -> bool:
+        """Whether the spec has a field `repositories` that says what the resource acts on."""
+        return self.selects_repositories and "repositories" in self.schema["properties"]
 
     def get(self, txn: ReadTxn, name: str = SINGLETON_NAME) -> S | None:
         """Return the spec of a resource, without its secrets, or None if the resource does not exist."""

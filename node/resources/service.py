@@ -6,17 +6,17 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 import msgspec
 
 from consensus.errors import InvalidCommand
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name, repositories_of, split_name
 from consensus.proposer import Proposer
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.resources import Section, StoredResource
+from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
@@ -25,6 +25,7 @@ from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnava
 from node.metadata.background_reads import BackgroundReader
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
+from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.validation import unknown_kind_message, validate
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 from node.telemetry.logs import timestamp
@@ -32,39 +33,6 @@ from node.telemetry.logs import timestamp
 RETRY_SECONDS = 10.0  # How long a change is planned again while other changes keep invalidating it.
 MAX_BACKOFF_SECONDS = 0.1
 MAX_PROBLEMS = 20
-
-
-class _Key(NamedTuple):
-    kind: str
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class _Wanted:
-    """The requested state of one resource. `spec` is None for a deletion, and `path` locates it in the request."""
-
-    document: ResourceDocument
-    spec: dict[str, Any] | None
-    path: str
-
-    def problem(self, message: str, field_path: str) -> Problem:
-        return Problem(f"{self.document.kind} {self.document.name}: {message}", f"{self.path}{field_path}".rstrip("."))
-
-
-@dataclass(slots=True)
-class _Plan:
-    """The resources of the relevant kinds, the mod indexes of those kinds, and the changes to make."""
-
-    current: dict[_Key, StoredResource]
-    mod_indexes: dict[str, int]
-    changes: list[ResourceChange] = field(default_factory=list)
-    writes: dict[_Key, ResourceWrite] = field(default_factory=dict)
-
-    def rows(self, kinds: Iterable[str], *, changed: bool) -> ResourceRows:
-        specs: dict[_Key, bytes | None] = {key: stored.spec for key, stored in self.current.items()}
-        if changed:
-            specs |= {key: write.spec for key, write in self.writes.items()}
-        return [(kind, name, spec) for (kind, name), spec in specs.items() if kind in kinds and spec is not None]
 
 
 class ResourceService:
@@ -105,9 +73,11 @@ class ResourceService:
 
     def to_document(self, stored: StoredResource) -> ResourceDocument:
         """Return a stored resource as the API shows it, without its secrets."""
+        project, name = split_name(stored.name)
         return ResourceDocument(
             kind=stored.kind,
-            name=stored.name,
+            project=project,
+            name=name,
             spec=self.kinds[stored.kind].without_secrets(stored.spec),
             version=stored.version,
             owner=stored.owner,
@@ -129,8 +99,10 @@ class ResourceService:
             TooLarge: the changes do not fit in one command.
             SecretUnavailable: a secret cannot be encrypted now.
         """
-        if request.prune:
-            caller.authorize(Action.MANAGE)
+        if request.prune and not caller.allows(Action.MANAGE):
+            if not request.project:
+                raise Forbidden(f"access denied: {caller.name} may prune only one project; name it with --project")
+            caller.authorize(Action.GRANT, repositories_of(request.project))
         all_have_owners = bool(request.resources) and all(document.owner for document in request.resources)
         if request.prune and not request.owner and all_have_owners:
             message = "every document names an owner, but pruning would delete the resources that have none"
@@ -138,21 +110,24 @@ class ResourceService:
 
         cluster_version = await self._read(lambda txn: txn.cluster_version)
         wanted = self._validate(request, path, cluster_version)
-        prune_owner = request.owner if request.prune else None
-        return await self._change(wanted, prune_owner, caller, dry_run=request.dry_run)
+        pruning = Pruning(request.owner, request.project) if request.prune else None
+        return await self._change(wanted, pruning, caller, dry_run=request.dry_run)
 
-    def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[_Key, _Wanted]:
-        wanted: dict[_Key, _Wanted] = {}
+    def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[Key, Wanted]:
+        wanted: dict[Key, Wanted] = {}
         problems: list[Problem] = []
         for position, given in enumerate(request.resources):
-            document = msgspec.structs.replace(given, owner=given.owner or request.owner)
-            key = _Key(document.kind, document.name)
-            entry = _Wanted(document, None, path.format(position))
+            project = given.project or (NO_PROJECT if given.kind == PROJECT_KIND else request.project)
+            document = msgspec.structs.replace(given, owner=given.owner or request.owner, project=project)
+            key = Key.of(document)
+            entry = Wanted(document, None, path.format(position))
+            if request.project and key.project != request.project:
+                problems.append(entry.problem(f"the request is limited to the project {request.project}", "project"))
             if key in wanted:
                 problems.append(entry.problem("the request contains this resource twice", "name"))
             try:
                 spec = validate(document, self.kinds, cluster_version)
-                wanted[key] = _Wanted(document, spec, entry.path)
+                wanted[key] = Wanted(document, spec, entry.path)
             except InvalidRequest as error:
                 problems += [entry.problem(*problem) for problem in error.problems]
             if len(problems) >= MAX_PROBLEMS:
@@ -165,92 +140,179 @@ class ResourceService:
     async def delete(
         self, kind: str, name: str, version: int | None, *, dry_run: bool, caller: Caller = UNRESTRICTED
     ) -> ApplyResult:
-        """Delete a resource, provided that it has `version` if that is given.
+        """Delete the resource with a qualified name, provided that it has `version` if that is given.
 
         Raises:
             Forbidden: the caller may not manage the resource.
             NotFound: the kind or the resource does not exist.
-            Conflict: the resource has another version.
+            Conflict: the resource has another version, or is a project that still has resources.
         """
-        document = ResourceDocument(kind=self.find_kind(kind).name, name=name, spec={}, version=version)
-        wanted = {_Key(document.kind, name): _Wanted(document, None, "")}
+        key = Key(self.find_kind(kind).name, name)
+        return await self._change({key: _deletion(key, version)}, None, caller, dry_run=dry_run)
+
+    async def delete_project(self, project: str, *, dry_run: bool, caller: Caller = UNRESTRICTED) -> ApplyResult:
+        """Delete a project together with its resources. It raises the errors of `delete`."""
+        caller.authorize(Action.MANAGE)
+        existing = await self._read(partial(read_plan, self._sections_of(project)))
+        keys = {Key(PROJECT_KIND, project), *existing.current}
+        wanted = {key: _deletion(key, None) for key in sorted(keys)}
         return await self._change(wanted, None, caller, dry_run=dry_run)
 
     async def _change(
-        self, wanted: dict[_Key, _Wanted], prune_owner: str | None, caller: Caller, *, dry_run: bool
+        self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool
     ) -> ApplyResult:
         deadline = clock.monotonic() + RETRY_SECONDS
         while True:
-            plan = await self._plan(wanted, prune_owner, caller, dry_run=dry_run)
+            plan = await self._plan(wanted, pruning, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
-            if dry_run or not plan.writes or await self._commit(plan, pruning=prune_owner is not None):
+            if dry_run or not plan.writes or await self._commit(plan, wanted):
                 return _result(plan, wanted, reviews, dry_run=dry_run)
 
             if clock.monotonic() > deadline:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
             await asyncio.sleep(entropy.fraction() * MAX_BACKOFF_SECONDS)
 
-    async def _plan(
-        self, wanted: dict[_Key, _Wanted], prune_owner: str | None, caller: Caller, *, dry_run: bool
-    ) -> _Plan:
-        kinds = {*self.kinds} if prune_owner is not None else self._with_related({kind for kind, _ in wanted})
-        plan = await self._read(partial(_read_kinds, kinds))
+    async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
+        pruned_sections = self._pruned_sections(pruning)
+        sections = set(pruned_sections)
+        for key, entry in wanted.items():
+            sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
+        plan = await self._read(partial(read_plan, sections))
+
         for key, entry in wanted.items():
             stored = plan.current.get(key)
-            self._authorize(caller, entry, stored)
+            self._authorize(caller, key, entry, stored)
             _check_preconditions(entry, stored)
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
             stored_owner = stored.owner if stored else ""
             self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
+        if pruning:
+            self._prune(plan, wanted, pruning, caller)
 
-        for key, stored in sorted(plan.current.items()):
-            if stored.owner == prune_owner and key not in wanted:
-                self._add(plan, key, None, stored.owner)
-
-        counts = Counter(kind for kind, _, _ in plan.rows(kinds, changed=True))
-        for key, entry in reversed(wanted.items()):
-            limit = self.kinds[key.kind].max_count
-            if key not in plan.current and counts[key.kind] > limit:
-                raise InvalidRequest(
-                    entry.problem(f"a cluster can have at most {limit} resources of this kind", "kind")
-                )
+        self._check_projects(plan, wanted)
+        self._check_counts(plan, wanted)
+        plan.relied_on = pruned_sections or self._relied_on(plan, wanted, caller)
         return plan
 
-    def _authorize(self, caller: Caller, entry: _Wanted, stored: StoredResource | None) -> None:
+    def _sections_of(self, project: str) -> set[Section]:
+        """Return the sections that make up a project."""
+        kinds = [kind.name for kind in self.kinds.values() if kind.max_per_project]
+        return {Section(kind, project) for kind in (PROJECT_KIND, *kinds)}
+
+    def _pruned_sections(self, pruning: Pruning | None) -> set[Section]:
+        """Return every section that pruning can delete from, or that its deletions depend on."""
+        if pruning is None:
+            return set()
+        if not pruning.project:
+            return {Section(kind, None) for kind in self.kinds}
+
+        sections = self._sections_of(pruning.project)
+        for kind, _ in list(sections):
+            sections.update(Section(related, NO_PROJECT) for related in self.kinds[kind].related)
+        return sections
+
+    def _dependencies(self, key: Key, *, is_deletion: bool) -> set[Section]:
+        """Return the sections that decide whether a write to a resource is valid."""
+        kind = self.kinds[key.kind]
+        if key.kind == PROJECT_KIND:
+            return self._sections_of(key.project) if is_deletion else set()
+        if key.project == NO_PROJECT:
+            return {Section(related, None if kind.affects_projects else NO_PROJECT) for related in kind.related}
+
+        sections = {Section(related, project) for related in kind.related for project in (NO_PROJECT, key.project)}
+        return sections if is_deletion else {Section(PROJECT_KIND, key.project), *sections}
+
+    def _relied_on(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> set[Section]:
+        is_administrator = caller.allows(Action.MANAGE)
+        # A document that needs no write must still be unchanged when the others are written.
+        sections = {key.section for key in wanted if key not in plan.writes}
+        for key, write in plan.writes.items():
+            dependencies = self._dependencies(key, is_deletion=write.spec is None)
+            if is_administrator and self.kinds[key.kind].is_independent:
+                dependencies = {section for section in dependencies if section.kind != key.kind}
+            sections |= dependencies
+            if key.project and not is_administrator:  # Concurrent requests must not exceed `max_per_project`.
+                sections.add(key.section)
+        return sections
+
+    def _prune(self, plan: Plan, wanted: dict[Key, Wanted], pruning: Pruning, caller: Caller) -> None:
+        for key, stored in sorted(plan.current.items()):
+            project, _ = split_name(key.name)
+            is_pruned_project = key.kind == PROJECT_KIND and key.name == pruning.project
+            if key in wanted or is_pruned_project or not pruning.selects(project, stored.owner):
+                continue
+
+            if reason := caller.why_not_manage(key.kind, key.name, self.kinds[key.kind].without_secrets(stored.spec)):
+                plan.warnings.append(f"{key.kind} {key.name} is not pruned: {reason}")
+            else:
+                self._add(plan, key, None, stored.owner)
+
+    def _check_projects(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
+        """Require every resource that names a project to have that project after the change."""
+        remaining = plan.specs_after()
+        for key in remaining:
+            project_key = Key(PROJECT_KIND, key.project)
+            if not key.project or project_key in remaining:
+                continue
+            if key in wanted:
+                message = f"the project {key.project} does not exist; create it with `meridian project create`"
+                raise InvalidRequest(wanted[key].problem(message, "project"))
+            if project_key in plan.writes:
+                raise Conflict(
+                    f"the project {key.project} still has resources, such as {key.kind} {key.name}; "
+                    "`meridian project delete` deletes them too"
+                )
+
+    def _check_counts(self, plan: Plan, wanted: dict[Key, Wanted]) -> None:
+        counts = Counter(key.section for key in plan.specs_after())
+        for key, entry in reversed(wanted.items()):
+            kind = self.kinds[key.kind]
+            holder = "project" if entry.document.project else "cluster"
+            limit = kind.max_per_project if entry.document.project else kind.max_count
+            if key not in plan.current and counts[key.section] > limit:
+                message = f"a {holder} can have at most {limit} resources of this kind"
+                raise InvalidRequest(entry.problem(message, "kind"))
+
+    def _authorize(self, caller: Caller, key: Key, entry: Wanted, stored: StoredResource | None) -> None:
         if caller.allows(Action.MANAGE):
             return
 
-        kind = entry.document.kind
-        name = entry.document.name
-        reason = "" if entry.spec is None else caller.why_not_manage(kind, entry.spec)
-        # The reason must not describe a stored resource, which the caller may not see.
-        is_own = stored and caller.may_manage(kind, self.kinds[kind].without_secrets(stored.spec))
-        is_creation = stored is None and entry.spec is not None
-        if not (reason or is_own or is_creation):
-            reason = "it is not one of the robots and role bindings of the repositories that you maintain"
-        if reason:
-            raise Forbidden(f"access denied: {caller.name} may not change {kind} {name}: {reason}")
+        stored_spec = self.kinds[key.kind].without_secrets(stored.spec) if stored else None
+        is_in_own_project = bool(key.project) and caller.allows(Action.GRANT, repositories_of(key.project))
+        keeps_owner = stored is not None and entry.document.owner in ("", stored.owner)
+        keeps_secrets = entry.document.spec.keys().isdisjoint(self.kinds[key.kind].secret_fields)
+        if is_in_own_project and keeps_owner and keeps_secrets and entry.spec == stored_spec:
+            return  # A pipeline can apply a file that lists its own robot.
 
-    def _add(self, plan: _Plan, key: _Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
-        kind, name = key
+        reason = "" if entry.spec is None else caller.why_not_manage(key.kind, key.name, entry.spec)
+        is_creation = stored is None and entry.spec is not None
+        if key.kind == PROJECT_KIND and (stored is None or entry.spec is None):
+            reason = reason or "creating or deleting a project needs the permission manage"
+        if not reason and not is_creation:
+            reason = _why_not_replace(caller, key, stored_spec, is_in_own_project=is_in_own_project)
+        if reason:
+            raise Forbidden(f"access denied: {caller.name} may not change {key.kind} {key.name}: {reason}")
+
+    def _add(self, plan: Plan, key: Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
+        project, name = split_name(key.name)
         stored = plan.current.get(key)
         before = self.to_document(stored) if stored else None
+        describe = partial(ResourceChange, kind=key.kind, project=project, name=name, before=before)
         if stored and (stored.spec, stored.owner) == (spec, owner):
-            plan.changes.append(ResourceChange(kind=kind, name=name, action="unchanged", before=before, after=before))
+            plan.changes.append(describe(action="unchanged", after=before))
             return
 
         after = None
         action: Literal["created", "updated", "deleted"] = "deleted"
         if spec is not None:
-            after = ResourceDocument(kind=kind, name=name, spec=self.kinds[kind].without_secrets(spec), owner=owner)
+            visible_spec = self.kinds[key.kind].without_secrets(spec)
+            after = ResourceDocument(kind=key.kind, project=project, name=name, spec=visible_spec, owner=owner)
             action = "updated" if stored else "created"
-        plan.writes[key] = ResourceWrite(kind, name, spec, stored.version if stored else 0, owner)
-        plan.changes.append(
-            ResourceChange(kind=kind, name=name, action=action, before=before, after=after, changed_secrets=changed)
-        )
+        plan.writes[key] = ResourceWrite(key.kind, key.name, spec, stored.version if stored else 0, owner)
+        plan.changes.append(describe(action=action, after=after, changed_secrets=changed))
 
     async def _seal(
-        self, entry: _Wanted, stored: StoredResource | None, *, dry_run: bool
+        self, entry: Wanted, stored: StoredResource | None, *, dry_run: bool
     ) -> tuple[bytes | None, tuple[str, ...]]:
         """Return the spec to store, with its secrets encrypted, and the names of the secrets that change.
 
@@ -264,7 +326,7 @@ class ResourceService:
         sealed = {name: value for name, value in spec.items() if name not in kind.secret_fields}
 
         for name in kind.secret_fields:
-            purpose = kind.secret_purpose(entry.document.name, name)
+            purpose = kind.secret_purpose(Key.of(entry.document).name, name)
             if name in old and name not in entry.document.spec:
                 moved = [scope for scope in kind.secret_scope if old.get(scope) != spec.get(scope)]
                 if moved:
@@ -285,7 +347,7 @@ class ResourceService:
             return await self._keyring.decrypt(encrypted, purpose) == secret
         return False
 
-    async def _review(self, plan: _Plan, wanted: dict[_Key, _Wanted], caller: Caller, *, dry_run: bool) -> list[Review]:
+    async def _review(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller, *, dry_run: bool) -> list[Review]:
         kinds = (self.kinds[key.kind] for key in plan.writes)
         related_by_function = {kind.review: kind.related for kind in kinds if kind.review}
         is_delegated = not caller.allows(Action.MANAGE)
@@ -304,14 +366,14 @@ class ResourceService:
             reviews.append(review)
         return reviews
 
-    async def _commit(self, plan: _Plan, *, pruning: bool) -> bool:
+    async def _commit(self, plan: Plan, wanted: dict[Key, Wanted]) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
-        relied_on = {related for kind, _ in plan.writes for related in self.kinds[kind].related}
-        # A document that needs no write must still be unchanged when the others are written.
-        relied_on |= {change.kind for change in plan.changes if change.action == "unchanged"}
-        if pruning:
-            relied_on.update(plan.mod_indexes)
-        command = WriteResources(tuple(plan.writes.values()), {kind: plan.mod_indexes[kind] for kind in relied_on})
+        writes = plan.writes
+        deleted = [key for key, write in writes.items() if write.spec is None and self.kinds[key.kind].on_delete]
+        if deleted:
+            accompanying = await self._read(partial(self._accompanying_writes, deleted))
+            writes = {key: write for key, write in accompanying.items() if key not in wanted} | writes
+        command = WriteResources(tuple(writes.values()), plan.preconditions())
 
         try:
             result = await self._proposer.propose(command)
@@ -326,14 +388,34 @@ class ResourceService:
                 plan.changes[position] = msgspec.structs.replace(change, after=after)
         return result.status is ResultStatus.DONE
 
-    def _with_related(self, kinds: set[str]) -> set[str]:
-        return kinds | {related for kind in kinds for related in self.kinds[kind].related}
+    def _accompanying_writes(self, deleted: list[Key], txn: ReadTxn) -> dict[Key, ResourceWrite]:
+        writes = {}
+        for kind in sorted({key.kind for key in deleted}):
+            on_delete = self.kinds[kind].on_delete
+            assert on_delete
+            for write in on_delete(txn, [key.name for key in deleted if key.kind == kind]):
+                writes[Key(write.kind, write.name)] = write
+        return writes
 
 
-def _check_preconditions(entry: _Wanted, stored: StoredResource | None) -> None:
+def _deletion(key: Key, version: int | None) -> Wanted:
+    project, name = split_name(key.name)
+    return Wanted(ResourceDocument(kind=key.kind, project=project, name=name, spec={}, version=version), None, "")
+
+
+def _why_not_replace(caller: Caller, key: Key, spec: dict[str, Any] | None, *, is_in_own_project: bool) -> str:
+    """Return why the caller may not replace or delete a resource, or "". It describes only what the caller may see."""
+    if is_in_own_project:
+        return "" if spec is None else caller.why_not_manage(key.kind, key.name, spec)
+    if spec is not None and caller.may_manage(key.kind, key.name, spec):
+        return ""
+    return "it does not belong to a project or to repositories that you maintain"
+
+
+def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:
     document = entry.document
     if entry.spec is None and stored is None:
-        raise NotFound(f"{document.kind} {document.name} not found")
+        raise NotFound(f"{document.kind} {Key.of(document).name} not found")
 
     stored_version = stored.version if stored else 0
     if document.version not in (None, stored_version):
@@ -341,16 +423,16 @@ def _check_preconditions(entry: _Wanted, stored: StoredResource | None) -> None:
         raise Conflict(entry.problem(f"expected version {document.version}, but the resource {state}", "version"))
 
 
-def _review_problem(message: str, entries: list[_Wanted]) -> Problem:
+def _review_problem(message: str, entries: list[Wanted]) -> Problem:
     """Locate the error of a review at the document that it names, or else at the first one."""
     for entry in entries:
-        if f"{entry.document.kind} {entry.document.name} " in message:
+        if f"{entry.document.kind} {Key.of(entry.document).name} " in message:
             return Problem(message, f"{entry.path}spec")
     return Problem(message, f"{entries[0].path}spec" if entries else "")
 
 
-def _result(plan: _Plan, wanted: dict[_Key, _Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
-    warnings = list(_ownership_warnings(plan, wanted))
+def _result(plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
+    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted)]
     notes = []
     for review in reviews:
         warnings += review.warnings
@@ -358,23 +440,16 @@ def _result(plan: _Plan, wanted: dict[_Key, _Wanted], reviews: list[Review], *, 
     return ApplyResult(dry_run=dry_run, changes=tuple(plan.changes), warnings=tuple(warnings), notes=tuple(notes))
 
 
-def _ownership_warnings(plan: _Plan, wanted: dict[_Key, _Wanted]) -> Iterator[str]:
+def _ownership_warnings(plan: Plan, wanted: dict[Key, Wanted]) -> Iterator[str]:
     """Yield a warning for each resource that is updated by a request which does not name its owner."""
     for change in plan.changes:
         owner = change.before.owner if change.before else ""
         if change.action != "updated" or not owner:
             continue
 
-        new_owner = wanted[_Key(change.kind, change.name)].document.owner
+        name = qualified_name(change.project, change.name)
+        new_owner = wanted[Key(change.kind, name)].document.owner
         if not new_owner:
-            yield f"{change.kind} {change.name} belongs to the owner {owner}"
+            yield f"{change.kind} {name} belongs to the owner {owner}"
         elif new_owner != owner:
-            yield f"{change.kind} {change.name} belonged to the owner {owner}, and passes to {new_owner}"
-
-
-def _read_kinds(kinds: set[str], txn: ReadTxn) -> _Plan:
-    current = {}
-    for kind in kinds:
-        for stored in list_resources(txn, kind):
-            current[_Key(kind, stored.name)] = stored
-    return _Plan(current, {kind: txn.kind_mod_index(kind) for kind in kinds})
+            yield f"{change.kind} {name} belonged to the owner {owner}, and passes to {new_owner}"

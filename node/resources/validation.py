@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
+from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, PROJECTS_VERSION, is_within, repositories_of
+from consensus.model.spec import ResourceSpec
 from node.config.unit_fields import convert_with_units
 from node.errors import InvalidRequest, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
@@ -38,24 +40,56 @@ def validate(
     if kind.singleton and document.name != SINGLETON_NAME:
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
 
+    given_spec = document.spec
+    if document.project:
+        _check_project_is_allowed(kind, cluster_version)
+        if kind.has_selector and "repositories" not in given_spec:
+            given_spec = {**given_spec, "repositories": [repositories_of(document.project)]}
+
     try:
-        typed_spec = convert_with_units(document.spec, kind.spec_type)
+        typed_spec = convert_with_units(given_spec, kind.spec_type)
     except msgspec.ValidationError as error:
         message, path = explain(error, kind.schema)
         raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
 
     spec: dict[str, Any] = msgspec.to_builtins(typed_spec, order="deterministic")
-    for name in spec:
-        schema = kind.schema["properties"][name]
-        version = schema.get("x-since", 0)
-        if version > cluster_version:
-            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+    if document.project and kind.has_selector:
+        _check_within_project(spec.get("repositories", ()), document.project)
+    if document.kind == PROJECT_KIND and not re.fullmatch(PROJECT_PATTERN, document.name):
+        message = "the name of a project starts the names of its repositories, so use lowercase letters and digits"
+        raise InvalidRequest(Problem(f"{message}, with single separators between them", "name"))
+    _check_version(kind, typed_spec, spec, cluster_version)
 
     encoded = msgspec.json.encode(spec)
     if len(encoded) > MAX_SPEC_BYTES:
         raise InvalidRequest(Problem(f"the spec has {len(encoded)} bytes, and the limit is {MAX_SPEC_BYTES}", "spec"))
     canonical: dict[str, Any] = msgspec.json.decode(encoded)  # This turns tuples into lists, as in a stored spec.
     return canonical
+
+
+def _check_version(kind: ResourceKind[Any], spec: ResourceSpec, fields: Iterable[str], cluster_version: int) -> None:
+    for name in fields:
+        version = kind.schema["properties"][name].get("x-since", 0)
+        if version > cluster_version:
+            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+    if spec.needed_version() > cluster_version:
+        raise InvalidRequest(Problem(_needs_upgrade("a value", spec.needed_version(), cluster_version), "spec"))
+
+
+def _check_project_is_allowed(kind: ResourceKind[Any], cluster_version: int) -> None:
+    if not kind.max_per_project:
+        raise InvalidRequest(Problem("this kind is cluster-wide, and cannot belong to a project", "project"))
+    if cluster_version < PROJECTS_VERSION:
+        raise InvalidRequest(Problem(_needs_upgrade("project", PROJECTS_VERSION, cluster_version), "project"))
+
+
+def _check_within_project(globs: Sequence[str], project: str) -> None:
+    if not globs:  # For some kinds, an empty list selects everything.
+        raise InvalidRequest(Problem("leave this field out to select the whole project", "spec.repositories"))
+    for glob in globs:
+        if not is_within(glob, project):
+            message = f"{glob} is outside the project; each pattern must start with {project}/"
+            raise InvalidRequest(Problem(message, "spec.repositories"))
 
 
 def unknown_kind_message(name: str, kinds: Mapping[str, object]) -> str:

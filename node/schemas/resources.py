@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from consensus.model.globs import END
+from consensus.model.projects import OptionalProject
 from consensus.model.spec import ResourceName
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
@@ -18,6 +19,12 @@ Version = Annotated[int, Meta(ge=0, lt=1 << 62)]
 Owner = Annotated[str, Meta(max_length=63, pattern=f"^[A-Za-z0-9._-]*{END}")]
 
 
+class ProjectRequest(ApiRequest, frozen=True, kw_only=True):
+    """A request about a resource that can belong to a project."""
+
+    project: Annotated[OptionalProject, Meta(description="The project to which the resource belongs, if any.")] = ""
+
+
 class ResourceDocument(ApiRequest, frozen=True):
     """One resource. Secret fields of the spec are never returned.
 
@@ -27,6 +34,7 @@ class ResourceDocument(ApiRequest, frozen=True):
         owner: The team or pipeline that manages the resource. It limits what pruning deletes.
         updated: The time of the last change. It is ignored in a request.
         updated_by: The actor of the last change. It is ignored in a request.
+        project: The project to which the resource belongs. Without one, the resource is cluster-wide.
     """
 
     kind: KindName
@@ -36,6 +44,7 @@ class ResourceDocument(ApiRequest, frozen=True):
     owner: Owner = ""
     updated: str = ""
     updated_by: str = ""
+    project: OptionalProject = ""
 
 
 class ApplyRequest(ApiRequest, frozen=True):
@@ -45,12 +54,14 @@ class ApplyRequest(ApiRequest, frozen=True):
         owner: The owner of the resources that do not name one.
         prune: Whether to delete the resources that have the owner `owner` and are not in the request.
         dry_run: Whether to only report the changes.
+        project: The project of the resources that do not name one. Nothing outside it is changed or pruned.
     """
 
     resources: Annotated[tuple[ResourceDocument, ...], Meta(max_length=MAX_DOCUMENTS)]
     owner: Owner = ""
     prune: bool = False
     dry_run: bool = False
+    project: OptionalProject = ""
 
 
 class ResourceChange(Schema, frozen=True):
@@ -60,6 +71,7 @@ class ResourceChange(Schema, frozen=True):
         before: The resource before the change, or null if it did not exist.
         after: The resource after the change, or null if it is deleted. In a dry run a changed resource has no version.
         changed_secrets: The names of the secret fields whose values change.
+        project: The project to which the resource belongs, or "".
     """
 
     kind: str
@@ -68,6 +80,7 @@ class ResourceChange(Schema, frozen=True):
     before: ResourceDocument | None
     after: ResourceDocument | None
     changed_secrets: tuple[str, ...] = ()
+    project: str = ""
 
 
 class ApplyResult(Schema, frozen=True):

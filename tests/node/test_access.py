@@ -36,4 +36,4 @@ def test_denial_is_unauthenticated_for_anonymous_and_forbidden_for_users() -> No
         alice.authorize(Action.PUSH, APP)
     with pytest.raises(Forbidden, match=r"user:alice lacks the permission list$"):
         alice.authorize_registry(Action.LIST)
-    assert not alice.may_manage("Robot", {})
+    assert not alice.may_manage("Robot", "name", {})

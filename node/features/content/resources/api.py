@@ -1,6 +1,7 @@
 """The REST operations on resources, which are the same for every kind.
 
-A maintainer sees and changes only the robots and role bindings of their own repositories.
+A maintainer sees and changes only the resources of their projects, and the robots and role bindings of their
+repositories.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import Annotated, Any
 
 from msgspec import Meta
 
+from consensus.model.projects import OptionalProject, project_of_resource, qualified_name, repositories_of
 from consensus.model.spec import ResourceName
 from consensus.state import resources
 from consensus.state.view import ReadTxn
@@ -17,9 +19,10 @@ from node.access import Action
 from node.errors import Conflict, NotFound
 from node.management.operation import operation
 from node.management.services import Services
+from node.resources.plan import Key
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
-from node.schemas.resources import ApplyRequest, ApplyResult, KindName, Owner, ResourceDocument, Version
+from node.schemas.resources import ApplyRequest, ApplyResult, KindName, Owner, ProjectRequest, ResourceDocument, Version
 
 MAX_PAGE_BYTES = 1024 * 1024  # A page ends early once its specs have this size.
 
@@ -49,6 +52,7 @@ class AllResourcesQuery(ApiRequest, frozen=True):
 
     after: NameCursor = ""
     limit: Limit = 100
+    project: Annotated[OptionalProject, Meta(description="List only the resources of this project.")] = ""
 
 
 class ResourcesQuery(AllResourcesQuery, frozen=True, kw_only=True):
@@ -57,11 +61,16 @@ class ResourcesQuery(AllResourcesQuery, frozen=True, kw_only=True):
     kind: KindName
 
 
-class ResourceQuery(ApiRequest, frozen=True):
+class ResourceQuery(ProjectRequest, frozen=True):
     """A request for one resource."""
 
     kind: KindName
     name: ResourceName
+
+    @property
+    def qualified_name(self) -> str:
+        """The name under which the resource is stored."""
+        return qualified_name(self.project, self.name)
 
 
 class ResourceDeletion(ResourceQuery, frozen=True):
@@ -106,9 +115,9 @@ async def list_resources(services: Services, query: ResourcesQuery) -> Page[Reso
 async def get_resource(services: Services, query: ResourceQuery) -> ResourceDocument:
     """Get one resource."""
     kind = services.resources.find_kind(query.kind).name
-    stored = await services.read(lambda txn: resources.get_resource(txn, kind, query.name))
+    stored = await services.read(lambda txn: resources.get_resource(txn, kind, query.qualified_name))
     if stored is None or not _is_visible(services, stored):
-        raise NotFound(f"{kind} {query.name} not found")
+        raise NotFound(f"{kind} {query.qualified_name} not found")
     return services.resources.to_document(stored)
 
 
@@ -116,7 +125,9 @@ async def get_resource(services: Services, query: ResourceQuery) -> ResourceDocu
 async def put_resource(services: Services, put: ResourcePut) -> ApplyResult:
     """Create or replace one resource."""
     kind = services.resources.find_kind(put.kind).name
-    document = ResourceDocument(kind=kind, name=put.name, spec=put.spec, version=put.version, owner=put.owner)
+    document = ResourceDocument(
+        kind=kind, project=put.project, name=put.name, spec=put.spec, version=put.version, owner=put.owner
+    )
     request = ApplyRequest(resources=(document,), dry_run=put.dry_run)
     return await services.resources.apply(request, path="", caller=services.caller)
 
@@ -125,7 +136,7 @@ async def put_resource(services: Services, put: ResourcePut) -> ApplyResult:
 async def delete_resource(services: Services, deletion: ResourceDeletion) -> ApplyResult:
     """Delete one resource."""
     return await services.resources.delete(
-        deletion.kind, deletion.name, deletion.version, dry_run=deletion.dry_run, caller=services.caller
+        deletion.kind, deletion.qualified_name, deletion.version, dry_run=deletion.dry_run, caller=services.caller
     )
 
 
@@ -141,7 +152,10 @@ async def apply_resources(services: Services, request: ApplyRequest) -> ApplyRes
 def _is_visible(services: Services, stored: resources.StoredResource) -> bool:
     caller = services.caller
     kind = services.resources.kinds[stored.kind]
-    return caller.allows(Action.INSPECT) or caller.may_manage(stored.kind, kind.without_secrets(stored.spec))
+    project = project_of_resource(stored.kind, stored.name)
+    if caller.allows(Action.INSPECT) or (project and caller.allows(Action.GRANT, repositories_of(project))):
+        return True
+    return not project and caller.may_manage(stored.kind, stored.name, kind.without_secrets(stored.spec))
 
 
 async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQuery) -> Page[ResourceDocument]:
@@ -153,7 +167,12 @@ async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQue
             if kind < after_kind:
                 continue
             after = after_name if kind == after_kind else ""
-            if services.caller.allows(Action.INSPECT):
+            if query.project:
+                candidates = resources.list_section(txn, resources.Section(kind, query.project))
+                found += [
+                    resource for resource in candidates if resource.name > after and _is_visible(services, resource)
+                ]
+            elif services.caller.allows(Action.INSPECT):
                 found += resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
             else:
                 candidates = resources.list_resources(txn, kind, after)
@@ -169,4 +188,4 @@ async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQue
         limit += 1
 
     documents = [services.resources.to_document(resource) for resource in stored[: limit + 1]]
-    return page_of(documents, limit, lambda document: f"{document.kind}/{document.name}")
+    return page_of(documents, limit, lambda document: "/".join(Key.of(document)))

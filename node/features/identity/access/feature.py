@@ -18,6 +18,7 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         kinds=(
+            kinds.PROJECT,
             kinds.USER,
             kinds.ROBOT,
             kinds.GROUP,

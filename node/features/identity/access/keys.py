@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from consensus.model.globs import RepositoryGlob
 from consensus.model.history import DAY_SECONDS
+from consensus.model.projects import qualified_name
 from consensus.model.spec import ResourceName
 from consensus.state.commands import MAX_TIME_MS
 from consensus.system import clock
@@ -23,6 +24,7 @@ from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
+from node.schemas.resources import ProjectRequest
 from node.telemetry.logs import timestamp
 
 MAX_KEYS = 50  # For each robot or user.
@@ -31,10 +33,15 @@ MAX_TOKEN_SECONDS = 366 * DAY_SECONDS
 KeyId = Annotated[str, Meta(max_length=63, description="The id of the key.")]
 
 
-class RobotQuery(ApiRequest, frozen=True):
-    """A request about one robot."""
+class RobotQuery(ProjectRequest, frozen=True):
+    """A request about one robot. A project's robot also needs `project`."""
 
     name: ResourceName
+
+    @property
+    def qualified_name(self) -> str:
+        """The name under which the robot is stored."""
+        return qualified_name(self.project, self.name)
 
 
 class RobotKeyRequest(RobotQuery, frozen=True):
@@ -97,7 +104,7 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
     Unless the caller has the permission manage, the key is limited to the repositories that the robot has now. A
     maintainer therefore gains nothing if an administrator later widens the robot or reuses its name.
     """
-    account = await _find_robot(services, request.name)
+    account = await _find_robot(services, request.qualified_name)
     confinement = None if services.caller.allows(Action.MANAGE) else account.confinement
     key, secret = new_key(repositories=confinement.repositories if confinement else ())
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
@@ -115,13 +122,13 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
 @operation("GET", "/robots/{name}/keys", Action.MANAGE, NotFound, delegated=Action.GRANT)
 async def list_robot_keys(services: Services, query: RobotQuery) -> Page[KeySummary]:
     """List the keys of a robot, oldest first."""
-    return _list_keys(await _find_robot(services, query.name))
+    return _list_keys(await _find_robot(services, query.qualified_name))
 
 
 @operation("DELETE", "/robots/{name}/keys/{id}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
 async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> AccountChanged:
     """Revoke one key of a robot, together with the tokens that were issued for it."""
-    return await _delete_key(services, await _find_robot(services, deletion.name), deletion.id)
+    return await _delete_key(services, await _find_robot(services, deletion.qualified_name), deletion.id)
 
 
 @operation("POST", "/tokens", Action.CONNECT, Conflict)
@@ -150,7 +157,7 @@ async def delete_personal_token(services: Services, deletion: PersonalTokenDelet
 
 async def _find_robot(services: Services, name: str) -> Account:
     account = await find_account(services, f"robot:{name}")
-    if not services.caller.may_manage(ROBOT.name, account.spec):
+    if not services.caller.may_manage(ROBOT.name, name, account.spec):
         raise Forbidden(f"access denied: robot {name} is not confined to repositories that you maintain")
     return account
 

@@ -121,7 +121,9 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
     caller = services.caller
     state = await services.read(services.access.load)
     account = state.accounts.get(principal)
-    is_own_robot = account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.spec)
+    is_own_robot = (
+        account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.resource, account.spec)
+    )
     may_grant = action not in CLUSTER_ACTIONS and caller.allows(Action.GRANT, repositories)
     if not is_own_robot and not may_grant:
         caller.authorize(Action.INSPECT)

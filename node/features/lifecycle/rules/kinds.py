@@ -17,6 +17,7 @@ from consensus.model.rules import (
 from node.resources.kinds import ResourceKind, Review
 
 MAX_RULES = 1000  # Of each kind.
+MAX_PER_PROJECT = 20
 
 
 async def review_globs(review: Review) -> None:
@@ -36,6 +37,13 @@ _TYPES: dict[str, type[ScopedSpec]] = {
     QUOTA_KIND: Quota,
 }
 KINDS = tuple(
-    ResourceKind(name, spec_type, max_count=MAX_RULES, review=review_globs, related=tuple(_TYPES))
+    ResourceKind(
+        name,
+        spec_type,
+        max_count=MAX_RULES,
+        review=review_globs,
+        related=tuple(_TYPES),
+        max_per_project=0 if name == QUOTA_KIND else MAX_PER_PROJECT,
+    )
     for name, spec_type in _TYPES.items()
 )

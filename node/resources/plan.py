@@ -1,0 +1,114 @@
+"""The plan of one change to resources: what it read, what it writes, and what must not change until it is committed.
+
+A change reads only the cluster-wide resources and those of the projects that it touches. Its cost therefore does not
+grow with the number of projects, and one project's changes do not make another's start again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from consensus.model.projects import PROJECTS_VERSION, project_of_resource, qualified_name
+from consensus.state.commands import ResourceWrite
+from consensus.state.resources import Section, StoredResource, list_section, section_mod_index
+from consensus.state.view import ReadTxn, ResourceRows
+from node.errors import Problem
+from node.schemas.resources import ResourceChange, ResourceDocument
+
+
+class Key(NamedTuple):
+    """The kind and the qualified name of a resource."""
+
+    kind: str
+    name: str
+
+    @classmethod
+    def of(cls, document: ResourceDocument) -> Key:
+        """Return the key under which a document is stored."""
+        return cls(document.kind, qualified_name(document.project, document.name))
+
+    @property
+    def project(self) -> str:
+        """The project that the resource belongs to or defines."""
+        return project_of_resource(self.kind, self.name)
+
+    @property
+    def section(self) -> Section:
+        """The resources of the same kind and project."""
+        return Section(self.kind, self.project)
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """The requested state of one resource. `spec` is None for a deletion, and `path` locates it in the request."""
+
+    document: ResourceDocument
+    spec: dict[str, Any] | None
+    path: str
+
+    def problem(self, message: str, field_path: str) -> Problem:
+        """Return a problem with a field of the document."""
+        kind, name = Key.of(self.document)
+        return Problem(f"{kind} {name}: {message}", f"{self.path}{field_path}".rstrip("."))
+
+
+@dataclass(frozen=True, slots=True)
+class Pruning:
+    """The resources to delete unless the request has them.
+
+    Without a project, those of a named owner are pruned everywhere, and those without an owner only if they belong to
+    no project.
+    """
+
+    owner: str
+    project: str
+
+    def selects(self, project: str, owner: str) -> bool:
+        """Return whether a resource with this project and owner is pruned."""
+        is_everywhere = bool(self.owner) and not self.project
+        return owner == self.owner and (is_everywhere or project == self.project)
+
+
+@dataclass(slots=True)
+class Plan:
+    """The resources that were read, the mod indexes of their sections, and the changes to make.
+
+    `relied_on` has the sections that must be unchanged when the writes are committed.
+    """
+
+    current: dict[Key, StoredResource]
+    mod_indexes: dict[Section, int]
+    has_projects: bool
+    changes: list[ResourceChange] = field(default_factory=list)
+    writes: dict[Key, ResourceWrite] = field(default_factory=dict)
+    relied_on: set[Section] = field(default_factory=set)
+    warnings: list[str] = field(default_factory=list)
+
+    def specs_after(self) -> dict[Key, bytes]:
+        """Return the specs of the resources that were read, as they will be after the change."""
+        specs: dict[Key, bytes | None] = {key: stored.spec for key, stored in self.current.items()}
+        specs |= {key: write.spec for key, write in self.writes.items()}
+        return {key: spec for key, spec in specs.items() if spec is not None}
+
+    def rows(self, kinds: Collection[str], *, changed: bool) -> ResourceRows:
+        """Return the resources of some kinds, before or after the change."""
+        specs = self.specs_after() if changed else {key: stored.spec for key, stored in self.current.items()}
+        return [(kind, name, spec) for (kind, name), spec in specs.items() if kind in kinds]
+
+    def preconditions(self) -> dict[str, int]:
+        """Return `relied_on` as the field `unchanged` of `WriteResources`."""
+        if not self.has_projects:
+            return {section.kind: self.mod_indexes[section] for section in self.relied_on}
+        return {section.label: self.mod_indexes[section] for section in self.relied_on}
+
+
+def read_plan(sections: Iterable[Section], txn: ReadTxn) -> Plan:
+    """Read some sections, and return a plan without changes."""
+    plan = Plan({}, {}, has_projects=txn.cluster_version >= PROJECTS_VERSION)
+    for section in sections:
+        plan.mod_indexes[section] = section_mod_index(txn, section)
+        for stored in list_section(txn, section):
+            plan.current[Key(stored.kind, stored.name)] = stored
+    return plan

@@ -1,0 +1,114 @@
+"""Resources that belong to a project: their identity, their confinement, their maintainers and pruning."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from consensus.state.commands import Command, CommandResult
+from tests.support.access import Credentials, SecuredNode, secured_node
+from tests.support.management import Json, document, problems
+
+
+def member(project: str, name: str, subject: str, role: str, **fields: Any) -> Json:
+    return document("RoleBinding", name, {"subjects": [subject], "role": role}, project=project, **fields)
+
+
+def rule(name: str, **fields: Any) -> Json:
+    return document("ImmutabilityRule", name, {"tags": ["v*"]}, **fields)
+
+
+@pytest.fixture
+async def node(data_dir: Path) -> AsyncIterator[SecuredNode]:
+    async with secured_node(data_dir) as node:
+        await node.admin.apply(document("Project", "pay"), document("Project", "pay-eu"))
+        yield node
+
+
+@pytest.fixture
+async def lead(node: SecuredNode) -> Credentials:
+    await node.admin.apply(member("pay", "lead", "user:lead", "maintainer", owner="manual"))
+    return await node.user("lead")
+
+
+async def rules(node: SecuredNode, **query: Any) -> list[tuple[str, str]]:
+    items = await node.admin.items("/resources/ImmutabilityRule", limit=1, **query)
+    return [(item.get("project", ""), item["name"]) for item in items]
+
+
+async def test_projects_can_use_the_same_name(node: SecuredNode) -> None:
+    await node.admin.apply(rule("releases", project="pay"), rule("releases", project="pay-eu"))
+    assert await rules(node) == [("pay-eu", "releases"), ("pay", "releases")]
+    assert await rules(node, project="pay") == [("pay", "releases")]
+
+    stored = await node.admin.get("/resources/ImmutabilityRule/releases", project="pay")
+    assert stored["spec"]["repositories"] == ["pay/**"]
+
+
+@pytest.mark.parametrize("globs", [["pay-eu/**"], ["pay**"], ["pay*/**"], ["**"], ["pay/a", "other/a"], []])
+async def test_resource_selects_only_its_project(node: SecuredNode, globs: list[str]) -> None:
+    outside = document("ImmutabilityRule", "releases", {"repositories": globs}, project="pay")
+    assert list(problems(await node.admin.try_apply(outside))) == ["resources[0].spec.repositories"]
+
+
+async def test_project_must_exist_and_allow_the_kind(node: SecuredNode) -> None:
+    for invalid in (rule("releases", project="absent"), document("Quota", "all", project="pay")):
+        assert list(problems(await node.admin.try_apply(invalid))) == ["resources[0].project"]
+
+
+async def test_project_is_deleted_only_together_with_its_resources(node: SecuredNode) -> None:
+    await node.admin.apply(rule("releases", project="pay"), rule("releases", project="pay-eu"))
+    assert (await node.admin.client.delete("/resources/Project/pay")).status_code == 409
+    await node.services.resources.delete_project("pay", dry_run=False)
+    assert await rules(node) == [("pay-eu", "releases")]
+
+
+async def test_maintainer_changes_the_project_but_does_not_delete_it(node: SecuredNode, lead: Credentials) -> None:
+    assert (await node.call(lead, "PUT", "/resources/Project/pay", spec={"public": True})).status_code == 200
+    assert (await node.call(lead, "PUT", "/resources/Project/pay-eu", spec={"public": True})).status_code == 403
+    assert (await node.call(lead, "DELETE", "/resources/Project/pay")).status_code == 403
+
+
+async def test_pipeline_prunes_only_its_project_and_keeps_itself(node: SecuredNode) -> None:
+    robot = document("Robot", "ci", project="pay")
+    grant = member("pay", "ci", "robot:pay/ci", "maintainer", owner="manual")
+    everywhere = document("ImmutabilityRule", "all", {"repositories": ["**"]})
+    await node.admin.apply(robot, grant, everywhere, rule("old", project="pay"), rule("old", project="pay-eu"))
+    key = await node.admin.post("/robots/ci/keys", project="pay")
+    pipeline = key["username"], key["secret"]
+
+    for project in ("", "pay-eu"):
+        refused = await node.call(pipeline, "POST", "/apply", resources=[], prune=True, project=project)
+        assert refused.status_code == 403
+
+    pruned = await node.call(pipeline, "POST", "/apply", resources=[rule("new")], prune=True, project="pay")
+    assert pruned.json()["warnings"] == ["Robot pay/ci is not pruned: an account cannot manage itself"]
+    assert await rules(node) == [("", "all"), ("pay-eu", "old"), ("pay", "new")]
+
+
+async def test_pruning_the_cluster_leaves_the_resources_of_projects(node: SecuredNode) -> None:
+    await node.admin.apply(rule("releases", project="pay"))
+    await node.admin.apply(document("Project", "pay"), prune=True)
+    assert await rules(node) == [("pay", "releases")]
+
+
+async def test_revocation_is_not_delayed_by_other_changes(
+    node: SecuredNode, lead: Credentials, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proposer = node.services.proposer
+    propose = proposer.propose
+    attempts = []
+
+    async def propose_after_another_change(command: Command) -> CommandResult:
+        attempts.append(command)
+        with monkeypatch.context() as patch:
+            patch.setattr(proposer, "propose", propose)
+            await node.admin.apply(member("pay", f"noise-{len(attempts)}", "user:noise", "reader"))
+        return await propose(command)
+
+    monkeypatch.setattr(proposer, "propose", propose_after_another_change)
+    response = await node.admin.client.delete("/resources/RoleBinding/lead", params={"project": "pay"})
+    assert (response.status_code, len(attempts)) == (200, 1)

@@ -112,6 +112,7 @@ nav:
       - Resources: reference/resources.md
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
+      - reference/fair-shares.md
       - Audit records: reference/audit.md
       - Signature formats: reference/signature-formats.md
       - HTTP API: reference/http-api.md

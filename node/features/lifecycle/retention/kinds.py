@@ -98,7 +98,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         )
 
 
-RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000)
+RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000, max_per_project=20)
 PIN = ResourceKind(PIN_KIND, Pin)
 
 

@@ -109,6 +109,7 @@ WEBHOOK = ResourceKind(
     WEBHOOK_KIND,
     Webhook,
     max_count=100,
+    max_per_project=10,
     secret_scope=("url", "ca_certificate"),
     review=review_webhooks,
     related=(WEBHOOK_KIND,),

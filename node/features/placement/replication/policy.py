@@ -19,6 +19,8 @@ from node.resources.kinds import ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from replication.placement.rules import denied_regions
 
+PROJECT_KINDS = ("ReplicationRule", "DurabilityRule")
+MAX_PER_PROJECT = 10
 MAX_EXAMPLES = 3
 MAX_POLICY_BYTES = 500_000  # Every process compiles the whole policy, and a dry run sends it in one peer request.
 
@@ -98,6 +100,13 @@ def _unpullable_images(
 
 
 KINDS = tuple(
-    ResourceKind(name, spec_type, max_count=MAX_RULES, review=review_policy, related=tuple(POLICY_KINDS))
+    ResourceKind(
+        name,
+        spec_type,
+        max_count=MAX_RULES,
+        max_per_project=MAX_PER_PROJECT if name in PROJECT_KINDS else 0,
+        review=review_policy,
+        related=tuple(POLICY_KINDS),
+    )
     for name, spec_type in POLICY_KINDS.items()
 )

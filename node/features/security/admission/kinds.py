@@ -108,5 +108,5 @@ async def _review(review: Review) -> None:
 
 
 ADMISSION_POLICY = ResourceKind(
-    ADMISSION_KIND, AdmissionPolicy, max_count=500, review=_review, related=(ADMISSION_KIND,)
+    ADMISSION_KIND, AdmissionPolicy, max_count=500, max_per_project=10, review=_review, related=(ADMISSION_KIND,)
 )

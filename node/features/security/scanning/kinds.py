@@ -155,5 +155,7 @@ async def _review_exceptions(review: Review) -> None:
 
 SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True)
 EXTERNAL_SCANNER = ResourceKind("ExternalScanner", ExternalScanner, max_count=8, secret_scope=("url", "registry_url"))
-EXCEPTION = ResourceKind(_EXCEPTION_KIND, VulnerabilityException, review=_review_exceptions, related=(_EXCEPTION_KIND,))
+EXCEPTION = ResourceKind(
+    _EXCEPTION_KIND, VulnerabilityException, max_per_project=200, review=_review_exceptions, related=(_EXCEPTION_KIND,)
+)
 VEX_SOURCE = ResourceKind("VexSource", VexSource, max_count=200)

@@ -27,6 +27,7 @@ PACKAGES = (
     "content.history",
     "operations.etcd",
     "registries.mirrors",
+    "identity.projects",
     "lifecycle.promotion",
     "operations.regions",
     "placement.replication",

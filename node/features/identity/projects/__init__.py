@@ -1,0 +1,1 @@
+"""Projects: their operations, the `meridian project` commands and their console pages."""

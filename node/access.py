@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from consensus.model.projects import project_of
+from consensus.model.shares import address_share, project_share
+
 if TYPE_CHECKING:
     from consensus.model.names import Digest, RepositoryName
 
@@ -81,6 +84,13 @@ class Caller:
         """Return whether the action is granted on at least one repository."""
         return self.allows(action)
 
+    def share(self, client: str, repository: str = "") -> str:
+        """Return the name of the share of queues and pools that a request uses (see `consensus.model.shares`).
+
+        `client` is the `client_key` of the sender's address. `repository` is the one that the request acts on, if any.
+        """
+        return project_share(project_of(repository)) if repository else address_share(client)
+
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
         return is_signing
@@ -125,6 +135,10 @@ class SystemCaller(Caller):
 
     def __init__(self, component: str) -> None:
         self.name = f"system:{component}"
+
+    def share(self, client: str, repository: str = "") -> str:
+        """Return the component's own share."""
+        return self.name
 
 
 class ReadGrant(NamedTuple):

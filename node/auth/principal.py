@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from consensus.model.projects import project_of_resource, repositories_of
+from consensus.model.projects import project_of, project_of_resource, repositories_of
+from consensus.model.shares import ADMINISTRATORS_SHARE, address_share, project_share
 from node.access import (
     ALL_REPOSITORIES,
     ANONYMOUS,
@@ -90,6 +91,20 @@ class Principal(Caller):
         """Return whether the action is granted on at least one repository. A token with a scope never qualifies."""
         is_limited = self.scope is not None or any(action not in limit.actions for limit in self._limits)
         return not is_limited and self.grants.permissions.allows_some(action)
+
+    def share(self, client: str, repository: str = "") -> str:
+        """Return the repository's project if the caller is one of its writers, and otherwise the caller's own share.
+
+        A reader therefore cannot use up a project's share, and a grant on `**` does not give one share for each name.
+        """
+        project = project_of(repository)
+        if project in self.grants.permissions.writable_projects:
+            return project_share(project)
+        if not self.account:
+            return address_share(client)
+        if not repository and self.allows(Action.MANAGE):
+            return ADMINISTRATORS_SHARE
+        return self.account.share
 
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """No built-in role has this permission. Administrators, who could grant it to themselves, can still sign."""

@@ -13,11 +13,12 @@ from functools import cached_property
 from typing import NamedTuple
 
 from consensus.model import globs
-from consensus.model.projects import repositories_of
+from consensus.model.projects import project_of, repositories_of
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, Project, Role, RoleBinding
 
 ANONYMOUS_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE})
+WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
 MAX_CACHED_DECISIONS = 1024  # For each principal.
 
 
@@ -86,6 +87,13 @@ class Permissions:
                 self._cache.clear()
             allowed = self._cache[action, target] = self.decide(action, target).allowed
         return allowed
+
+    @cached_property
+    def writable_projects(self) -> frozenset[str]:
+        """The projects that a rule of this principal names without a wildcard, and in which it allows changes."""
+        writing = [rule for rule in self._grants if rule.actions & WRITING_ACTIONS]
+        projects = {project_of(glob) for rule in writing for glob in rule.repositories}
+        return frozenset(project for project in projects if not _is_glob(project))
 
     def allows_some(self, action: Action) -> bool:
         """Return whether a rule grants the action somewhere. A deny rule may still leave no such repository."""

@@ -10,6 +10,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from consensus.model.projects import project_of, split_name
+from consensus.model.shares import project_share
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -72,6 +74,16 @@ class Account:
     def login_name(self) -> str:
         """The user name for Basic authentication, which cannot contain a colon."""
         return self.name.removeprefix("user:").replace(":", "+")
+
+    @property
+    def share(self) -> str:
+        """The account's own share. Maintainers can create robots and CI identities, so those count as their project."""
+        project, _ = split_name(self.resource)
+        if project and self.kind != EXTERNAL_USER:
+            return project_share(project)
+        if self.confinement:
+            return project_share(min(map(project_of, self.confinement.repositories)))
+        return self.name
 
     def credential(self, type_: str) -> Credential | None:
         """Return the first credential of a type."""

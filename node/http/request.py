@@ -158,6 +158,11 @@ class Request:
         return peer[0] if peer else ""
 
     @property
+    def share(self) -> str:
+        """The share of queues and pools that the request uses. It is final once the caller is authenticated."""
+        return self.caller.share(self.client, self.repository)
+
+    @property
     def actor(self) -> Actor:
         """The actor that the events of this request record."""
         return Actor(self.caller.name, self.address)

@@ -1,0 +1,19 @@
+"""The names of shares. Every shared queue and pool is divided between shares (docs/reference/fair-shares.md).
+
+`node.access.Caller.share` selects the share of a request. An account that counts as itself has the share that is named
+like the account, such as `user:alice`.
+"""
+
+from __future__ import annotations
+
+ADMINISTRATORS_SHARE = "administrators"
+
+
+def project_share(project: str) -> str:
+    """Return the share of a project's writers, robots and CI identities."""
+    return f"project:{project}"
+
+
+def address_share(client: str) -> str:
+    """Return the share of the anonymous requests from an IP address or an IPv6 network."""
+    return f"address:{client}"

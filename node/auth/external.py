@@ -21,7 +21,7 @@ from node.access import InvalidCredentials
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
 from node.auth.providers.identity import ExternalIdentity
-from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY, OidcProvider
+from node.auth.providers.kinds import KEY_FIELDS, LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY, OidcProvider
 from node.auth.providers.ldap import LdapClient
 from node.auth.providers.oidc import OidcClient
 from node.auth.state import EXTERNAL_USER, AccessState, Account
@@ -77,11 +77,15 @@ class ExternalLogins:
 
     async def with_workload_token(self, state: AccessState, name: str, token: str) -> tuple[Login, str]:
         """Check a workload's own token, and return the login and the token's subject."""
-        if name not in state.workloads:
+        workload = state.workloads.get(name)
+        if workload is None:
             raise InvalidCredentials("there is no WorkloadIdentity with this name")
-        rule = await self._spec(state.workloads[name])
-        account = state.accounts[f"workload:{name}"]
-        subject, expires = await self.oidc.verify_workload(rule, token)
+
+        rule = await self._spec(workload.rule)
+        registration = await self._spec(workload.registration)
+        keys = {field: getattr(registration, field) for field in KEY_FIELDS}
+        subject, expires = await self.oidc.verify_workload(msgspec.structs.replace(rule, **keys), token)
+        account = workload.account
         credential_id = next(iter(account.credentials))
         return Login(account.name, credential_id, expires_ms=1000 * expires), subject
 

@@ -19,7 +19,13 @@ from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys
 from node.auth.credentials import Credential, credentials_of
 from node.auth.kinds import AUTHENTICATED, GROUP, PROJECT, RATE_LIMIT, ROBOT, ROLE, ROLE_BINDING, USER, RateLimit
-from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+from node.auth.providers.kinds import (
+    DEFAULT_SESSION_SECONDS,
+    LDAP_PROVIDER,
+    OIDC_PROVIDER,
+    WORKLOAD_IDENTITY,
+    registered_issuers,
+)
 from node.auth.rules import Decision, Permissions, Policy, Rule
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
@@ -91,6 +97,15 @@ class Account:
 
 
 @dataclass(frozen=True, slots=True)
+class Workload:
+    """A workload identity. `registration` has its issuer's keys, and is `rule` itself unless that is in a project."""
+
+    account: Account
+    rule: StoredResource
+    registration: StoredResource
+
+
+@dataclass(frozen=True, slots=True)
 class Grants:
     """The subjects, the permissions and the rate limits (with their names) that apply to one principal."""
 
@@ -118,7 +133,7 @@ class AccessState:
     memberships: Mapping[str, list[str]]
     limits: Mapping[str, RateLimit]
     providers: Mapping[str, StoredResource]
-    workloads: Mapping[str, StoredResource]
+    workloads: Mapping[str, Workload]
     keys: Mapping[str, signing_keys.SigningKey]
     _grants: dict[str, Grants] = field(default_factory=dict)
 
@@ -172,7 +187,9 @@ class StateCache:
             return Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING), _specs(txn, PROJECT))
 
         providers = _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
-        accounts = accounts_of(USER.name) + accounts_of(ROBOT.name) + accounts_of(WORKLOAD_IDENTITY.name)
+        workloads = self._cached(txn, (WORKLOAD_IDENTITY.name,), partial(_workloads, txn))
+        accounts = accounts_of(USER.name) + accounts_of(ROBOT.name)
+        accounts += [workload.account for workload in workloads.values()]
         accounts += [account for account in accounts_of(EXTERNAL_USER) if account.provider in providers]
         return AccessState(
             policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
@@ -181,7 +198,7 @@ class StateCache:
             memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
             limits=_specs(txn, RATE_LIMIT),
             providers=providers,
-            workloads=_stored(txn, WORKLOAD_IDENTITY.name),
+            workloads=workloads,
             keys=signing_keys.read_keys(txn),
         )
 
@@ -217,13 +234,34 @@ def _memberships(txn: ReadTxn) -> dict[str, list[str]]:
     return groups
 
 
+def _workloads(txn: ReadTxn) -> dict[str, Workload]:
+    """Return the identities that admit someone. That of a project does so only while its issuer is registered."""
+    identities = _stored(txn, WORKLOAD_IDENTITY.name)
+    issuers = registered_issuers({name: stored.spec for name, stored in identities.items()})
+
+    workloads = {}
+    for name, stored in identities.items():
+        spec = msgspec.json.decode(stored.spec)
+        project, _ = split_name(name)
+        registration_name = issuers.get(spec["issuer"]) if project else name
+        if registration_name and "claims" in spec:
+            registration = identities[registration_name]
+            workloads[name] = Workload(_workload_account(stored, spec, registration), stored, registration)
+    return workloads
+
+
+def _workload_account(stored: StoredResource, spec: dict[str, Any], registration: StoredResource) -> Account:
+    # Any change to the rule or to the registration ends the sessions that they admitted.
+    credential_id = f"{stored.name}@{stored.version}"
+    if registration is not stored:
+        credential_id += f"@{registration.version}"
+    credential = Credential(id=credential_id, type="external")
+    session = {"session_seconds": spec.get("session_seconds", DEFAULT_SESSION_SECONDS)}
+    return Account(f"workload:{stored.name}", stored.kind, session, {credential.id: credential})
+
+
 def _account(stored: StoredResource) -> Account:
     spec = msgspec.json.decode(stored.spec)
-    if stored.kind == WORKLOAD_IDENTITY.name:  # Any change to the rule ends the sessions that it admitted.
-        credential = Credential(id=f"{stored.name}@{stored.version}", type="external")
-        spec = {"session_seconds": msgspec.convert(spec, WORKLOAD_IDENTITY.spec_type).session_seconds}
-        return Account(f"workload:{stored.name}", stored.kind, spec, {credential.id: credential})
-
     credentials = {credential.id: credential for credential in credentials_of(spec)}
     spec.pop(HIDDEN_FIELD, None)
     if stored.kind != ROBOT.name:

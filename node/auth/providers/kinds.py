@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ipaddress
 import ssl
+from collections import defaultdict
+from collections.abc import Mapping
 from typing import Annotated
 from urllib.parse import urlsplit
 
@@ -11,8 +13,12 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, literal_prefix
+from consensus.model.projects import PROJECTS_VERSION, split_name
 from consensus.model.spec import ResourceSpec
-from node.resources.kinds import ResourceKind, Secret
+from node.resources.kinds import ResourceKind, Review, Secret
+
+DEFAULT_SESSION_SECONDS = 3600
+KEY_FIELDS = ("jwks", "jwks_url", "jwks_bearer_token", "ca_certificate")  # A project's identity cannot set these.
 
 _PRINTABLE = f"^[ -~]+{END}"
 _Url = Annotated[str, Meta(max_length=1024, pattern=f"^([!-~]+)?{END}")]
@@ -92,10 +98,16 @@ class LdapProvider(ResourceSpec, frozen=True):
 
 
 class WorkloadIdentity(ResourceSpec, frozen=True):
-    """A rule that lets CI jobs or pods log in with their platform's OIDC token, as the subject `workload:NAME`."""
+    """A rule that lets CI jobs or pods log in with their platform's OIDC token, as the subject `workload:NAME`.
+
+    In a project, the subject is `workload:PROJECT/NAME`, and the issuer's keys come from a cluster-wide identity with
+    the same issuer. One without `audience` and `claims` only registers its issuer for projects, and admits nobody.
+    """
 
     issuer: _Issuer
-    audience: Annotated[_Text, Meta(description="A value that `aud` must contain. Use one that only Meridian accepts.")]
+    audience: Annotated[
+        _Text, Meta(description="A value that `aud` must contain. Use one that only Meridian accepts.")
+    ] = ""
     claims: Annotated[
         dict[_Text, Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=32)]],
         Meta(
@@ -103,10 +115,10 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
             max_length=16,
             description="Each claim must match one of its globs. Write a nested claim as `/outer/inner` (RFC 6901).",
         ),
-    ]
+    ] = msgspec.field(default_factory=dict)
     session_seconds: Annotated[
         int, Meta(ge=60, le=86_400, description="How long a login lasts, even if the workload's token expires sooner.")
-    ] = 3600
+    ] = DEFAULT_SESSION_SECONDS
     jwks: Annotated[
         str, Meta(max_length=16_384, description="The issuer's public keys as a JSON Web Key Set. Nothing is fetched.")
     ] = ""
@@ -122,7 +134,15 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
         else:
             check_https("jwks_url" if self.jwks_url else "issuer", self.jwks_url or self.issuer)
         _check_certificates(self.ca_certificate)
-        self._check_claims()
+        if bool(self.audience) != bool(self.claims):
+            missing = "claims" if self.audience else "audience"
+            raise ValueError(f"{missing} is required, unless both audience and claims are left out")
+        if self.claims:
+            self._check_claims()
+
+    def needed_version(self) -> int:
+        """Return the version that introduced projects, if the identity only registers its issuer for them."""
+        return 0 if self.claims else PROJECTS_VERSION
 
     def _check_claims(self) -> None:
         if owner_claims := _OWNER_CLAIMS.get(self.issuer):
@@ -136,6 +156,46 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
 
     def _restricts_owner(self, claim: str) -> bool:
         return all(_names_owner(glob) for glob in self.claims.get(claim, ("*",)))
+
+
+def registered_issuers(specs: Mapping[str, bytes]) -> dict[str, str]:
+    """Map each issuer that projects may use to the name of the cluster-wide identity that provides its keys.
+
+    `specs` has stored identities by name. Those without claims take precedence. An issuer whose identities disagree
+    about its keys is left out, because two Kubernetes clusters can have the same issuer.
+    """
+    by_issuer = defaultdict[str, dict[str, dict[str, object]]](dict)
+    for name, encoded in specs.items():
+        if not split_name(name)[0]:
+            spec = msgspec.json.decode(encoded)
+            by_issuer[spec["issuer"]][name] = spec
+
+    registered = {}
+    for issuer, identities in by_issuer.items():
+        names = [name for name, spec in identities.items() if "claims" not in spec] or list(identities)
+        key_sources = {(identities[name].get("jwks"), identities[name].get("jwks_url")) for name in names}
+        if len(key_sources) == 1:
+            registered[issuer] = min(names)
+    return registered
+
+
+async def review_workloads(review: Review) -> None:
+    """Require each changed identity of a project to use a registered issuer, and to bring no keys or URLs."""
+    issuers = registered_issuers({name: spec for _, name, spec in review.after})
+    for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        if not split_name(name)[0]:
+            continue
+
+        spec = msgspec.json.decode(encoded)
+        if supplied := [field for field in KEY_FIELDS if field in spec]:
+            raise ValueError(f"{kind} {name} cannot set {supplied[0]}, which comes from the issuer's registration")
+        if "claims" not in spec:
+            raise ValueError(f"{kind} {name} needs audience and claims")
+        if spec["issuer"] not in issuers:
+            raise ValueError(
+                f"{kind} {name} uses the issuer {spec['issuer']}, which is not registered. An administrator registers "
+                f"it with one cluster-wide {kind} that has this issuer and no audience or claims."
+            )
 
 
 def check_https(field: str, value: str) -> None:
@@ -192,5 +252,12 @@ LDAP_PROVIDER = ResourceKind(
     "LdapProvider", LdapProvider, max_count=16, secret_scope=("url", "bind_dn", "ca_certificate")
 )
 WORKLOAD_IDENTITY = ResourceKind(
-    "WorkloadIdentity", WorkloadIdentity, max_count=1000, secret_scope=("jwks_url", "ca_certificate")
+    "WorkloadIdentity",
+    WorkloadIdentity,
+    max_count=1000,
+    secret_scope=("jwks_url", "ca_certificate"),
+    review=review_workloads,
+    related=("WorkloadIdentity",),
+    max_per_project=50,
+    is_independent=True,
 )

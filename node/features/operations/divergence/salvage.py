@@ -17,6 +17,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import PROJECT_KIND, split_name
 from consensus.state import events
 from consensus.state.events import Event, EventType
 from consensus.state.resources import get_resource
@@ -198,9 +199,11 @@ class Salvage:
             return "skipped", "the cluster manages this kind itself"
 
         stored = get_resource(self._txn, kind_name, name)
-        url = f"{PREFIX}/resources/{event.resource}"
+        project, short_name = split_name(name)
+        url = f"{PREFIX}/resources/{kind_name}/{short_name}"
+        scope = {"project": project} if project else {}
         wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
-        response = await self._http.get(url)
+        response = await self._http.get(url, params=scope)
         current = {} if response.status_code == 404 else _checked(response).json()
         has_secrets = stored is not None and wanted["spec"] != msgspec.json.decode(stored.spec)
         actual = {"spec": current["spec"], "owner": current.get("owner", "")} if current else {}
@@ -217,9 +220,9 @@ class Salvage:
 
         version = {"version": current.get("version", 0)}
         if stored:
-            response = await self._http.put(url, json=wanted | version)
+            response = await self._http.put(url, json=wanted | version | scope)
         else:
-            response = await self._http.delete(url, params=version)
+            response = await self._http.delete(url, params=version | scope)
         return _outcome(response, conflict_status=409)
 
     async def _digest_at(self, url: str) -> str | None:
@@ -277,6 +280,10 @@ def _name(event: Event | EventRecord) -> str:
 
 
 def _replay_position(event: Event) -> int:
+    if event.type == EventType.RESOURCE_APPLIED and event.resource.startswith(f"{PROJECT_KIND}/"):
+        return -1  # A project must exist before its resources.
+    if event.type == EventType.RESOURCE_DELETED and event.resource.startswith(f"{PROJECT_KIND}/"):
+        return len(_REPLAY_ORDER)
     for position, prefix in enumerate(_REPLAY_ORDER):
         if event.type.startswith(prefix):
             return position

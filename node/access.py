@@ -91,6 +91,10 @@ class Caller:
         """
         return project_share(project_of(repository)) if repository else address_share(client)
 
+    def granted_globs(self, action: Action) -> set[str]:
+        """Return the globs on which the action is granted. `allows` can still refuse it, as with a deny rule."""
+        return {ALL_REPOSITORIES}
+
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""
         return is_signing

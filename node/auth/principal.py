@@ -106,6 +106,10 @@ class Principal(Caller):
             return ADMINISTRATORS_SHARE
         return self.account.share
 
+    def granted_globs(self, action: Action) -> set[str]:
+        """Return the globs of the role bindings and public projects that grant the action."""
+        return self.grants.permissions.granted_globs(action)
+
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """No built-in role has this permission. Administrators, who could grant it to themselves, can still sign."""
         is_administrator = not self._limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)

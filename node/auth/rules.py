@@ -100,6 +100,13 @@ class Permissions:
         has_grant = any(action in rule.actions for rule in self._grants)
         return has_grant or (self._public is not None and self._public.allows_some(action))
 
+    def granted_globs(self, action: Action) -> set[str]:
+        """Return the globs of the rules that grant the action, whatever the deny rules."""
+        granted = {glob for rule in self._grants if action in rule.actions for glob in rule.repositories}
+        if self._public and action in ANONYMOUS_ACTIONS:
+            granted |= self._public.granted_globs(action)
+        return granted
+
     def decide(self, action: Action, target: str) -> Decision:
         """Decide whether the action is allowed on a repository or glob. Everyone may do what anonymous clients may."""
         for rule in self._denials:

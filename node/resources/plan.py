@@ -59,11 +59,13 @@ class Pruning:
     """The resources to delete unless the request has them.
 
     Without a project, those of a named owner are pruned everywhere, and those without an owner only if they belong to
-    no project.
+    no project. `lacks_owner` means that the request seems to have omitted the owner by mistake, so it must fail rather
+    than prune anything.
     """
 
     owner: str
     project: str
+    lacks_owner: bool
 
     def selects(self, project: str, owner: str) -> bool:
         """Return whether a resource with this project and owner is pruned."""

@@ -27,7 +27,7 @@ from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.validation import unknown_kind_message, validate
-from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 from node.telemetry.logs import timestamp
 
 RETRY_SECONDS = 10.0  # How long a change is planned again while other changes keep invalidating it.
@@ -86,11 +86,17 @@ class ResourceService:
         )
 
     async def apply(
-        self, request: ApplyRequest, *, path: str = "resources[{}].", caller: Caller = UNRESTRICTED
+        self,
+        request: ApplyRequest,
+        *,
+        path: str = "resources[{}].",
+        caller: Caller = UNRESTRICTED,
+        deletions: Iterable[ResourceDocument] = (),
     ) -> ApplyResult:
         """Create or replace the request's resources, and optionally prune others, as one atomic change.
 
-        `path` formats the position of a document as the prefix of the fields in errors.
+        `path` formats the position of a document as the prefix of the fields in errors. The same change deletes
+        the resources in `deletions`, provided that they still have their versions.
 
         Raises:
             Forbidden: the caller may not manage one of the resources, either as it is or as it would be.
@@ -103,14 +109,11 @@ class ResourceService:
             if not request.project:
                 raise Forbidden(f"access denied: {caller.name} may prune only one project; name it with --project")
             caller.authorize(Action.GRANT, repositories_of(request.project))
-        all_have_owners = bool(request.resources) and all(document.owner for document in request.resources)
-        if request.prune and not request.owner and all_have_owners:
-            message = "every document names an owner, but pruning would delete the resources that have none"
-            raise InvalidRequest(Problem(f"{message}; give the owner whose resources to prune", "owner"))
 
         cluster_version = await self._read(lambda txn: txn.cluster_version)
         wanted = self._validate(request, path, cluster_version)
-        pruning = Pruning(request.owner, request.project) if request.prune else None
+        wanted |= {Key.of(document): _deletion(Key.of(document), document.version) for document in deletions}
+        pruning = Pruning(request.owner, request.project, _lacks_owner(request)) if request.prune else None
         return await self._change(wanted, pruning, caller, dry_run=request.dry_run)
 
     def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[Key, Wanted]:
@@ -241,6 +244,9 @@ class ResourceService:
             is_pruned_project = key.kind == PROJECT_KIND and key.name == pruning.project
             if key in wanted or is_pruned_project or not pruning.selects(project, stored.owner):
                 continue
+            if pruning.lacks_owner:
+                message = "every document names an owner, but pruning would delete the resources that have none"
+                raise InvalidRequest(Problem(f"{message}; give the owner whose resources to prune", "owner"))
 
             if reason := caller.why_not_manage(key.kind, key.name, self.kinds[key.kind].without_secrets(stored.spec)):
                 plan.warnings.append(f"{key.kind} {key.name} is not pruned: {reason}")
@@ -288,6 +294,9 @@ class ResourceService:
         is_creation = stored is None and entry.spec is not None
         if key.kind == PROJECT_KIND and (stored is None or entry.spec is None):
             reason = reason or "creating or deleting a project needs the permission manage"
+        wants_free_name = not reason and not key.project and entry.spec is not None
+        if wants_free_name and stored_spec is not None and not caller.may_manage(key.kind, key.name, stored_spec):
+            raise _name_taken(entry)  # The caller could use any free name, so every refusal reveals this much.
         if not reason and not is_creation:
             reason = _why_not_replace(caller, key, stored_spec, is_in_own_project=is_in_own_project)
         if reason:
@@ -398,9 +407,24 @@ class ResourceService:
         return writes
 
 
+def _lacks_owner(request: ApplyRequest) -> bool:
+    """Return whether the documents suggest that the request was meant to name an owner."""
+    owners = {document.owner for document in request.resources}
+    if request.project:  # Every export of a project has documents with this owner.
+        owners.discard(MANUAL_OWNER)
+    return bool(owners) and "" not in owners and not request.owner
+
+
 def _deletion(key: Key, version: int | None) -> Wanted:
     project, name = split_name(key.name)
     return Wanted(ResourceDocument(kind=key.kind, project=project, name=name, spec={}, version=version), None, "")
+
+
+def _name_taken(entry: Wanted) -> Exception:
+    """Return the error for a cluster-wide name that belongs to a resource which the caller may not manage."""
+    reason = "the name is taken by a resource that you do not maintain; choose another name, or use --project"
+    problem = entry.problem(reason, "version")
+    return Conflict(problem) if entry.document.version == 0 else Forbidden(problem.message)
 
 
 def _why_not_replace(caller: Caller, key: Key, spec: dict[str, Any] | None, *, is_in_own_project: bool) -> str:
@@ -449,7 +473,7 @@ def _ownership_warnings(plan: Plan, wanted: dict[Key, Wanted]) -> Iterator[str]:
 
         name = qualified_name(change.project, change.name)
         new_owner = wanted[Key(change.kind, name)].document.owner
-        if not new_owner:
+        if not new_owner and owner != MANUAL_OWNER:
             yield f"{change.kind} {name} belongs to the owner {owner}"
-        elif new_owner != owner:
+        elif new_owner and new_owner != owner:
             yield f"{change.kind} {name} belonged to the owner {owner}, and passes to {new_owner}"

@@ -37,6 +37,9 @@ def validate(
         raise InvalidRequest(Problem(unknown_kind_message(document.kind, kinds), "kind"))
     if kind.since > cluster_version:
         raise InvalidRequest(Problem(_needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
+    if document.read_only:
+        message = "this is a partial view of a cluster-wide rule, which only an administrator can change; leave it out"
+        raise InvalidRequest(Problem(message, "read_only"))
     if kind.singleton and document.name != SINGLETON_NAME:
         raise InvalidRequest(Problem(f"a cluster has one {kind.name}, which must be named {SINGLETON_NAME}", "name"))
 

@@ -7,12 +7,14 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from consensus.model.globs import END
-from consensus.model.projects import OptionalProject
+from consensus.model.projects import OptionalProject, qualified_name
 from consensus.model.spec import ResourceName
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 
 MAX_DOCUMENTS = 10_000
+# The owner of the projects, accounts and role bindings that commands and forms create. Pruning leaves them alone.
+MANUAL_OWNER = "manual"
 
 KindName = Annotated[str, Meta(min_length=1, max_length=63, description="The kind of resource.")]
 Version = Annotated[int, Meta(ge=0, lt=1 << 62)]
@@ -35,6 +37,7 @@ class ResourceDocument(ApiRequest, frozen=True):
         updated: The time of the last change. It is ignored in a request.
         updated_by: The actor of the last change. It is ignored in a request.
         project: The project to which the resource belongs. Without one, the resource is cluster-wide.
+        read_only: Whether this is the part of a cluster-wide rule that concerns some projects. It cannot be applied.
     """
 
     kind: KindName
@@ -45,6 +48,12 @@ class ResourceDocument(ApiRequest, frozen=True):
     updated: str = ""
     updated_by: str = ""
     project: OptionalProject = ""
+    read_only: bool = False
+
+    @property
+    def qualified_name(self) -> str:
+        """The name under which the resource is stored."""
+        return qualified_name(self.project, self.name)
 
 
 class ApplyRequest(ApiRequest, frozen=True):

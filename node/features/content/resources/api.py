@@ -1,22 +1,25 @@
 """The REST operations on resources, which are the same for every kind.
 
-A maintainer sees and changes only the resources of their projects, and the robots and role bindings of their
-repositories.
+A maintainer changes only the resources of their projects, and the robots and role bindings of their repositories. The
+module `visibility` decides what a caller sees.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Annotated, Any
 
+import msgspec
 from msgspec import Meta
 
-from consensus.model.projects import OptionalProject, project_of_resource, qualified_name, repositories_of
+from consensus.model.projects import OptionalProject, qualified_name
 from consensus.model.spec import ResourceName
 from consensus.state import resources
 from consensus.state.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound
+from node.features.content.resources.visibility import VisibleResources
 from node.management.operation import operation
 from node.management.services import Services
 from node.resources.plan import Key
@@ -38,6 +41,7 @@ class KindSummary(Schema, frozen=True):
     Attributes:
         since: The lowest cluster version that allows the kind.
         singleton: Whether the kind has at most one resource, whose name is "default".
+        max_per_project: The number of resources that a project can have. With 0, the kind is only cluster-wide.
         schema: The JSON Schema of the spec.
     """
 
@@ -45,6 +49,7 @@ class KindSummary(Schema, frozen=True):
     since: int
     singleton: bool
     schema: dict[str, Any]
+    max_per_project: int = 0
 
 
 class AllResourcesQuery(ApiRequest, frozen=True):
@@ -53,6 +58,9 @@ class AllResourcesQuery(ApiRequest, frozen=True):
     after: NameCursor = ""
     limit: Limit = 100
     project: Annotated[OptionalProject, Meta(description="List only the resources of this project.")] = ""
+    cluster_rules: Annotated[
+        bool, Meta(description="Whether to add read-only views of the cluster-wide rules that apply to `project`.")
+    ] = False
 
 
 class ResourcesQuery(AllResourcesQuery, frozen=True, kw_only=True):
@@ -93,7 +101,13 @@ class ResourcePut(ResourceQuery, frozen=True):
 async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
     """List the kinds of resource that this node supports, with the schemas of their specs."""
     items = tuple(
-        KindSummary(name=kind.name, since=kind.since, singleton=kind.singleton, schema=kind.schema)
+        KindSummary(
+            name=kind.name,
+            since=kind.since,
+            singleton=kind.singleton,
+            schema=kind.schema,
+            max_per_project=kind.max_per_project,
+        )
         for kind in services.resources.kinds.values()
     )
     return Page(items=items, next=None)
@@ -115,10 +129,15 @@ async def list_resources(services: Services, query: ResourcesQuery) -> Page[Reso
 async def get_resource(services: Services, query: ResourceQuery) -> ResourceDocument:
     """Get one resource."""
     kind = services.resources.find_kind(query.kind).name
-    stored = await services.read(lambda txn: resources.get_resource(txn, kind, query.qualified_name))
-    if stored is None or not _is_visible(services, stored):
+
+    def read(txn: ReadTxn) -> ResourceDocument | None:
+        stored = resources.get_resource(txn, kind, query.qualified_name)
+        return VisibleResources(txn, services.resources, services.caller).document(stored) if stored else None
+
+    document = await services.read(read)
+    if document is None:
         raise NotFound(f"{kind} {query.qualified_name} not found")
-    return services.resources.to_document(stored)
+    return document
 
 
 @operation("PUT", "/resources/{kind}/{name}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
@@ -149,43 +168,37 @@ async def apply_resources(services: Services, request: ApplyRequest) -> ApplyRes
     return await services.resources.apply(request, caller=services.caller)
 
 
-def _is_visible(services: Services, stored: resources.StoredResource) -> bool:
-    caller = services.caller
-    kind = services.resources.kinds[stored.kind]
-    project = project_of_resource(stored.kind, stored.name)
-    if caller.allows(Action.INSPECT) or (project and caller.allows(Action.GRANT, repositories_of(project))):
-        return True
-    return not project and caller.may_manage(stored.kind, stored.name, kind.without_secrets(stored.spec))
-
-
 async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQuery) -> Page[ResourceDocument]:
-    after_kind, _, after_name = query.after.partition("/")
-
-    def read(txn: ReadTxn) -> list[resources.StoredResource]:
-        found: list[resources.StoredResource] = []
-        for kind in kinds:
-            if kind < after_kind:
-                continue
-            after = after_name if kind == after_kind else ""
-            if query.project:
-                candidates = resources.list_section(txn, resources.Section(kind, query.project))
-                found += [
-                    resource for resource in candidates if resource.name > after and _is_visible(services, resource)
-                ]
-            elif services.caller.allows(Action.INSPECT):
-                found += resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
-            else:
-                candidates = resources.list_resources(txn, kind, after)
-                found += [resource for resource in candidates if _is_visible(services, resource)]
-        return found
-
-    stored = await services.read(read)
+    documents = await services.read(partial(_read_documents, services, kinds, query))
 
     limit = 0
     size_bytes = 0
-    while limit < min(query.limit, len(stored)) and size_bytes < MAX_PAGE_BYTES:
-        size_bytes += len(stored[limit].spec)
+    while limit < min(query.limit, len(documents)) and size_bytes < MAX_PAGE_BYTES:
+        size_bytes += len(msgspec.json.encode(documents[limit].spec))
         limit += 1
-
-    documents = [services.resources.to_document(resource) for resource in stored[: limit + 1]]
     return page_of(documents, limit, lambda document: "/".join(Key.of(document)))
+
+
+def _read_documents(
+    services: Services, kinds: Iterable[str], query: AllResourcesQuery, txn: ReadTxn
+) -> list[ResourceDocument]:
+    """Return the documents that follow the cursor, in order. There are more than `query.limit` if that many exist."""
+    visible = VisibleResources(txn, services.resources, services.caller)
+    after_kind, _, after_name = query.after.partition("/")
+    found: list[ResourceDocument] = []
+    for kind in kinds:
+        if kind < after_kind or len(found) > query.limit:
+            continue
+
+        after = after_name if kind == after_kind else ""
+        if query.project:
+            documents = visible.of_project(kind, query.project)
+            if query.cluster_rules:
+                documents += visible.cluster_rules(kind, query.project)
+        elif services.caller.allows(Action.INSPECT):
+            stored = resources.list_resources(txn, kind, after, query.limit + 1 - len(found))
+            documents = list(map(services.resources.to_document, stored))
+        else:
+            documents = visible.of_kind(kind)
+        found += sorted((document for document in documents if document.qualified_name > after), key=Key.of)
+    return found

@@ -1,0 +1,114 @@
+"""The resources that a caller can read.
+
+The permission inspect shows everything. A maintainer sees the resources of their projects, the robots and role bindings
+that they may manage, and a read-only view of the cluster-wide rules that apply to their projects.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Any
+
+from msgspec.structs import replace
+
+from consensus.model import globs
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of, project_of_resource, repositories_of
+from consensus.state.resources import Section, StoredResource, list_resources, list_section
+from consensus.state.view import ReadTxn
+from node.access import Action, Caller
+from node.resources.service import ResourceService
+from node.schemas.resources import ResourceDocument
+
+# The kinds that limit what a project can do. Those that hold URLs, credentials or grants are left out on purpose.
+RULE_KINDS = (
+    "AdmissionPolicy",
+    "CopyRule",
+    "DurabilityRule",
+    "ImmutabilityRule",
+    "Quota",
+    "ReplicationRule",
+    "ResidencyRule",
+    "RetentionPolicy",
+    "TagNamingRule",
+)
+_DELEGATED_KINDS = ("Robot", "RoleBinding")  # A maintainer can manage some cluster-wide resources of these kinds.
+_ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.
+
+
+def can_match_project(glob: str, project: str) -> bool:
+    """Return whether a repository glob can match a name whose first segment is the project."""
+    first_segment = re.sub(r"\*\*.*", "*", project_of(glob))
+    return globs.matches((first_segment,), project)
+
+
+def maintained_projects(txn: ReadTxn, caller: Caller) -> list[str]:
+    """Return the sorted projects that the caller maintains. Those that a grant names need no `Project` resource."""
+    names = {project_of(glob) for glob in caller.granted_globs(Action.GRANT)}
+    patterns = {name for name in names if globs.literal_prefix(name) != name}
+    if patterns:
+        names.update(stored.name for stored in list_resources(txn, PROJECT_KIND))
+    return sorted(name for name in names - patterns if caller.allows(Action.GRANT, repositories_of(name)))
+
+
+class VisibleResources:
+    """The resources that one caller can read in one transaction."""
+
+    def __init__(self, txn: ReadTxn, service: ResourceService, caller: Caller) -> None:
+        self._txn = txn
+        self._service = service
+        self._caller = caller
+        self._sees_all = caller.allows(Action.INSPECT)
+        self._maintained = [] if self._sees_all else maintained_projects(txn, caller)
+
+    def document(self, stored: StoredResource) -> ResourceDocument | None:
+        """Return a resource as the caller sees it, or None if it is hidden."""
+        project = project_of_resource(stored.kind, stored.name)
+        if self._sees_all or project in self._maintained:
+            return self._service.to_document(stored)
+        if project:
+            return None
+        if stored.kind not in _DELEGATED_KINDS:
+            return self._view_of_rule(stored, self._maintained)
+
+        document = self._service.to_document(stored)
+        return document if self._caller.may_manage(stored.kind, stored.name, document.spec) else None
+
+    def of_kind(self, kind: str) -> list[ResourceDocument]:
+        """Return the resources of a kind for a maintainer. It reads none that belong to other projects."""
+        projects = list(self._maintained)
+        if kind in RULE_KINDS or kind in _DELEGATED_KINDS:
+            projects.append(NO_PROJECT)
+        return [document for project in projects for document in self.of_project(kind, project)]
+
+    def of_project(self, kind: str, project: str) -> list[ResourceDocument]:
+        """Return the resources of a kind that belong to a project."""
+        if project and not self._may_read(project):
+            return []
+        documents = map(self.document, list_section(self._txn, Section(kind, project)))
+        return [document for document in documents if document]
+
+    def cluster_rules(self, kind: str, project: str) -> list[ResourceDocument]:
+        """Return read-only views of the cluster-wide rules of a kind that apply to a project."""
+        if kind not in RULE_KINDS or not self._may_read(project):
+            return []
+        views = (self._view_of_rule(stored, [project]) for stored in list_section(self._txn, Section(kind, NO_PROJECT)))
+        return [view for view in views if view]
+
+    def _may_read(self, project: str) -> bool:
+        return self._sees_all or self._caller.allows(Action.GRANT, repositories_of(project))
+
+    def _view_of_rule(self, stored: StoredResource, projects: Collection[str]) -> ResourceDocument | None:
+        """Return a cluster-wide rule without the globs of other projects, or None if it applies to none of these."""
+        if stored.kind not in RULE_KINDS:
+            return None
+
+        document = self._service.to_document(stored)
+        default = self._service.kinds[stored.kind].schema["properties"]["repositories"].get("default")
+        selected = document.spec.get("repositories", default) or ()
+        relevant = [glob for glob in selected if any(can_match_project(glob, project) for project in projects)]
+        if not relevant:
+            return None
+
+        spec: dict[str, Any] = {name: value for name, value in document.spec.items() if name not in _ACCOUNT_FIELDS}
+        return replace(document, spec=spec | {"repositories": relevant}, read_only=True)

@@ -30,6 +30,7 @@ class FormField:
     choices: tuple[str, ...]
     examples: tuple[str, ...]
     nested: tuple[tuple[str, str], ...]  # The path and the description of each field inside it.
+    suggestions: tuple[str, ...] = ()  # The values that a text field offers. It accepts others too.
 
 
 def fields_of(schema: Mapping[str, Any], spec: Mapping[str, Any]) -> list[FormField]:

@@ -12,11 +12,13 @@ import click
 import msgspec
 import yaml
 
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.content.resources import api
-from node.features.content.resources.documents import InvalidDocuments, SourceDocument, read_documents
+from node.features.content.resources.documents import InvalidDocuments, SourceDocument, read_documents, to_mapping
+from node.features.content.resources.options import project_option, resolve_name
 from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 
@@ -38,16 +40,20 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Show a diff and 
 @_dry_run_option
 @click.option("--prune", is_flag=True, help="Delete the resources of this owner that are not in the input.")
 @click.option("--owner", metavar="NAME", default="", help="The owner of the documents that do not name one.")
+@project_option("The project of the documents that do not name one. Nothing outside it is changed or pruned.")
 @pass_client
 @json_option
-def apply(client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: bool, owner: str, as_json: bool) -> None:
+def apply(
+    client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: bool, owner: str, project: str, as_json: bool
+) -> None:
     """Create or replace resources from files.
 
     All documents take effect together, or none does. A directory stands for the *.yaml, *.yml and *.json files in it
     and below it, except hidden ones. `meridian get` lists the kinds.
 
     A document that has a `version` is applied only if the resource still has that version. A secret field that a
-    document omits keeps its value. Without --owner, --prune deletes only resources that have no owner.
+    document omits keeps its value. Without --owner, --prune deletes only resources that have no owner. Those of a
+    project are then pruned only with --project.
 
     \b
     Example document:
@@ -59,6 +65,7 @@ def apply(client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: boo
     Examples:
       meridian apply -f rules.yaml --dry-run
       meridian apply -f resources/ --owner platform --prune
+      meridian apply -f registry/ --project payments --prune
       meridian export --server 127.0.0.1:5101 | meridian apply -f -
     """
     try:
@@ -66,7 +73,8 @@ def apply(client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: boo
         if prune and not documents:  # The program that produces the input may have failed.
             raise click.ClickException("the input has no documents, so --prune is refused; use `meridian delete`")
         resources = tuple(document.resource for document in documents)
-        result = _apply(client, ApplyRequest(resources=resources, owner=owner, prune=prune, dry_run=dry_run), documents)
+        request = ApplyRequest(resources=resources, owner=owner, prune=prune, dry_run=dry_run, project=project)
+        result = _apply(client, request, documents)
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
         raise click.ClickException("nothing was applied") from error
@@ -95,13 +103,15 @@ def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceD
 @click.argument("kind", required=False)
 @click.argument("name", required=False)
 @click.option("--output", "-o", type=click.Choice(["table", "yaml", "json"]), default="table", help="Output format.")
+@project_option("Show this project's resources, and the cluster-wide rules that apply to it.")
 @pass_client
 @json_option
-def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_json: bool) -> None:
+def get(client: ApiClient, kind: str | None, name: str | None, *, output: str, project: str, as_json: bool) -> None:
     """Show resources, or list the kinds.
 
     KIND is not case-sensitive, and may be plural. NAME selects one resource, which can also be written as KIND/NAME.
-    Secret fields are never shown.
+    A project's resource is NAME with --project, or PROJECT/NAME. Secret fields are never shown. A maintainer also sees
+    the cluster-wide rules that apply to their projects, marked as read-only.
 
     You can edit the YAML or JSON output and apply it. It includes each resource's version, so the edit fails if the
     resource has changed in the meantime.
@@ -110,22 +120,24 @@ def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_j
     Examples:
       meridian get
       meridian get replicationrules
+      meridian get RetentionPolicy --project payments
       meridian get ReplicationRule releases -o yaml > releases.yaml
     """
     items: Sequence[msgspec.Struct]
-    kind, name = _split_reference(kind, name) if kind else (None, None)
     if kind is None:
         kinds = client.call(api.list_kinds, ApiRequest()).items
         items = kinds
         columns = ["kind", "description"]
         rows = [row_of(known, kind=known.name, description=_first_sentence(known.schema)) for known in kinds]
     else:
+        kind, project, name = _split_reference(kind, name, project)
         if name is None:
-            resources = client.items(api.list_resources, api.ResourcesQuery(kind=kind))
-            items = list(resources)
+            query = api.ResourcesQuery(kind=kind, project=project, cluster_rules=bool(project))
+            documents = list(client.items(api.list_resources, query))
         else:
-            items = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name))]
-        columns = ["kind", "name", "owner", "version", "updated", "updated by"]
+            documents = [client.call(api.get_resource, api.ResourceQuery(kind=kind, name=name, project=project))]
+        items = documents
+        columns = _columns(documents)
         rows = list(map(row_of, items))
 
     if as_json or output == "json":
@@ -140,11 +152,12 @@ def get(client: ApiClient, kind: str | None, name: str | None, output: str, as_j
 @click.argument("kind")
 @click.argument("name", required=False, metavar="NAME")
 @click.option("--version", metavar="N", type=click.IntRange(1), help="Fail unless the resource has this version.")
+@project_option("The project to which the resource belongs.")
 @_dry_run_option
 @pass_client
 @json_option
 def delete(
-    client: ApiClient, *, kind: str, name: str | None, version: int | None, dry_run: bool, as_json: bool
+    client: ApiClient, *, kind: str, name: str | None, version: int | None, project: str, dry_run: bool, as_json: bool
 ) -> None:
     """Delete a resource.
 
@@ -153,21 +166,23 @@ def delete(
     \b
     Examples:
       meridian delete ReplicationRule releases
+      meridian delete Webhook deploy --project payments
       meridian delete ResidencyRule hr --version 4711 --dry-run
     """
-    kind, name = _split_reference(kind, name)
+    kind, project, name = _split_reference(kind, name, project)
     if name is None:
         raise click.UsageError("Missing argument 'NAME'.")
     client.timeout = SLOW_TIMEOUT_SECONDS
-    deletion = api.ResourceDeletion(kind=kind, name=name, version=version, dry_run=dry_run)
+    deletion = api.ResourceDeletion(kind=kind, name=name, project=project, version=version, dry_run=dry_run)
     _show_result(client.call(api.delete_resource, deletion), as_json=as_json)
 
 
 @click.command("export")
 @click.argument("kinds", metavar="[KIND]...", nargs=-1)
 @click.option("--output", "-o", type=click.Choice(["yaml", "json"]), default="yaml", help="Output format.")
+@project_option("Print only this project and its resources.")
 @pass_client
-def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
+def export(client: ApiClient, kinds: Sequence[str], output: str, project: str) -> None:
     """Print all resources as input for `meridian apply`.
 
     KIND limits the output to some kinds. The output is sorted, and has no versions, times or secret fields, so equal
@@ -177,30 +192,51 @@ def export(client: ApiClient, kinds: Sequence[str], output: str) -> None:
     \b
     Examples:
       meridian export > resources.yaml
+      meridian export --project payments > payments.yaml
       meridian export ReplicationRule ResidencyRule -o json
     """
     client.linearizable = True
     resources: list[ResourceDocument] = []
     for kind in kinds:
-        resources += client.items(api.list_resources, api.ResourcesQuery(kind=kind))
+        resources += client.items(api.list_resources, api.ResourcesQuery(kind=kind, project=project))
     if not kinds:
-        resources += client.items(api.list_all_resources, api.AllResourcesQuery())
+        resources += client.items(api.list_all_resources, api.AllResourcesQuery(project=project))
+    if project:  # An empty export must not be the result of a mistyped name.
+        client.call(api.get_resource, api.ResourceQuery(kind=PROJECT_KIND, name=project))
 
-    found = {(resource.kind, resource.name): _without_metadata(resource) for resource in resources}
-    documents = [found[key] for key in sorted(found)]
+    found = {(resource.kind, resource.project, resource.name): resource for resource in resources}
+    documents = [_without_metadata(found[key]) for key in sorted(found) if not found[key].read_only]
     if output == "json":
         show_json(documents)
     else:
         click.echo(_to_yaml(documents), nl=False)
 
 
-def _split_reference(kind: str, name: str | None) -> tuple[str, str | None]:
-    """Accept KIND/NAME, which is how `apply` and `events` print a resource."""
+def _split_reference(kind: str, name: str | None, project: str) -> tuple[str, str, str | None]:
+    """Return the kind, the project and the name. Accept KIND/[PROJECT/]NAME, as `apply` and `events` print it."""
     reference = kind if name is None else f"{kind}/{name}"
-    match = re.fullmatch(r"(?P<kind>[^/]+)(/(?P<name>[^/]+))?", reference)
+    match = re.fullmatch(r"(?P<kind>[^/]+)(/(?P<name>([^/]+/)?[^/]+))?", reference)
     if not match:
-        raise click.UsageError("expected KIND NAME or KIND/NAME")
-    return match["kind"], match["name"]
+        raise click.UsageError("expected KIND NAME or KIND/NAME, where NAME can be PROJECT/NAME")
+    if match["name"] is None:
+        return match["kind"], project, None
+
+    project, name = resolve_name(match["name"], project)
+    is_the_project = match["kind"].lower().removesuffix("s") == PROJECT_KIND.lower() and name == project
+    return match["kind"], NO_PROJECT if is_the_project else project, name
+
+
+def _reference(change: ResourceChange) -> str:
+    return f"{change.kind}/{qualified_name(change.project, change.name)}"
+
+
+def _columns(documents: Sequence[ResourceDocument]) -> list[str]:
+    columns = ["kind", "name", "owner", "version", "updated", "updated by"]
+    if any(document.project for document in documents):
+        columns.insert(1, "project")
+    if any(document.read_only for document in documents):
+        columns.append("read only")
+    return columns
 
 
 def _show_result(result: ApplyResult, *, as_json: bool) -> None:
@@ -208,7 +244,7 @@ def _show_result(result: ApplyResult, *, as_json: bool) -> None:
         show_json(result)
     else:
         for change in result.changes:
-            click.echo(f"{change.kind}/{change.name} {change.action}{' (dry run)' if result.dry_run else ''}")
+            click.echo(f"{_reference(change)} {change.action}{' (dry run)' if result.dry_run else ''}")
             if result.dry_run:
                 _show_diff(change)
         for note in result.notes:
@@ -220,7 +256,7 @@ def _show_result(result: ApplyResult, *, as_json: bool) -> None:
 def _show_diff(change: ResourceChange) -> None:
     old = _to_yaml([_without_metadata(change.before)]) if change.before else ""
     new = _to_yaml([_without_metadata(change.after)]) if change.after else ""
-    name = f"{change.kind}/{change.name}"
+    name = _reference(change)
     for line in difflib.unified_diff(old.splitlines(), new.splitlines(), f"current/{name}", f"new/{name}", lineterm=""):
         click.secho(line, fg=_DIFF_COLORS.get(line[0]))  # click removes the colors unless it writes to a terminal.
     for secret in change.changed_secrets:
@@ -232,7 +268,7 @@ def _without_metadata(document: ResourceDocument) -> ResourceDocument:
 
 
 def _to_yaml(documents: Iterable[msgspec.Struct]) -> str:
-    return yaml.safe_dump_all(map(msgspec.to_builtins, documents), sort_keys=False, width=120)
+    return yaml.safe_dump_all(map(to_mapping, documents), sort_keys=False, width=120)
 
 
 def _first_sentence(schema: dict[str, Any]) -> str:

@@ -50,6 +50,13 @@ class SourceDocument:
         return _error(self.file, _line_of(self.node, field), field, message)
 
 
+def to_mapping(document: msgspec.Struct) -> dict[str, Any]:
+    """Return the fields of a document in the order in which people write them, with the project before the name."""
+    fields: dict[str, Any] = msgspec.to_builtins(document)
+    identity = {name: fields[name] for name in ("kind", "project") if name in fields}
+    return identity | fields
+
+
 def read_documents(paths: Sequence[Path]) -> list[SourceDocument]:
     """Read the documents of files, directories and standard input, which is the path `-`.
 

@@ -3,32 +3,40 @@
 from __future__ import annotations
 
 import difflib
+from dataclasses import replace
+from urllib.parse import quote
 
 import msgspec
 from starlette.responses import Response
 
+from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
+from node.auth.kinds import BUILT_IN_ROLES
 from node.console import forms
 from node.console.client import Refusal
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api
+from node.features.content.resources.documents import to_mapping
+from node.features.content.resources.visibility import RULE_KINDS
 from node.resources.kinds import SINGLETON_NAME
 from node.schemas.api import ApiRequest
-from node.schemas.resources import ApplyResult, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyResult, ResourceDocument
 
 _NEW = "/settings/{kind}/new"
-_EXISTING = "/settings/{kind}/resources/{name}"
+_EXISTING = "/settings/{kind}/resources/{name:path}"
+_ACCESS_KINDS = (PROJECT_KIND, "Robot", "RoleBinding", "WorkloadIdentity")  # Pruning these would lock people out.
 
 PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
 
 
 @PAGES.get("/settings")
 async def show_kinds(view: View) -> Response:
-    """List the kinds. A maintainer can manage only two of them."""
+    """List the kinds. A maintainer sees only those that can concern a project."""
     kinds = (await view.api.call(api.list_kinds, ApiRequest())).items
-    delegated = ("Robot", "RoleBinding") if view.can("grant") else ()
-    return view.render("kinds", kinds=[kind for kind in kinds if view.can("inspect") or kind.name in delegated])
+    if not view.can("inspect"):
+        kinds = tuple(kind for kind in kinds if view.can("grant") and (kind.max_per_project or kind.name in RULE_KINDS))
+    return view.render("kinds", kinds=kinds)
 
 
 @PAGES.get("/settings/{kind}")
@@ -45,9 +53,17 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
     """Show the form of a new or existing resource, and the result of a dry run if there is one."""
     kind = await _find_kind(view)
     current = await _find_resource(view)
-    fields = forms.fields_of(kind.schema, current.spec if current else {})
-    diff = _diff(preview) if preview else []
-    return view.render("editor", kind=kind, current=current, fields=fields, preview=preview, diff=diff)
+    project = current.project if current else view["project"].strip()
+    return view.render(
+        "editor",
+        kind=kind,
+        current=current,
+        project=project,
+        back=_list_path(kind.name, project),
+        fields=await _fields(view, kind, project, current),
+        preview=preview,
+        diff=_diff(preview) if preview else [],
+    )
 
 
 @PAGES.post(_NEW)
@@ -60,30 +76,71 @@ async def save(view: View) -> Response:
     if current and current.version != version:
         message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
         raise Refusal(409, f"{message}. Open it again to see the change.")
+    if current and current.read_only:
+        raise Refusal(403, "only an administrator can change a cluster-wide rule")
 
-    stored = current.spec if current else {}
-    spec = forms.spec_from(forms.fields_of(kind.schema, stored), view.form, stored)
-    name = SINGLETON_NAME if kind.singleton else view["name"].strip()
+    project = current.project if current else view["project"].strip()
+    spec = forms.spec_from(await _fields(view, kind, project, current), view.form, current.spec if current else {})
+    if current:
+        name = current.name
+        owner = current.owner
+    else:
+        name = SINGLETON_NAME if kind.singleton else view["name"].strip()
+        owner = MANUAL_OWNER if kind.name in _ACCESS_KINDS else ""
 
     is_preview = not view["apply"]
-    request = api.ResourcePut(kind.name, name, spec, version, current.owner if current else "", dry_run=is_preview)
+    request = api.ResourcePut(kind.name, name, spec, version, owner, dry_run=is_preview, project=project)
     result = await view.api.call(api.put_resource, request)
     if is_preview:
         return await show_editor(view, result)
-    return view.redirect(f"/settings/{kind.name}", f"{kind.name} {name} was {result.changes[0].action}.")
+    message = f"{kind.name} {request.qualified_name} was {result.changes[0].action}."
+    return view.redirect(_list_path(kind.name, project), message)
 
 
 @PAGES.post("/settings/{kind}/delete")
 async def delete(view: View) -> Response:
     """Show the consequences of deleting a resource, and then delete it."""
     kind = (await _find_kind(view)).name
-    name = view["name"]
-    deletion = api.ResourceDeletion(kind, name, view.number("version"), dry_run=not view.form.get("confirmed"))
+    project, name = split_name(view["name"])
+    is_preview = not view.form.get("confirmed")
+    deletion = api.ResourceDeletion(kind, name, view.number("version"), dry_run=is_preview, project=project)
     result = await view.api.call(api.delete_resource, deletion)
 
+    title = f"{kind} {deletion.qualified_name}"
+    back = f"/settings/{kind}/resources/{deletion.qualified_name}"
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]
-    question = view.confirm(f"Delete {kind} {name}?", "Delete", f"/settings/{kind}/resources/{name}", effects)
-    return question or view.redirect(f"/settings/{kind}", f"{kind} {name} was deleted.")
+    question = view.confirm(f"Delete {title}?", "Delete", back, effects)
+    return question or view.redirect(_list_path(kind, project), f"{title} was deleted.")
+
+
+def _list_path(kind: str, project: str) -> str:
+    """Return the page that lists a resource."""
+    if not project:
+        return f"/settings/{kind}"
+    tabs = {"RoleBinding": "", "Robot": "/robots", "WorkloadIdentity": "/robots", "Webhook": "/webhooks"}
+    return f"/projects/{quote(project)}{tabs.get(kind, '/rules')}"
+
+
+async def _fields(
+    view: View, kind: api.KindSummary, project: str, current: ResourceDocument | None
+) -> list[forms.FormField]:
+    """Return the fields of the form. In a project, `repositories` defaults to all of the project."""
+    fields = []
+    for field in forms.fields_of(kind.schema, current.spec if current else {}):
+        if field.name == "repositories" and project and kind.name != "Robot":
+            examples = (f"{project}/app", repositories_of(project))
+            description = f"{field.description} Leave it empty for the whole project."
+            fields.append(replace(field, is_required=False, description=description, examples=examples))
+        elif field.name == "role" and kind.name == "RoleBinding":
+            fields.append(replace(field, suggestions=await _role_names(view), examples=()))
+        else:
+            fields.append(field)
+    return fields
+
+
+async def _role_names(view: View) -> tuple[str, ...]:
+    custom = await view.api.call(api.list_resources, api.ResourcesQuery(kind="Role"))
+    return (*BUILT_IN_ROLES, *(role.name for role in custom.items))
 
 
 async def _find_kind(view: View) -> api.KindSummary:
@@ -96,7 +153,8 @@ async def _find_kind(view: View) -> api.KindSummary:
 async def _find_resource(view: View) -> ResourceDocument | None:
     if "name" not in view.request.path_params:
         return None
-    return await view.api.call(api.get_resource, api.ResourceQuery(view["kind"], view["name"]))
+    project, name = split_name(view["name"])
+    return await view.api.call(api.get_resource, api.ResourceQuery(view["kind"], name, project=project))
 
 
 def _diff(result: ApplyResult) -> list[str]:
@@ -110,5 +168,5 @@ def _diff(result: ApplyResult) -> list[str]:
 def _yaml_lines(document: ResourceDocument | None) -> list[str]:
     if document is None:
         return []
-    fields = {"kind": document.kind, "name": document.name, "spec": document.spec}
+    fields = to_mapping(ResourceDocument(document.kind, document.name, document.spec, project=document.project))
     return msgspec.yaml.encode(fields).decode().splitlines()

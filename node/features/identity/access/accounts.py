@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated
 
 from msgspec import Meta
 
+from consensus.model.projects import repositories_of
 from consensus.model.spec import ResourceName
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
-from node.access import Action, Forbidden
+from node.access import ALL_REPOSITORIES, Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
@@ -26,6 +27,7 @@ from node.management.services import Services
 from node.resources.kinds import Review
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
+from node.schemas.resources import ResourceDocument
 
 CLEANUP_BATCH_SIZE = 500
 
@@ -138,6 +140,19 @@ def _has_sent_password(caller: object) -> bool:
     if not isinstance(caller, Principal) or not caller.credential:
         return False
     return caller.credential.type == "password" and not caller.login.session
+
+
+def binding_of(account: ResourceDocument, role: str, globs: Sequence[str]) -> ResourceDocument:
+    """Return the role binding that is created with a user or robot. Without globs, it covers its project or all."""
+    kind = account.kind.lower()
+    everything = repositories_of(account.project) if account.project else ALL_REPOSITORIES
+    spec = {"subjects": [f"{kind}:{account.qualified_name}"], "role": role, "repositories": list(globs) or [everything]}
+    return ResourceDocument(kind="RoleBinding", project=account.project, name=f"{kind}-{account.name}", spec=spec)
+
+
+def name_taken_message(document: ResourceDocument) -> str:
+    """Return the error for an account or role binding that cannot be created, because its name is in use."""
+    return f"the name is taken: {document.kind} {document.qualified_name} exists already; choose another name"
 
 
 async def find_account(services: Services, principal: str) -> Account:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import base64
 from contextlib import suppress
 from typing import Any
+from urllib.parse import quote
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from consensus.model.history import DAY_SECONDS
+from consensus.model.projects import qualified_name, split_name
 from consensus.system import clock
-from node.access import ALL_REPOSITORIES, ANONYMOUS
+from node.access import ANONYMOUS
 from node.auth.kinds import BUILT_IN_ROLES
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.console.client import Refusal
@@ -21,10 +24,9 @@ from node.features.content.resources import api as resources
 from node.features.identity.access import accounts, keys
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.schemas.api import Page
-from node.schemas.resources import ApplyRequest, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
 
-OWNER = "cli"  # As with `meridian robot create`, so that `meridian apply --prune` leaves these resources alone.
 MAX_DAYS = 3650
 
 PAGES = PageGroup(
@@ -91,45 +93,61 @@ async def show_robots(view: View) -> Response:
 
 @PAGES.post("/access/robots")
 async def create_robot(view: View) -> Response:
-    """Create a robot with a role binding and a key, and show the secret once."""
+    """Create a robot with a role binding and a key, and show the secret once. It can belong to a project."""
     name = view["name"].strip()
+    project = view["project"]
     globs = _globs(view)
-    spec: dict[str, Any] = {"repositories": globs} if globs else {}
+    spec: dict[str, Any] = {"repositories": globs} if globs and not project else {}
     if view["days"]:
         if not 1 <= view.number("days") <= MAX_DAYS:
             raise Refusal(400, f"a robot can be valid for 1 to {MAX_DAYS} days, or for ever if the field is empty")
         spec["expires"] = timestamp(clock.cluster_ms() + 1000 * DAY_SECONDS * view.number("days"))
 
-    warnings = await _create_account(view, "Robot", name, spec)
-    key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name))
-    return view.render("secret", key=key, title=f"Robot {name}", back="/access/robots", warnings=warnings)
+    robot = ResourceDocument("Robot", name, spec, project=project)
+    warnings = await _create_account(view, robot)
+    key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name, project=project))
+    title = f"Robot {robot.qualified_name}"
+    return view.render("secret", key=key, title=title, back=_robots_path(project), warnings=warnings)
 
 
 @PAGES.post("/access/robots/rotate")
 async def rotate_robot(view: View) -> Response:
     """Create a new key for a robot, and show it once."""
-    name = view["name"]
-    back = "/access/robots"
+    project, name = split_name(view["name"])
+    back = _robots_path(project)
     effects = ["The old one expires in 24 hours."]
-    if question := view.confirm(f"Replace the secret of {name}?", "Replace", back, effects):
+    if question := view.confirm(f"Replace the secret of {view['name']}?", "Replace", back, effects):
         return question
 
-    key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name))
-    return view.render("secret", key=key, title=f"Robot {name}", back=back, warnings=())
+    key = await view.api.call(keys.create_robot_key, keys.RobotKeyRequest(name, project=project))
+    return view.render("secret", key=key, title=f"Robot {view['name']}", back=back, warnings=())
+
+
+@PAGES.post("/access/robots/revoke")
+async def revoke_robot_key(view: View) -> Response:
+    """Revoke one key of a robot."""
+    project, name = split_name(view["name"])
+    back = _robots_path(project)
+    key = f"the key {view['id']} of {view['name']}"
+    if question := view.confirm(f"Revoke {key}?", "Revoke", back, ["Every region refuses it at once."]):
+        return question
+
+    await view.api.call(keys.delete_robot_key, keys.RobotKeyDeletion(name, view["id"], project=project))
+    return view.redirect(back, f"Revoked {key}.")
 
 
 @PAGES.post("/access/robots/delete")
 async def delete_robot(view: View) -> Response:
     """Delete a robot and the role binding that was created with it."""
-    name = view["name"]
-    back = "/access/robots"
+    project, name = split_name(view["name"])
+    back = _robots_path(project)
     effects = ["Every region refuses its keys at once."]
-    if question := view.confirm(f"Delete the robot {name}?", "Delete", back, effects):
+    if question := view.confirm(f"Delete the robot {view['name']}?", "Delete", back, effects):
         return question
 
-    await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name))
-    await _delete_binding(view, "robot", name)
-    return view.redirect(back, f"Deleted the robot {name}.")
+    await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name, project=project))
+    await _delete_binding(view, "robot", name, project)
+    return view.redirect(back, f"Deleted the robot {view['name']}.")
 
 
 @PAGES.get("/access/users")
@@ -153,7 +171,7 @@ async def save_user(view: View) -> Response:
     if not is_new and not view.form.get("confirmed"):
         raise Refusal(400, f"confirm that the sessions of {name} may end")
 
-    warnings = await _create_account(view, "User", name, {}) if is_new else ()
+    warnings = await _create_account(view, ResourceDocument("User", name, {})) if is_new else ()
     await view.api.call(accounts.set_password, accounts.PasswordChange(name, password))
     message = f"Created the user {name}." if is_new else f"Set the password of {name}, and ended that user's sessions."
     return view.redirect("/access/users", " ".join((message, *warnings)))
@@ -196,30 +214,34 @@ def _globs(view: View) -> list[str]:
     return view["repositories"].replace(",", " ").split()
 
 
-async def _create_account(view: View, kind: str, name: str, spec: dict[str, Any]) -> tuple[str, ...]:
-    """Create a user or robot together with its role binding, and return the warnings."""
-    documents = [ResourceDocument(kind, name, spec, version=0)]
-    if view["role"]:
-        subjects = [f"{kind.lower()}:{name}"]
-        globs = _globs(view) or [ALL_REPOSITORIES]
-        binding = {"subjects": subjects, "role": view["role"], "repositories": globs}
-        documents.append(ResourceDocument("RoleBinding", f"{kind.lower()}-{name}", binding, version=0))
+def _robots_path(project: str) -> str:
+    return f"/projects/{quote(project)}/robots" if project else "/access/robots"
 
+
+async def _create_account(view: View, account: ResourceDocument) -> tuple[str, ...]:
+    """Create a user or robot together with its role binding, and return the warnings."""
+    documents = [account]
+    if view["role"]:
+        documents.append(accounts.binding_of(account, view["role"], _globs(view)))
+
+    only_if_new = tuple(replace(document, version=0) for document in documents)
     try:
-        return (await view.api.call(resources.apply_resources, ApplyRequest(tuple(documents), OWNER))).warnings
+        return (await view.api.call(resources.apply_resources, ApplyRequest(only_if_new, MANUAL_OWNER))).warnings
     except Refusal as refusal:
         for position, document in enumerate(documents):
             if refusal.problems[0].field == f"resources[{position}].version":
-                raise Refusal(409, f"{document.kind} {document.name} exists already. Choose another name.") from refusal
+                raise Refusal(409, accounts.name_taken_message(document)) from refusal
         raise
 
 
-async def _delete_binding(view: View, kind: str, name: str) -> None:
+async def _delete_binding(view: View, kind: str, name: str, project: str = "") -> None:
     """Delete the role binding that was created with an account, unless it now has other subjects or is a deny rule."""
+    subject = f"{kind}:{qualified_name(project, name)}"
     with suppress(Refusal):
-        binding = await view.api.call(resources.get_resource, resources.ResourceQuery("RoleBinding", f"{kind}-{name}"))
-        if binding.spec["subjects"] == [f"{kind}:{name}"] and binding.spec.get("effect") != "deny":
-            deletion = resources.ResourceDeletion(binding.kind, binding.name, binding.version)
+        query = resources.ResourceQuery("RoleBinding", f"{kind}-{name}", project=project)
+        binding = await view.api.call(resources.get_resource, query)
+        if binding.spec["subjects"] == [subject] and binding.spec.get("effect") != "deny":
+            deletion = resources.ResourceDeletion(binding.kind, binding.name, binding.version, project=project)
             await view.api.call(resources.delete_resource, deletion)
 
 

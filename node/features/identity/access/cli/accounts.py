@@ -9,9 +9,10 @@ from typing import Any, get_args
 import click
 import msgspec
 
+from consensus.model.projects import qualified_name
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES
-from node.auth.kinds import ActionName
+from node.auth.kinds import BUILT_IN_ROLES, ActionName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, Password
 from node.client.connection import pass_client
 from node.client.local_cluster import ADMIN, find_local_cluster
@@ -22,19 +23,27 @@ from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound
 from node.features.content.resources import api
+from node.features.content.resources.options import project_option, resolve_name
 from node.features.identity.access import accounts, keys, sessions
 from node.features.identity.access.cli.login import password_stdin_option, read_password
 from node.schemas.api import ApiRequest
-from node.schemas.resources import ApplyRequest, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
-
-OWNER = "cli"  # With an owner, `meridian apply --prune` does not delete an account and its credentials by accident.
 
 _MAX_TOKEN_TTL = f"{keys.MAX_TOKEN_SECONDS // 86_400}d"
 
+
+def complete_roles(_: click.Context, __: click.Parameter, incomplete: str) -> list[str]:
+    """Complete the names of the built-in roles."""
+    return [role for role in BUILT_IN_ROLES if role.startswith(incomplete)]
+
+
 _role_option = click.option(
-    "--role", help="Grant reader, writer, maintainer, auditor, admin or a custom role, in a new role binding."
+    "--role",
+    shell_complete=complete_roles,
+    help="Grant reader, writer, maintainer, auditor, admin or a custom role, in a new role binding.",
 )
+_project_option = project_option("The project to which the robot belongs. NAME can also be written as PROJECT/NAME.")
 _user_option = click.option("--user", "username", metavar="NAME", default="", help="Act on another user's tokens.")
 
 
@@ -48,22 +57,20 @@ def _new_account(
 ) -> Iterator[None]:
     """Create a user or robot and its role binding atomically, and delete them again if the block fails."""
     kind = account.kind.lower()
-    name = account.name
     documents = [account]
     if role:
-        spec = {"subjects": [f"{kind}:{name}"], "role": role, "repositories": list(globs) or [ALL_REPOSITORIES]}
-        documents.append(ResourceDocument(kind="RoleBinding", name=f"{kind}-{name}", spec=spec))
+        documents.append(accounts.binding_of(account, role, globs))
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     only_if_new = tuple(msgspec.structs.replace(document, version=0) for document in documents)
-    request = ApplyRequest(resources=only_if_new, owner=OWNER)
+    request = ApplyRequest(resources=only_if_new, owner=MANUAL_OWNER)
     try:
         result = client.call(api.apply_resources, request)
     except ApiError as error:
         problem = error.problems[0]
         if problem.code == Conflict.code and problem.field.endswith("].version"):
             taken = documents[1] if problem.field.startswith("resources[1]") else account
-            raise click.ClickException(f"{taken.kind} {taken.name} exists already; delete it first") from error
+            raise click.ClickException(accounts.name_taken_message(taken)) from error
         raise
 
     try:
@@ -71,27 +78,28 @@ def _new_account(
     except BaseException:
         try:
             for document in reversed(documents):
-                client.call(api.delete_resource, api.ResourceDeletion(kind=document.kind, name=document.name))
+                deletion = api.ResourceDeletion(kind=document.kind, name=document.name, project=document.project)
+                client.call(api.delete_resource, deletion)
         except click.ClickException:
-            warn(f"the {kind} is incomplete; remove it with `meridian {kind} delete {name}`")
+            warn(f"the {kind} is incomplete; remove it with `meridian {kind} delete {account.qualified_name}`")
         raise
     for warning in result.warnings:
         warn(warning)
 
 
-def _delete_binding(client: ApiClient, kind: str, name: str) -> None:
+def _delete_binding(client: ApiClient, kind: str, name: str, project: str = "") -> None:
     """Delete the role binding that `create` made for an account, unless it now has other subjects or is a deny rule."""
-    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}")
+    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}", project=project)
     try:
         binding = client.call(api.get_resource, query)
     except ApiError as error:
         if error.problems[0].code in (NotFound.code, InvalidRequest.code):  # The name can be too long for a resource.
             return
         raise
-    if binding.spec["subjects"] == [f"{kind}:{name}"] and binding.spec.get("effect") != "deny":
-        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, version=binding.version)
+    if binding.spec["subjects"] == [f"{kind}:{qualified_name(project, name)}"] and binding.spec.get("effect") != "deny":
+        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, project=project, version=binding.version)
         client.call(api.delete_resource, deletion)
-        click.echo(f"RoleBinding/{query.name} deleted")
+        click.echo(f"RoleBinding/{query.qualified_name} deleted")
 
 
 def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> None:
@@ -235,45 +243,68 @@ def robot() -> None:
 @robot.command("create")
 @click.argument("name")
 @_role_option
-@_repository_option("The repositories to which the robot is confined, by default all. A maintainer must give them.")
+@_project_option
+@_repository_option(
+    "The repositories on which to grant --role, by default all of the project or cluster. A robot without a project is "
+    "also confined to them."
+)
 @click.option("--ttl", type=Duration(whole=True), help="How long the robot is valid. By default it does not expire.")
 @pass_client
 @json_option
 def create_robot(
-    client: ApiClient, name: str, role: str | None, repositories: Sequence[str], *, ttl: int | None, as_json: bool
+    client: ApiClient,
+    name: str,
+    role: str | None,
+    repositories: Sequence[str],
+    *,
+    project: str,
+    ttl: int | None,
+    as_json: bool,
 ) -> None:
     """Create a robot, and print its user name and secret.
 
     NAME must be new. The role binding is named robot-NAME. Without --role, the robot gets its permissions from the role
-    bindings that name robot:NAME.
+    bindings that name it.
+
+    A project's robot is the subject robot:PROJECT/NAME, so every project can use the same names. It can also pull from
+    public projects, and from projects that add it as a member.
 
     \b
     Examples:
+      meridian robot create ci --project payments --role writer
       meridian robot create ci --role writer --repository 'team/**' --ttl 90d
       meridian robot create deploy --json
     """
-    spec: dict[str, Any] = {"repositories": [*repositories]} if repositories else {}
+    project, name = resolve_name(name, project)
+    if project and repositories and not role:
+        raise click.UsageError("with a project, --repository needs --role")
+
+    spec: dict[str, Any] = {"repositories": [*repositories]} if repositories and not project else {}
     if ttl is not None:
         spec["expires"] = timestamp(clock.wall_ms() + 1000 * ttl)
 
-    with _new_account(client, ResourceDocument(kind="Robot", name=name, spec=spec), role, repositories):
-        key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name))
+    account = ResourceDocument(kind="Robot", project=project, name=name, spec=spec)
+    with _new_account(client, account, role, repositories):
+        key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project))
     _show_key(key, as_json)
 
 
 @robot.command("list")
+@project_option("List only the robots of this project.")
 @pass_client
 @json_option
-def list_robots(client: ApiClient, as_json: bool) -> None:
+def list_robots(client: ApiClient, project: str, as_json: bool) -> None:
     """List the robots that you may see."""
     defaults = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
-    robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot"))
-    rows = [{"name": document.name, **defaults, **document.spec} for document in robots]
-    _show_list(["name", *defaults], rows, as_json)
+    robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot", project=project))
+    rows = [{"name": document.name, "project": document.project, **defaults, **document.spec} for document in robots]
+    identity = ["project", "name"] if any(row["project"] for row in rows) else ["name"]
+    _show_list([*identity, *defaults], rows, as_json)
 
 
 @robot.command("rotate")
 @click.argument("name")
+@_project_option
 @click.option(
     "--overlap",
     type=Duration(whole=True),
@@ -283,7 +314,7 @@ def list_robots(client: ApiClient, as_json: bool) -> None:
 )
 @pass_client
 @json_option
-def rotate_robot(client: ApiClient, name: str, overlap: int, as_json: bool) -> None:
+def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_json: bool) -> None:
     """Create a new key for the robot NAME, and let its other keys expire.
 
     \b
@@ -291,38 +322,44 @@ def rotate_robot(client: ApiClient, name: str, overlap: int, as_json: bool) -> N
       meridian robot rotate ci --overlap 7d
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, overlap_seconds=overlap))
+    project, name = resolve_name(name, project)
+    key = client.call(keys.create_robot_key, keys.RobotKeyRequest(name=name, project=project, overlap_seconds=overlap))
     _show_key(key, as_json)
 
 
 @robot.command("keys")
 @click.argument("name")
+@_project_option
 @pass_client
 @json_option
-def list_keys(client: ApiClient, name: str, as_json: bool) -> None:
+def list_keys(client: ApiClient, name: str, project: str, as_json: bool) -> None:
     """List the keys of the robot NAME, without their secrets."""
-    items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name)).items
+    project, name = resolve_name(name, project)
+    items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name, project=project)).items
     _show_list(["id", "created", "expires"], items, as_json)
 
 
 @robot.command("revoke")
 @click.argument("name")
 @click.argument("key_id")
+@_project_option
 @pass_client
-def revoke_key(client: ApiClient, name: str, key_id: str) -> None:
+def revoke_key(client: ApiClient, name: str, key_id: str, project: str) -> None:
     """Revoke one key of the robot NAME, and the tokens issued for it.
 
     `meridian robot keys NAME` shows each KEY_ID.
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    client.call(keys.delete_robot_key, keys.RobotKeyDeletion(name=name, id=key_id))
-    click.echo(f"key {key_id} of robot:{name} revoked")
+    project, name = resolve_name(name, project)
+    client.call(keys.delete_robot_key, keys.RobotKeyDeletion(name=name, project=project, id=key_id))
+    click.echo(f"key {key_id} of robot:{qualified_name(project, name)} revoked")
 
 
 @robot.command("delete")
 @click.argument("name")
+@_project_option
 @pass_client
-def delete_robot(client: ApiClient, name: str) -> None:
+def delete_robot(client: ApiClient, name: str, project: str) -> None:
     """Delete a robot, with its keys and the role binding robot-NAME.
 
     Once the command returns, every region refuses the robot's keys and tokens. Other role bindings and groups that name
@@ -333,9 +370,10 @@ def delete_robot(client: ApiClient, name: str) -> None:
       meridian robot delete ci
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name))
-    click.echo(f"robot:{name} deleted")
-    _delete_binding(client, "robot", name)
+    project, name = resolve_name(name, project)
+    client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name, project=project))
+    click.echo(f"robot:{qualified_name(project, name)} deleted")
+    _delete_binding(client, "robot", name, project)
 
 
 @click.group("token")

@@ -83,6 +83,7 @@ class RbacAuthenticator:
 
         try:
             principal = self._identify(state, header, address) or await self._log_in(state, header or b"", address)
+            principal.check_address(address)
         except InvalidCredentials:
             self.count(self.anonymous(state), address)
             raise
@@ -95,6 +96,8 @@ class RbacAuthenticator:
         state = self._consistency.try_fast_read(self._local_state)
         try:
             principal = self._identify(state, header, address) if state else None
+            if principal:
+                principal.check_address(address)
         except InvalidCredentials:
             return None
         if principal and principal.grants.limits:

@@ -44,7 +44,9 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         type: "password", "key" (a robot key or a personal access token), or "external" for a login at a provider.
         hash: The Argon2id hash of a password, or the SHA-256 of a key.
         expires_ms: The end of its validity, or 0 if there is none.
-        actions, repositories: The limits of a key. Empty means no limit.
+        actions, repositories, allowed_networks: The limits of a key or a CI identity. Empty means no limit.
+        creators: The principal that created it without being an administrator, after the creators of that principal's
+            own credential.
         ended_sessions: The ids of the sessions that have logged out, with the times at which they would have expired.
     """
 
@@ -56,6 +58,8 @@ class Credential(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     expires_ms: int = 0
     actions: tuple[ActionName, ...] = ()
     repositories: tuple[str, ...] = ()
+    allowed_networks: tuple[str, ...] = ()
+    creators: tuple[str, ...] = ()
     ended_sessions: dict[str, int] = {}
 
     def has_expired(self, now_ms: int) -> bool:

@@ -30,6 +30,7 @@ from node.errors import InvalidRequest, Problem, ProviderUnavailable, RegistryEr
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.lease_reads import is_stale_request
 from node.resources.keys import Keyring
+from node.resources.kinds import HIDDEN_FIELD
 
 OUTAGE_GRACE_MS = 24 * 3600 * 1000  # How long after the last check a login is extended while its provider is down.
 CHECK_RECORD_MS = 3600 * 1000  # A check that finds no change is recorded at most this often.
@@ -43,6 +44,17 @@ _TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
 
 class NameTaken(InvalidCredentials):
     """The provider has confirmed the login, but has given the user's name to another account before."""
+
+
+class WorkloadRefused(InvalidCredentials):
+    """A workload's login has failed. Only the audit record gets `reason`, which shows whether the identity exists."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            "no WorkloadIdentity with this name admits the token. Check the name, and the token's issuer, audience, "
+            "expiry and claims. The audit record of this login has the reason."
+        )
+        self.reason = reason
 
 
 class ExternalLogins:
@@ -79,12 +91,16 @@ class ExternalLogins:
         """Check a workload's own token, and return the login and the token's subject."""
         workload = state.workloads.get(name)
         if workload is None:
-            raise InvalidCredentials("there is no WorkloadIdentity with this name")
+            raise WorkloadRefused("there is no WorkloadIdentity with this name, or its issuer is not registered")
 
         rule = await self._spec(workload.rule)
         registration = await self._spec(workload.registration)
         keys = {field: getattr(registration, field) for field in KEY_FIELDS}
-        subject, expires = await self.oidc.verify_workload(msgspec.structs.replace(rule, **keys), token)
+        try:
+            subject, expires = await self.oidc.verify_workload(msgspec.structs.replace(rule, **keys), token)
+        except InvalidCredentials as error:
+            raise WorkloadRefused(str(error)) from error
+
         account = workload.account
         credential_id = next(iter(account.credentials))
         return Login(account.name, credential_id, expires_ms=1000 * expires), subject
@@ -173,6 +189,7 @@ class ExternalLogins:
     async def _spec(self, stored: StoredResource) -> Any:
         kind = _KINDS[stored.kind]
         spec = msgspec.json.decode(stored.spec)
+        spec.pop(HIDDEN_FIELD, None)
         for name in spec.keys() & kind.secret_fields:
             spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
         return msgspec.convert(spec, kind.spec_type)

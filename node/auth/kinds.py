@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from datetime import datetime
+from ipaddress import ip_network
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -14,7 +15,7 @@ from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_s
 from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION
 from consensus.model.spec import ResourceName, ResourceSpec
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import ResourceKind, Review, since
 
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
@@ -22,8 +23,9 @@ MAX_NAMESPACE_POINTS = 5000
 
 REPOSITORY_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE, Action.GRANT, Action.AUDIT})
 CLUSTER_ACTIONS = frozenset({Action.INSPECT, Action.MANAGE, Action.DRILL})
+READ_ACTIONS = frozenset({Action.LIST, Action.PULL})
 BUILT_IN_ROLES = {
-    "reader": frozenset({Action.LIST, Action.PULL}),
+    "reader": READ_ACTIONS,
     "writer": frozenset({Action.LIST, Action.PULL, Action.PUSH}),
     "maintainer": REPOSITORY_ACTIONS,
     "auditor": frozenset({Action.LIST, Action.AUDIT, Action.INSPECT}),
@@ -81,9 +83,24 @@ class Robot(ResourceSpec, frozen=True):
         Repositories,
         Meta(
             description="The repositories to which the robot is confined, whatever its role bindings grant. Their "
-            "maintainers can manage the robot."
+            "maintainers can manage the robot. It can always read public repositories."
         ),
     ] = (ALL_REPOSITORIES,)
+    allowed_networks: Annotated[
+        tuple[Annotated[str, Meta(max_length=49)], ...],
+        Meta(
+            max_length=64,
+            description="The clients' address ranges, such as `10.1.0.0/16`. Empty means all.",
+        ),
+        since(PROJECTS_VERSION),
+    ] = ()
+
+    def __post_init__(self) -> None:
+        for network in self.allowed_networks:
+            try:
+                ip_network(network)
+            except ValueError as error:
+                raise ValueError(f"allowed_networks must have ranges such as 10.1.0.0/16: {error}") from None
 
 
 class Group(ResourceSpec, frozen=True):

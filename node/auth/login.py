@@ -16,7 +16,7 @@ from consensus.system import clock, entropy
 from node.access import InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
-from node.auth.external import ExternalLogins, NameTaken
+from node.auth.external import ExternalLogins, NameTaken, WorkloadRefused
 from node.auth.passwords import PasswordThrottle
 from node.auth.principal import Login, Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
@@ -173,11 +173,14 @@ class Logins:
         current_actor.set(Actor("system:login", address))
         try:
             login, method = await check()
-            is_external = "/" in login.principal  # The check may have changed the user's record.
+            # The check may have changed the record of a provider's user.
+            is_external = login.principal.startswith("user:") and "/" in login.principal
             current_state = await self._load() if is_external else state
             principal = _unexpired(Principal(current_state, login))
+            principal.check_address(address)
         except (InvalidCredentials, RateLimited) as error:
-            self._audit(AuditType.LOGIN_FAILED, claimed or "unknown", address, detail=str(error))
+            reason = error.reason if isinstance(error, WorkloadRefused) else str(error)
+            self._audit(AuditType.LOGIN_FAILED, claimed or "unknown", address, detail=reason)
             metrics.metrics().logins.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
             raise
 
@@ -190,7 +193,7 @@ class Logins:
         account = state.owners.get(key_id)
         if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
             raise InvalidCredentials("the key is wrong or has been revoked")
-        name_at_provider = account.login_name.partition("/")[2] or None
+        name_at_provider = account.login_name.partition("/")[2] if account.provider else None
         if username not in (None, account.login_name, name_at_provider):
             raise InvalidCredentials(f"the user name for this key is {account.login_name}")
         login = Login(account.name, key_id)

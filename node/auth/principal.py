@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
+from ipaddress import ip_network
 from typing import Any, NamedTuple
 
 import msgspec
 
-from consensus.model.projects import project_of, project_of_resource, repositories_of
+from consensus.model.projects import is_within, project_of, project_of_resource, repositories_of
 from consensus.model.shares import ADMINISTRATORS_SHARE, address_share, project_share
 from node.access import (
     ALL_REPOSITORIES,
@@ -21,10 +23,13 @@ from node.access import (
 )
 from node.auth.credentials import Credential
 from node.auth.kinds import BUILT_IN_ROLES, REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
+from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.rules import Decision, Rule
 from node.auth.state import AccessState, Account
+from node.config.addresses import parse_ip
 
 NEVER_MS = 1 << 62
+ACCOUNT_TYPES = {ROBOT.name: "robot", WORKLOAD_IDENTITY.name: "workload"}  # The start of a program's name, by kind.
 
 # The actions of a token by repository. The key "**" stands for the catalog.
 TokenScope = Mapping[str, frozenset[Action]]
@@ -50,6 +55,7 @@ class Principal(Caller):
     """A login together with the permissions that it has in `state`. `scope` is None if no token limits them.
 
     `account` and `credential` are None for an anonymous client. The object must not be used from `expires_ms` on.
+    An action must be within each of `limits`, and the client's address within each of `network_limits`.
 
     Raises:
         InvalidCredentials: the login has been revoked.
@@ -67,15 +73,27 @@ class Principal(Caller):
         self.account = account = state.accounts.get(login.principal)
         self.credential = credential = account.credentials.get(login.credential) if account else None
         self.expires_ms = login.expires_ms
-        self._limits = list[Rule]()
+        self.limits = list[Rule]()
+        self.network_limits = list[tuple[str, ...]]()
         if self.name != ANONYMOUS:
             if not account or not credential or account.spec.get("disabled"):
                 raise InvalidCredentials("the credentials have been revoked. Log in again.")
             if login.session in credential.ended_sessions:
                 raise InvalidCredentials("the session has ended. Log in again.")
             self.expires_ms = min(filter(None, (login.expires_ms, account.expires_ms, credential.expires_ms)))
-            self._limits = _limits(account, credential)
+            self.limits = _limits(account, credential)
+            networks = (tuple(account.spec.get("allowed_networks", ())), credential.allowed_networks)
+            self.network_limits = list(filter(None, networks))
         self.grants = state.grants(account)
+
+    def check_address(self, address: str) -> None:
+        """Raise InvalidCredentials unless the account and the credential may be used from an IP address."""
+        for networks in self.network_limits:
+            if not _is_in_networks(address, networks):
+                raise InvalidCredentials(
+                    f"{self.name} may not be used from the address {address}. It must be in the allowed_networks of "
+                    "the robot, and of any robot that created these credentials."
+                )
 
     def allows(self, action: Action, repositories: str = ALL_REPOSITORIES) -> bool:
         """Return whether the token, the credential and the role bindings all allow the action."""
@@ -83,13 +101,13 @@ class Principal(Caller):
             return False
         if action is Action.CONNECT:
             return self.account is not None
-        if self._limits and not all(limit.covers(action, repositories) for limit in self._limits):
+        if self.limits and self._why_limited(action, repositories):
             return False
         return self.grants.permissions.allows(action, repositories)
 
     def allows_some(self, action: Action) -> bool:
         """Return whether the action is granted on at least one repository. A token with a scope never qualifies."""
-        is_limited = self.scope is not None or any(action not in limit.actions for limit in self._limits)
+        is_limited = self.scope is not None or any(action not in limit.actions for limit in self.limits)
         return not is_limited and self.grants.permissions.allows_some(action)
 
     def share(self, client: str, repository: str = "") -> str:
@@ -112,12 +130,12 @@ class Principal(Caller):
 
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """No built-in role has this permission. Administrators, who could grant it to themselves, can still sign."""
-        is_administrator = not self._limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)
+        is_administrator = not self.limits and self.grants.permissions.allows(Action.MANAGE, ALL_REPOSITORIES)
         return (is_signing and is_administrator) or self.allows(Action.PULL_UNVERIFIED, repository)
 
     def may_act_as_mirror(self, repository: str) -> bool:
         """This ignores the token's scope, because a mirror requests only pull and push for a push."""
-        is_within_limits = all(limit.covers(Action.DELETE, repository) for limit in self._limits)
+        is_within_limits = not self._why_limited(Action.DELETE, repository)
         return is_within_limits and self.grants.permissions.allows(Action.DELETE, repository)
 
     def authorize_registry(self, action: Action) -> None:
@@ -138,6 +156,8 @@ class Principal(Caller):
 
         if self.account and (kind, name) == (self.account.kind, self.account.resource):
             return "an account cannot manage itself"
+        if self.credential and kind in ACCOUNT_TYPES and f"{ACCOUNT_TYPES[kind]}:{name}" in self.credential.creators:
+            return "an account cannot manage the account that created its credentials"
 
         project = project_of_resource(kind, name)
         if project and kind != ROLE_BINDING.name:
@@ -183,10 +203,34 @@ class Principal(Caller):
         """Explain whether the action is allowed, whatever the scope of the token."""
         if action is Action.CONNECT:
             return Decision(self.account is not None, "it needs only a login")
-        for limit in self._limits:
-            if not limit.covers(action, repositories):
-                return Decision(False, f"it is outside the limits of {limit.source}")
+        if reason := self._why_limited(action, repositories):
+            return Decision(False, reason)
         return self.grants.permissions.decide(action, repositories)
+
+    def _why_limited(self, action: Action, repositories: str) -> str:
+        """Return why the account or the credential rules out an action whatever the role bindings grant, or ""."""
+        for limit in self.limits:
+            if not limit.covers(action, repositories):
+                reason = f"it is outside the limits of {limit.source}"
+                break
+        else:
+            reason = self._why_denied_to_creators(action, repositories)
+        return "" if reason and self.state.is_public(action, repositories) else reason
+
+    def _why_denied_to_creators(self, action: Action, repositories: str) -> str:
+        """Check an action outside the account's project. Within it, the creators' rights were checked at creation."""
+        if not (self.account and self.credential and self.credential.creators):
+            return ""
+        project = self.account.project
+        if not project or is_within(repositories, project):
+            return ""
+
+        if action is Action.PULL_UNVERIFIED:
+            return "credentials that a maintainer created have that permission only in their own project"
+        for creator in self.credential.creators:
+            if self.state.permissions_of(creator).denial(action, repositories):
+                return f"a deny rule applies to {creator}, who created these credentials"
+        return ""
 
     def _in_scope(self, action: Action, repositories: str) -> bool:
         if self.scope is None:
@@ -202,5 +246,13 @@ def _limits(account: Account, credential: Credential) -> list[Rule]:
     if credential.actions or credential.repositories:
         actions = frozenset(map(Action, credential.actions or Action))
         source = f"the token {credential.name}" if credential.name else f"the key {credential.id}"
+        if credential.type != "key":
+            source = "the maintainer who wrote the CI identity"
         limits.append(Rule(source, actions, credential.repositories or (ALL_REPOSITORIES,)))
     return limits
+
+
+@lru_cache(maxsize=4096)
+def _is_in_networks(address: str, networks: tuple[str, ...]) -> bool:
+    parsed = parse_ip(address)
+    return parsed is not None and any(parsed in ip_network(network) for network in networks)

@@ -107,11 +107,14 @@ class Permissions:
             granted |= self._public.granted_globs(action)
         return granted
 
+    def denial(self, action: Action, target: str) -> Rule | None:
+        """Return a deny rule that may apply to the action on a repository or glob, if there is one."""
+        return next((rule for rule in self._denials if rule.overlaps(action, target)), None)
+
     def decide(self, action: Action, target: str) -> Decision:
         """Decide whether the action is allowed on a repository or glob. Everyone may do what anonymous clients may."""
-        for rule in self._denials:
-            if rule.overlaps(action, target):
-                return Decision(False, f"{rule.source} denies it")
+        if denial := self.denial(action, target):
+            return Decision(False, f"{denial.source} denies it")
         for rule in self._grants:
             if rule.covers(action, target):
                 return Decision(True, f"{rule.source} grants it")

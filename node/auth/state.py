@@ -18,7 +18,19 @@ from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys
 from node.auth.credentials import Credential, credentials_of
-from node.auth.kinds import AUTHENTICATED, GROUP, PROJECT, RATE_LIMIT, ROBOT, ROLE, ROLE_BINDING, USER, RateLimit
+from node.auth.kinds import (
+    AUTHENTICATED,
+    GROUP,
+    PROJECT,
+    RATE_LIMIT,
+    READ_ACTIONS,
+    ROBOT,
+    ROLE,
+    ROLE_BINDING,
+    USER,
+    RateLimit,
+    Robot,
+)
 from node.auth.providers.kinds import (
     DEFAULT_SESSION_SECONDS,
     LDAP_PROVIDER,
@@ -72,6 +84,11 @@ class Account:
         return self.name.partition(":")[2]
 
     @property
+    def project(self) -> str:
+        """The project that a robot or CI identity belongs to, or "" if it has none."""
+        return "" if self.kind == EXTERNAL_USER else split_name(self.resource)[0]
+
+    @property
     def provider(self) -> str:
         """The name of the user's identity provider, or "" if it has none."""
         return self.resource.partition("/")[0] if self.kind == EXTERNAL_USER else ""
@@ -84,9 +101,8 @@ class Account:
     @property
     def share(self) -> str:
         """The account's own share. Maintainers can create robots and CI identities, so those count as their project."""
-        project, _ = split_name(self.resource)
-        if project and self.kind != EXTERNAL_USER:
-            return project_share(project)
+        if self.project:
+            return project_share(self.project)
         if self.confinement:
             return project_share(min(map(project_of, self.confinement.repositories)))
         return self.name
@@ -159,12 +175,24 @@ class AccessState:
             subjects.update(self.memberships.get(member, ()))
         return subjects
 
+    def permissions_of(self, principal: str) -> Permissions:
+        """Return the permissions that the role bindings give to a principal, even if its account has been deleted."""
+        account = self.accounts.get(principal)
+        if account:
+            return self.grants(account).permissions
+        return self.policy.permissions({principal, *self.memberships.get(principal, ())})
+
+    def is_public(self, action: Action, repositories: str) -> bool:
+        """Return whether the action is a read that needs no login. The limits of accounts and keys do not cover it."""
+        return action in READ_ACTIONS and self.policy.anonymous.allows(action, repositories)
+
     def decide(self, account: Account | None, action: Action, repositories: str) -> Decision:
         """Explain whether an account, or an anonymous client for None, may perform an action."""
         if account and (account.spec.get("disabled") or 0 < account.expires_ms <= clock.cluster_ms()):
             return Decision(False, f"{account.name} is disabled or has expired")
-        if account and account.confinement and not account.confinement.covers(action, repositories):
-            return Decision(False, f"it is outside the repositories of {account.confinement.source}")
+        confinement = account.confinement if account else None
+        if confinement and not confinement.covers(action, repositories) and not self.is_public(action, repositories):
+            return Decision(False, f"it is outside the repositories of {confinement.source}")
         return self.grants(account).permissions.decide(action, repositories)
 
 
@@ -255,7 +283,8 @@ def _workload_account(stored: StoredResource, spec: dict[str, Any], registration
     credential_id = f"{stored.name}@{stored.version}"
     if registration is not stored:
         credential_id += f"@{registration.version}"
-    credential = Credential(id=credential_id, type="external")
+    limits = credentials_of(spec) or [Credential(id="", type="external")]  # Those of the maintainer who wrote it.
+    credential = msgspec.structs.replace(limits[0], id=credential_id)
     session = {"session_seconds": spec.get("session_seconds", DEFAULT_SESSION_SECONDS)}
     return Account(f"workload:{stored.name}", stored.kind, session, {credential.id: credential})
 
@@ -268,7 +297,11 @@ def _account(stored: StoredResource) -> Account:
         return Account(f"user:{stored.name}", stored.kind, spec, credentials)
 
     robot = msgspec.convert(spec, ROBOT.spec_type)
-    expires_ms = max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0
     is_confined = ALL_REPOSITORIES not in robot.repositories
     confinement = Rule(f"Robot {stored.name}", frozenset(Action), robot.repositories) if is_confined else None
-    return Account(f"robot:{stored.name}", stored.kind, spec, credentials, expires_ms, confinement)
+    return Account(f"robot:{stored.name}", stored.kind, spec, credentials, robot_expiry_ms(robot), confinement)
+
+
+def robot_expiry_ms(robot: Robot) -> int:
+    """Return the Unix time from which a robot is refused, or 0 if it does not expire."""
+    return max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0

@@ -18,8 +18,11 @@ from consensus.version import INITIAL_CLUSTER_VERSION
 from node.config.unit_fields import allow_units
 
 if TYPE_CHECKING:
+    from node.access import Caller
     from node.cluster.client import ClusterClient
     from node.cluster.this_member import ThisMember
+    from node.resources.plan import Key
+    from node.schemas.resources import ResourceChange
 
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
@@ -83,8 +86,12 @@ class ResourceKind(Generic[S]):
         affects_projects: Whether a cluster-wide resource can contradict those of projects, so `review` needs them all.
         is_independent: Whether resources of this kind cannot contradict each other. An administrator's change then does
             not start again if another one changes, so nobody can delay a revocation.
-        on_delete: A function of the qualified names of deleted resources. It returns the writes to other resources
-            that accompany the deletion. They are not authorized or reported.
+        on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
+            the deletion. They are not authorized or reported. Kinds that share a function are passed to it together.
+        authorize: A function that sees all changes of a request by a caller without the permission manage, if the
+            request writes this kind. It raises Forbidden to reject them.
+        hidden_value: A function of such a caller and a qualified name. It returns the value of HIDDEN_FIELD for a
+            resource whose spec that caller changes.
     """
 
     name: str
@@ -99,7 +106,9 @@ class ResourceKind(Generic[S]):
     selects_repositories: bool = True
     affects_projects: bool = False
     is_independent: bool = False
-    on_delete: Callable[[ReadTxn, list[str]], list[ResourceWrite]] | None = None
+    on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
+    authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
+    hidden_value: Callable[[Caller, str], object] | None = None
 
     def __post_init__(self) -> None:
         if repr(self.schema).count("'writeOnly': True") != len(self.secret_fields):

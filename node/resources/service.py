@@ -14,15 +14,15 @@ import msgspec
 from consensus.errors import InvalidCommand
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name, repositories_of, split_name
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.commands import CommandResult, ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import Section, StoredResource
-from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
+from node.resources.deletions import AccompanyingWrites
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
@@ -191,6 +191,8 @@ class ResourceService:
             self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
         if pruning:
             self._prune(plan, wanted, pruning, caller)
+        if not caller.allows(Action.MANAGE):
+            self._limit_delegation(plan, caller)
 
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
@@ -302,6 +304,18 @@ class ResourceService:
         if reason:
             raise Forbidden(f"access denied: {caller.name} may not change {key.kind} {key.name}: {reason}")
 
+    def _limit_delegation(self, plan: Plan, caller: Caller) -> None:
+        for authorize in dict.fromkeys(self.kinds[key.kind].authorize for key in plan.writes):
+            if authorize:
+                authorize(caller, plan.changes)
+
+        for key, write in plan.writes.items():
+            hidden_value = self.kinds[key.kind].hidden_value
+            stored = plan.current.get(key)
+            if hidden_value and write.spec is not None and (stored is None or stored.spec != write.spec):
+                spec = msgspec.json.decode(write.spec) | {HIDDEN_FIELD: hidden_value(caller, key.name)}
+                plan.writes[key] = msgspec.structs.replace(write, spec=msgspec.json.encode(spec))
+
     def _add(self, plan: Plan, key: Key, spec: bytes | None, owner: str, changed: tuple[str, ...] = ()) -> None:
         project, name = split_name(key.name)
         stored = plan.current.get(key)
@@ -377,19 +391,13 @@ class ResourceService:
 
     async def _commit(self, plan: Plan, wanted: dict[Key, Wanted]) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
-        writes = plan.writes
-        deleted = [key for key, write in writes.items() if write.spec is None and self.kinds[key.kind].on_delete]
-        if deleted:
-            accompanying = await self._read(partial(self._accompanying_writes, deleted))
-            writes = {key: write for key, write in accompanying.items() if key not in wanted} | writes
-        command = WriteResources(tuple(writes.values()), plan.preconditions())
-
-        try:
-            result = await self._proposer.propose(command)
-        except InvalidCommand as error:
-            raise TooLarge(
-                f"cannot make {len(plan.writes)} changes at once ({error}); apply fewer resources"
-            ) from error
+        accompanying = AccompanyingWrites(self.kinds, self._read, plan, wanted)
+        first_batch = await accompanying.first_batch()
+        result = await self._propose(plan, first_batch)
+        if first_batch and result.status is not ResultStatus.DONE:
+            result = await self._propose(plan, ())
+        if result.status is ResultStatus.DONE and not await accompanying.finish(self._proposer):
+            plan.warnings.append("some resources still name what was deleted, because other clients keep changing them")
 
         for position, change in enumerate(plan.changes):
             if change.after and change.action != "unchanged":
@@ -397,14 +405,14 @@ class ResourceService:
                 plan.changes[position] = msgspec.structs.replace(change, after=after)
         return result.status is ResultStatus.DONE
 
-    def _accompanying_writes(self, deleted: list[Key], txn: ReadTxn) -> dict[Key, ResourceWrite]:
-        writes = {}
-        for kind in sorted({key.kind for key in deleted}):
-            on_delete = self.kinds[kind].on_delete
-            assert on_delete
-            for write in on_delete(txn, [key.name for key in deleted if key.kind == kind]):
-                writes[Key(write.kind, write.name)] = write
-        return writes
+    async def _propose(self, plan: Plan, accompanying: tuple[ResourceWrite, ...]) -> CommandResult:
+        try:
+            command = WriteResources((*plan.writes.values(), *accompanying), plan.preconditions())
+            return await self._proposer.propose(command)
+        except InvalidCommand as error:
+            raise TooLarge(
+                f"cannot make {len(plan.writes)} changes at once ({error}); apply fewer resources"
+            ) from error
 
 
 def _lacks_owner(request: ApplyRequest) -> bool:

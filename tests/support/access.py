@@ -20,6 +20,7 @@ from consensus.system import clock
 from node.api.management.app import ManagementApp, with_management
 from node.api.oci.app import OciApp, create_app
 from node.features.loaded import OPERATIONS
+from node.http.forwarded import TrustedProxies
 from node.http.server import HttpServer
 from node.management.services import Services
 from node.telemetry.audit import AuditType
@@ -141,7 +142,9 @@ class SecuredNode:
         """Serve the node with the production HTTP server and its fast path, and yield its URL."""
         listener = socket.create_server(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        server = HttpServer(self.app, self.services.config.limits, fast_path=self.registry_app.fast_path)
+        config = self.services.config
+        proxies = TrustedProxies(config.http)
+        server = HttpServer(self.app, config.limits, fast_path=self.registry_app.fast_path, proxies=proxies)
         await server.start(listener)
         try:
             yield url

@@ -1,6 +1,7 @@
 """The declaration of the `access` feature."""
 
 from dataclasses import replace
+from functools import partial
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 
@@ -9,23 +10,34 @@ def _server_parts() -> ServerParts:
     from node.auth import kinds, signing_keys
     from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
     from node.auth.state import EXTERNAL_USER
-    from node.features.identity.access import accounts, first_admin, keys, login_pages, pages, sessions, signing
+    from node.features.identity.access import (
+        accounts,
+        delegation,
+        first_admin,
+        grants,
+        keys,
+        login_pages,
+        pages,
+        sessions,
+        signing,
+    )
     from node.resources.kinds import InternalKind
 
     providers = (OIDC_PROVIDER, LDAP_PROVIDER)
     provider_names = tuple(kind.name for kind in providers)
     reviewed_providers = [replace(kind, review=accounts.review_providers, related=provider_names) for kind in providers]
+    granting = partial(replace, authorize=delegation.authorize_changes)
 
     return ServerParts(
         kinds=(
-            kinds.PROJECT,
+            granting(kinds.PROJECT, on_delete=grants.remove_grants),
             kinds.USER,
-            kinds.ROBOT,
+            granting(kinds.ROBOT, on_delete=grants.remove_grants),
             kinds.GROUP,
             kinds.ROLE,
-            kinds.ROLE_BINDING,
+            granting(kinds.ROLE_BINDING),
             kinds.RATE_LIMIT,
-            WORKLOAD_IDENTITY,
+            granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, hidden_value=delegation.workload_limits),
             *reviewed_providers,
         ),
         controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER),

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from consensus.model.globs import RepositoryGlob
 from consensus.model.history import DAY_SECONDS
-from consensus.model.projects import qualified_name
+from consensus.model.projects import qualified_name, split_name
 from consensus.model.spec import ResourceName
 from consensus.state.commands import MAX_TIME_MS
 from consensus.system import clock
@@ -20,6 +20,7 @@ from node.auth.principal import Principal
 from node.auth.state import Account
 from node.errors import Conflict, NotFound
 from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
+from node.features.identity.access.delegation import key_limits
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time
@@ -101,12 +102,11 @@ class NewKey(Schema, frozen=True):
 async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewKey:
     """Create a key for a robot, and let its other keys expire after an overlap.
 
-    Unless the caller has the permission manage, the key is limited to the repositories that the robot has now. A
-    maintainer therefore gains nothing if an administrator later widens the robot or reuses its name.
+    Unless the caller has the permission manage, the key is limited to the caller's own actions, address ranges and
+    lifetime. A maintainer therefore gains nothing if an administrator gives the robot a wider role.
     """
     account = await _find_robot(services, request.qualified_name)
-    confinement = None if services.caller.allows(Action.MANAGE) else account.confinement
-    key, secret = new_key(repositories=confinement.repositories if confinement else ())
+    key, secret = new_key(**key_limits(services.caller, account))
     deadline_ms = key.created_ms + 1000 * request.overlap_seconds
 
     def rotate(credentials: list[Credential]) -> list[Credential]:
@@ -156,9 +156,17 @@ async def delete_personal_token(services: Services, deletion: PersonalTokenDelet
 
 
 async def _find_robot(services: Services, name: str) -> Account:
-    account = await find_account(services, f"robot:{name}")
-    if not services.caller.may_manage(ROBOT.name, name, account.spec):
-        raise Forbidden(f"access denied: robot {name} is not confined to repositories that you maintain")
+    """Return a robot that the caller manages. The error for any other does not depend on whether it exists."""
+    caller = services.caller
+    state = await services.read(services.access.load)
+    account = state.accounts.get(f"robot:{name}")
+    if reason := caller.why_not_manage(ROBOT.name, name, account.spec if account else {}):
+        project, _ = split_name(name)
+        if not project and caller.name != f"robot:{name}":
+            reason = "no robot of this name is confined to repositories that you maintain; a project's needs --project"
+        raise Forbidden(f"access denied: {caller.name} may not manage the keys of robot {name}: {reason}")
+    if account is None:
+        raise NotFound(f"robot {name} not found")
     return account
 
 

@@ -12,8 +12,8 @@ from consensus.model.spec import ResourceName
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth.credentials import Credential, new_id
-from node.auth.kinds import CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ROBOT, ActionName
-from node.auth.principal import Principal
+from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
+from node.auth.principal import ACCOUNT_TYPES, Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
 from node.auth.rules import Decision
@@ -101,7 +101,7 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
     """Decide whether a principal, by default the caller, may perform an action, and explain why.
 
     Asking about another principal needs the permission inspect, or grant on the repositories. A caller can also ask
-    about any robot that it may manage.
+    about any robot or CI identity that it may manage. For the others, it gets only what the role bindings decide.
     """
     caller = services.caller
     action = Action(query.action)
@@ -121,12 +121,17 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
     caller = services.caller
     state = await services.read(services.access.load)
     account = state.accounts.get(principal)
-    is_own_robot = (
-        account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.resource, account.spec)
-    )
+    account_type, _, name = principal.partition(":")
+    kind = next((kind for kind, prefix in ACCOUNT_TYPES.items() if prefix == account_type), "")
+    is_own_program = bool(kind) and caller.may_manage(kind, name, account.spec if account else {})
     may_grant = action not in CLUSTER_ACTIONS and caller.allows(Action.GRANT, repositories)
-    if not is_own_robot and not may_grant:
+    if not is_own_program and not may_grant:
         caller.authorize(Action.INSPECT)
+
+    if kind and not is_own_program and not caller.allows(Action.INSPECT):  # Its existence is hidden from the caller.
+        subjects = {AUTHENTICATED, principal, *state.memberships.get(principal, ())}
+        allowed, reason = state.policy.permissions(subjects).decide(action, repositories)
+        return Decision(allowed, f"{reason}, if the account exists and its own limits allow it" if allowed else reason)
 
     account = None if principal == ANONYMOUS else await find_account(services, principal)
     return state.decide(account, action, repositories)

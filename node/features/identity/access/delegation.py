@@ -1,0 +1,184 @@
+"""The rule that nobody hands out more than they have, in actions or in time. Administrators are exempt from it.
+
+`Principal.why_not_manage` checks the actions of each resource. This module limits the credentials that a caller
+creates, and checks what depends on the caller's lifetime or on the difference that a change makes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from ipaddress import ip_network
+from typing import Any
+
+import msgspec
+
+from consensus.model.projects import PROJECT_KIND, qualified_name, repositories_of, split_name
+from consensus.system import clock
+from node.access import Action, Caller, Forbidden
+from node.auth.credentials import Credential
+from node.auth.kinds import REPOSITORY_ACTIONS, ROBOT, ROLE_BINDING
+from node.auth.principal import Principal
+from node.auth.providers.kinds import WORKLOAD_IDENTITY
+from node.auth.state import Account, robot_expiry_ms
+from node.schemas.resources import ResourceChange
+from node.telemetry.logs import timestamp
+
+MAX_CREATORS = 16
+
+_Spec = Mapping[str, Any]
+
+
+def key_limits(caller: Caller, robot: Account) -> dict[str, Any]:
+    """Return the fields of `Credential` that limit a robot's new key to what its creator has.
+
+    Raises:
+        Forbidden: the caller's own key is the last of too long a chain of keys.
+    """
+    if not isinstance(caller, Principal) or caller.allows(Action.MANAGE):
+        return {}
+
+    if robot.project:
+        limits = _inherited_limits(caller, (repositories_of(robot.project),))
+    else:  # The creator gains nothing if an administrator later widens the robot.
+        assert robot.confinement
+        confined_to = robot.confinement.repositories
+        limits = _inherited_limits(caller, confined_to) | {"repositories": confined_to}
+
+    assert caller.account
+    if caller.account.kind == WORKLOAD_IDENTITY.name:
+        return limits | {"expires_ms": clock.cluster_ms() + 1000 * caller.account.spec["session_seconds"]}
+    return limits | {"expires_ms": _deadline_ms(caller)}
+
+
+def workload_limits(caller: Caller, name: str) -> object:
+    """Return the hidden field that limits a project's CI identity to what its author has, as `key_limits` does."""
+    assert isinstance(caller, Principal)
+    project, _ = split_name(name)
+    limits = _inherited_limits(caller, (repositories_of(project),))
+    return msgspec.to_builtins([Credential(id="", type="external", **limits)])
+
+
+def _inherited_limits(caller: Principal, managed: tuple[str, ...]) -> dict[str, Any]:
+    """Return the limits of a credential for an account that the caller manages as a maintainer of `managed`."""
+    assert caller.credential
+    creators = tuple(dict.fromkeys((*caller.credential.creators, caller.name)))
+    if len(creators) > MAX_CREATORS:
+        raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
+
+    actions = set(REPOSITORY_ACTIONS)
+    if all(caller.allows(Action.PULL_UNVERIFIED, glob) for glob in managed):
+        actions.add(Action.PULL_UNVERIFIED)
+
+    candidates = {glob for limit in caller.limits for glob in (*limit.repositories, *managed)}
+    within_limits = [glob for glob in candidates if all(limit.covers(Action.GRANT, glob) for limit in caller.limits)]
+    return {
+        "creators": creators,
+        "actions": tuple(sorted(action.value for action in actions)),
+        "repositories": () if "**" in within_limits else tuple(sorted(within_limits)),
+        "allowed_networks": _common_networks(caller.network_limits),
+    }
+
+
+def _common_networks(limits: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the address ranges that are within each of the lists."""
+
+    def is_within(text: str, limit: tuple[str, ...]) -> bool:
+        network = ip_network(text)
+        return any(network.overlaps(other) and network.prefixlen >= other.prefixlen for other in map(ip_network, limit))
+
+    candidates = {text for limit in limits for text in limit}
+    return tuple(sorted(text for text in candidates if all(is_within(text, limit) for limit in limits)))
+
+
+def authorize_changes(caller: Caller, changes: Sequence[ResourceChange]) -> None:
+    """Refuse changes with which a program gives itself access, or that give access beyond the caller's lifetime.
+
+    Raises:
+        Forbidden: one of the changes does so.
+    """
+    assert isinstance(caller, Principal)
+    robots = {_subject(change): change.after for change in changes if change.kind == ROBOT.name}
+    robot_specs = {subject: document.spec if document else None for subject, document in robots.items()}
+
+    for change in changes:
+        before = change.before.spec if change.before else None
+        if change.after is None or change.after.spec == before:
+            continue
+
+        after = change.after.spec
+        if change.kind == ROLE_BINDING.name:
+            reason = _why_not_bind(caller, before, after, robot_specs)
+        else:
+            reason = _why_not_outlast(caller, change.kind, before, after)
+        if reason:
+            name = qualified_name(change.project, change.name)
+            raise Forbidden(f"access denied: {caller.name} may not change {change.kind} {name}: {reason}")
+
+
+def _why_not_bind(caller: Principal, before: _Spec | None, after: _Spec, robots: Mapping[str, _Spec | None]) -> str:
+    roles = caller.state.policy.roles
+    actions = roles[after["role"]]
+    gaining = set(after["subjects"])
+    if before and actions <= roles[before["role"]] and set(after["repositories"]) <= set(before["repositories"]):
+        gaining -= set(before["subjects"])
+
+    # Such a binding would keep a program's access alive after the binding that it came from has been removed.
+    assert caller.credential
+    programs = {name for name in (caller.name, *caller.credential.creators) if not name.startswith("user:")}
+    if programs and Action.GRANT in actions:
+        programs |= caller.grants.subjects
+    if own := gaining & programs:
+        return f"a robot or CI identity cannot give access to itself or to its creator, so a person must add {min(own)}"
+
+    deadline_ms = _deadline_ms(caller)
+    for subject in sorted(gaining):
+        if deadline_ms and not _expires_by(_managed_robot(caller, subject, robots), deadline_ms):
+            return _expiry_reason(deadline_ms, f"{subject} is not one of your robots that expires by then")
+    return ""
+
+
+def _why_not_outlast(caller: Principal, kind: str, before: _Spec | None, after: _Spec) -> str:
+    deadline_ms = _deadline_ms(caller)
+    changes_only_description = before is not None and {**before, "description": ""} == {**after, "description": ""}
+    if not deadline_ms or changes_only_description:
+        return ""
+
+    if kind == ROBOT.name and not after.get("disabled") and not _expires_by(after, deadline_ms):
+        return _expiry_reason(deadline_ms, "the robot does not expire by then (see --ttl, or spec.expires)")
+    if kind == WORKLOAD_IDENTITY.name:
+        return _expiry_reason(deadline_ms, "a CI identity does not expire")
+    if kind == PROJECT_KIND and after.get("public") and not (before and before.get("public")):
+        return _expiry_reason(deadline_ms, "the project would stay public")
+    return ""
+
+
+def _managed_robot(caller: Principal, subject: str, changed: Mapping[str, _Spec | None]) -> _Spec | None:
+    """Return the spec that a robot has after the change, or None if the subject is no robot that the caller manages."""
+    if subject in changed:
+        return changed[subject]
+    account = caller.state.accounts.get(subject)
+    if account and account.kind == ROBOT.name and caller.may_manage(ROBOT.name, account.resource, account.spec):
+        return account.spec
+    return None
+
+
+def _deadline_ms(caller: Principal) -> int:
+    """Return the Unix time at which the caller's account or key expires, or 0. The end of a session does not count."""
+    assert caller.account
+    assert caller.credential
+    return min(filter(None, (caller.account.expires_ms, caller.credential.expires_ms)), default=0)
+
+
+def _expires_by(robot: _Spec | None, deadline_ms: int) -> bool:
+    return robot is not None and 0 < robot_expiry_ms(msgspec.convert(robot, ROBOT.spec_type)) <= deadline_ms
+
+
+def _expiry_reason(deadline_ms: int, problem: str) -> str:
+    return (
+        f"your credentials expire at {timestamp(deadline_ms)}, and {problem}. To give lasting access, use "
+        "`meridian login` with a password or single sign-on, a key that does not expire, or a CI identity"
+    )
+
+
+def _subject(robot: ResourceChange) -> str:
+    return f"robot:{qualified_name(robot.project, robot.name)}"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from consensus.model.history import DAY_SECONDS
-from consensus.model.projects import qualified_name, split_name
+from consensus.model.projects import split_name
 from consensus.system import clock
 from node.access import ANONYMOUS
 from node.auth.kinds import BUILT_IN_ROLES
@@ -138,15 +138,14 @@ async def revoke_robot_key(view: View) -> Response:
 
 @PAGES.post("/access/robots/delete")
 async def delete_robot(view: View) -> Response:
-    """Delete a robot and the role binding that was created with it."""
+    """Delete a robot and its grants."""
     project, name = split_name(view["name"])
     back = _robots_path(project)
-    effects = ["Every region refuses its keys at once."]
+    effects = ["Every region refuses its keys at once.", "It is taken out of all role bindings and groups."]
     if question := view.confirm(f"Delete the robot {view['name']}?", "Delete", back, effects):
         return question
 
     await view.api.call(resources.delete_resource, resources.ResourceDeletion("Robot", name, project=project))
-    await _delete_binding(view, "robot", name, project)
     return view.redirect(back, f"Deleted the robot {view['name']}.")
 
 
@@ -191,7 +190,7 @@ async def delete_user(view: View) -> Response:
         return question
 
     await view.api.call(accounts.delete_user, accounts.UserDeletion(name))
-    await _delete_binding(view, "user", name)
+    await _delete_binding(view, name)
     return view.redirect(back, f"Deleted the user {name}.")
 
 
@@ -234,14 +233,13 @@ async def _create_account(view: View, account: ResourceDocument) -> tuple[str, .
         raise
 
 
-async def _delete_binding(view: View, kind: str, name: str, project: str = "") -> None:
-    """Delete the role binding that was created with an account, unless it now has other subjects or is a deny rule."""
-    subject = f"{kind}:{qualified_name(project, name)}"
+async def _delete_binding(view: View, name: str) -> None:
+    """Delete the role binding that was created with a user, unless it now has other subjects or is a deny rule."""
     with suppress(Refusal):
-        query = resources.ResourceQuery("RoleBinding", f"{kind}-{name}", project=project)
+        query = resources.ResourceQuery("RoleBinding", f"user-{name}")
         binding = await view.api.call(resources.get_resource, query)
-        if binding.spec["subjects"] == [subject] and binding.spec.get("effect") != "deny":
-            deletion = resources.ResourceDeletion(binding.kind, binding.name, binding.version, project=project)
+        if binding.spec["subjects"] == [f"user:{name}"] and binding.spec.get("effect") != "deny":
+            deletion = resources.ResourceDeletion(binding.kind, binding.name, binding.version)
             await view.api.call(resources.delete_resource, deletion)
 
 

@@ -87,17 +87,17 @@ def _new_account(
         warn(warning)
 
 
-def _delete_binding(client: ApiClient, kind: str, name: str, project: str = "") -> None:
-    """Delete the role binding that `create` made for an account, unless it now has other subjects or is a deny rule."""
-    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}", project=project)
+def _delete_binding(client: ApiClient, name: str) -> None:
+    """Delete the role binding that `create` made for a user, unless it now has other subjects or is a deny rule."""
+    query = api.ResourceQuery(kind="RoleBinding", name=f"user-{name}")
     try:
         binding = client.call(api.get_resource, query)
     except ApiError as error:
         if error.problems[0].code in (NotFound.code, InvalidRequest.code):  # The name can be too long for a resource.
             return
         raise
-    if binding.spec["subjects"] == [f"{kind}:{qualified_name(project, name)}"] and binding.spec.get("effect") != "deny":
-        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, project=project, version=binding.version)
+    if binding.spec["subjects"] == [f"user:{name}"] and binding.spec.get("effect") != "deny":
+        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, version=binding.version)
         client.call(api.delete_resource, deletion)
         click.echo(f"RoleBinding/{query.qualified_name} deleted")
 
@@ -232,7 +232,7 @@ def delete_user(client: ApiClient, name: str) -> None:
     client.call(accounts.delete_user, accounts.UserDeletion(user=name))
     click.echo(f"user:{name} deleted")
     if "/" not in name:
-        _delete_binding(client, "user", name)
+        _delete_binding(client, name)
 
 
 @click.group("robot")
@@ -360,10 +360,10 @@ def revoke_key(client: ApiClient, name: str, key_id: str, project: str) -> None:
 @_project_option
 @pass_client
 def delete_robot(client: ApiClient, name: str, project: str) -> None:
-    """Delete a robot, with its keys and the role binding robot-NAME.
+    """Delete a robot, with its keys and its grants.
 
-    Once the command returns, every region refuses the robot's keys and tokens. Other role bindings and groups that name
-    the robot are kept, and apply to a later robot with the same name.
+    Once the command returns, every region refuses the robot's keys and tokens. The robot is taken out of all role
+    bindings and groups, and a binding without other subjects is deleted. Deny rules are kept.
 
     \b
     Example:
@@ -371,9 +371,10 @@ def delete_robot(client: ApiClient, name: str, project: str) -> None:
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     project, name = resolve_name(name, project)
-    client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name, project=project))
+    result = client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name, project=project))
     click.echo(f"robot:{qualified_name(project, name)} deleted")
-    _delete_binding(client, "robot", name, project)
+    for warning in result.warnings:
+        warn(warning)
 
 
 @click.group("token")

@@ -79,7 +79,8 @@ async def test_maintainer_manages_only_confined_robots(terminal: Terminal) -> No
     assert (await terminal.run("auth can-i push other --as robot+ci", code=1)).startswith("no: it is outside")
     refusal = await terminal.run("auth can-i push other --as bob", code=1)
     assert ("access denied" in refusal, "can-i" in refusal) == (True, False)
-    assert await terminal.run("robot delete ci") == "robot:ci deleted\nRoleBinding/robot-ci deleted\n"
+    assert await terminal.run("robot delete ci") == "robot:ci deleted\n"
+    assert (await terminal.node.admin.client.get("/resources/RoleBinding/robot-ci")).status_code == 404
 
 
 async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -> None:

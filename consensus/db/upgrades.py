@@ -54,11 +54,14 @@ _PURGE_EVENTS = (
     "CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged'",
 )
 
-# The index of the last change to each `consensus.state.resources.Section`.
+# The indexes of the last change to each `consensus.state.resources.Section`, and of the last deletion from it.
 _RESOURCE_SECTIONS = (
     "CREATE TABLE resource_sections (kind TEXT NOT NULL, project TEXT NOT NULL, mod_index INTEGER NOT NULL,"
-    " PRIMARY KEY (kind, project)) STRICT, WITHOUT ROWID",
-    "INSERT INTO resource_sections SELECT kind, '', mod_index FROM resource_kinds",
+    " deleted_index INTEGER NOT NULL, PRIMARY KEY (kind, project)) STRICT, WITHOUT ROWID",
+    "INSERT INTO resource_sections SELECT kind, '', mod_index, 0 FROM resource_kinds",
+    "CREATE INDEX resource_sections_by_deletion ON resource_sections (kind, deleted_index)",
+    "CREATE INDEX resources_by_version ON resources (kind, version)",
+    "CREATE INDEX cluster_wide_resources ON resources (kind, name) WHERE instr(name, '/') = 0",
 )
 
 # The SQL statements that lead to each cluster version from the one before it.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Annotated
 
@@ -27,13 +28,28 @@ Glob = Annotated[str, Meta(min_length=1, max_length=255, pattern=f"^[A-Za-z0-9*?
 
 _PATTERNS_PER_AUTOMATON = 32  # The time to build an automaton is quadratic in the total length of its patterns.
 _TOKEN = re.compile(r"(?:/\*{2,})+/|\*+|.", re.DOTALL)
+ANY_SEGMENT = "*"  # The result of `first_segment` for a pattern that is not confined to one.
 
 
-@lru_cache(maxsize=16384)
 def matches(patterns: tuple[str, ...], name: str) -> bool:
     """Return whether any of the patterns matches the whole name."""
-    starts = range(0, len(patterns), _PATTERNS_PER_AUTOMATON)
-    return any(_compile(patterns[start : start + _PATTERNS_PER_AUTOMATON]).matches(name) for start in starts)
+    return bool(_compile(patterns).matching(name))
+
+
+def first_segment(pattern: str) -> str:
+    """Return the first segment of every name that matches the pattern, or ANY_SEGMENT if it has a wildcard."""
+    segment = pattern.partition("/")[0]
+    return ANY_SEGMENT if has_wildcard(segment) else segment
+
+
+def has_wildcard(text: str) -> bool:
+    """Return whether the text is a pattern and not just a name."""
+    return "*" in text or "?" in text
+
+
+def is_costly(pattern: str) -> bool:
+    """Return whether matching needs an automaton, because the pattern has a wildcard other than stars at its end."""
+    return has_wildcard(pattern.rstrip("*"))
 
 
 def literal_prefix(pattern: str) -> str:
@@ -51,13 +67,47 @@ def ends_in_single_star(pattern: str) -> bool:
     return pattern.endswith("*") and not pattern.endswith("**")
 
 
+class GlobSet:
+    """Many patterns that are matched together. Only the costly ones add to the time that a name takes."""
+
+    def __init__(self, patterns: Iterable[str]) -> None:
+        self._names = set[str]()
+        self._by_prefix: dict[str, list[str]] = {}
+        costly = []
+        for pattern in sorted(set(patterns)):
+            if is_costly(pattern):
+                costly.append(pattern)
+            elif pattern.endswith("*"):
+                self._by_prefix.setdefault(pattern.rstrip("*"), []).append(pattern)
+            else:
+                self._names.add(pattern)
+
+        self._prefix_lengths = sorted(set(map(len, self._by_prefix)))
+        starts = range(0, len(costly), _PATTERNS_PER_AUTOMATON)
+        self._automata = [_Automaton(costly[start : start + _PATTERNS_PER_AUTOMATON]) for start in starts]
+
+    def matching(self, name: str) -> list[str]:
+        """Return the patterns that match the whole name."""
+        found = [name] if name in self._names else []
+        for length in self._prefix_lengths:
+            if length > len(name):
+                break
+            if patterns := self._by_prefix.get(name[:length]):
+                is_nested = "/" in name[length:]
+                found += [pattern for pattern in patterns if pattern.endswith("**") or not is_nested]
+        for automaton in self._automata:
+            found += automaton.matching(name)
+        return found
+
+
 class _Automaton:
     """A nondeterministic automaton whose set of states is the bits of one integer (the Shift-And algorithm).
 
     Each character of a pattern has a state, which is entered from the one before it. A star makes a state loop.
     """
 
-    def __init__(self, patterns: tuple[str, ...]) -> None:
+    def __init__(self, patterns: list[str]) -> None:
+        self._accepting: dict[str, int] = {}
         self._entered_by: defaultdict[str, int] = defaultdict(int)
         self._start = self._accept = self._loops = self._loops_on_slash = self._skips = 0
         state = 1
@@ -66,9 +116,10 @@ class _Automaton:
             for token in _TOKEN.findall(f"/{pattern}"):
                 state = self._add(token, state)
             self._accept |= state
+            self._accepting[pattern] = state
             state <<= 1
 
-    def matches(self, name: str) -> bool:
+    def matching(self, name: str) -> list[str]:
         states = self._start
         slash = self._entered_by["/"]
         any_character = self._entered_by["?"]
@@ -79,7 +130,11 @@ class _Automaton:
             else:
                 entered = self._entered_by.get(character, 0) | any_character
                 states = ((states << 1) & entered) | (states & self._loops)
-        return bool(states & self._accept)
+            if not states:
+                break
+        if not states & self._accept:
+            return []
+        return [pattern for pattern, state in self._accepting.items() if states & state]
 
     def _add(self, token: str, state: int) -> int:
         """Add a token after `state`, and return the state in which the token has been matched."""
@@ -94,4 +149,4 @@ class _Automaton:
         return state << 1
 
 
-_compile = lru_cache(maxsize=2048)(_Automaton)
+_compile = lru_cache(maxsize=2048)(GlobSet)

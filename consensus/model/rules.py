@@ -6,10 +6,10 @@ Every member makes these decisions when it applies a command, so they must never
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
-from typing import Annotated, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Meta
@@ -17,6 +17,8 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest
+from consensus.model.projects import project_of
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.spec import ResourceSpec
 
 DIGEST_TAG_VERSION = 11  # Before this cluster version, all tags of the form sha256-<hex> are exempt from rules.
@@ -181,31 +183,52 @@ def attachment_subject(tag: str) -> Digest | None:
 S = TypeVar("S", bound=ScopedSpec)
 
 
-class RuleIndex(Generic[S]):
-    """The resources of one kind. `of(repository)` returns those that apply to a repository, sorted by name."""
+class RuleIndex(ResourceIndex[S]):
+    """The resources of one kind that applies to some repositories, grouped by the first segments of their globs."""
 
-    def __init__(self, rows: Iterable[tuple[str, str, bytes]], kind: str, spec_type: type[S]) -> None:
-        self.all = {
-            name: msgspec.json.decode(spec, type=spec_type) for row_kind, name, spec in sorted(rows) if row_kind == kind
-        }
-        self._prefixes = {name: (*map(globs.literal_prefix, spec.repositories),) for name, spec in self.all.items()}
-        self.of = lru_cache(maxsize=4096)(self._select)
+    def __init__(self, kind: str, spec_type: type[S]) -> None:
+        super().__init__(kind, lambda stored: msgspec.json.decode(stored.spec, type=spec_type), _first_segments)
 
-    def _select(self, repository: str) -> Mapping[str, S]:
-        return {
-            name: spec
-            for name, spec in self.all.items()
-            if repository.startswith(self._prefixes[name]) and globs.matches(spec.repositories, repository)
-        }
+    def of(self, repository: str) -> Mapping[str, S]:
+        """Return the resources that apply to a repository, sorted by name."""
+        names = set[str]()
+        for segment in (project_of(repository), globs.ANY_SEGMENT):
+            if group := self.group(segment):
+                names.update(group.compiled(_Selector).select(repository))
+        return {name: self.all[name] for name in sorted(names)}
+
+
+def _first_segments(spec: ScopedSpec) -> set[str]:
+    return set(map(globs.first_segment, spec.repositories))
+
+
+class _Selector:
+    """The globs of some rules, which are matched together."""
+
+    def __init__(self, rules: Mapping[str, ScopedSpec]) -> None:
+        self._names_by_glob = defaultdict[str, list[str]](list)
+        for name, rule in rules.items():
+            for glob in rule.repositories:
+                self._names_by_glob[glob].append(name)
+        self._globs = globs.GlobSet(self._names_by_glob)
+
+    def select(self, repository: str) -> Iterator[str]:
+        for glob in self._globs.matching(repository):
+            yield from self._names_by_glob[glob]
+
+
+_IMMUTABILITY_RULES = RuleIndex(IMMUTABILITY_KIND, ImmutabilityRule)
+_NAMING_RULES = RuleIndex(NAMING_KIND, TagNamingRule)
+_QUOTAS = RuleIndex(QUOTA_KIND, Quota)
 
 
 class Rules:
-    """The resources of the kinds in RULE_KINDS, given as their kind, name and JSON spec. It is false if empty."""
+    """The resources of the kinds in RULE_KINDS. It is false if empty. `fill` is like `ReadTxn.indexed`."""
 
-    def __init__(self, rows: Sequence[tuple[str, str, bytes]]) -> None:
-        self.immutability = RuleIndex(rows, IMMUTABILITY_KIND, ImmutabilityRule)
-        self.naming = RuleIndex(rows, NAMING_KIND, TagNamingRule)
-        self.quotas = RuleIndex(rows, QUOTA_KIND, Quota)
+    def __init__(self, fill: Callable[[RuleIndex[Any]], RuleIndex[Any]]) -> None:
+        self.immutability: RuleIndex[ImmutabilityRule] = fill(_IMMUTABILITY_RULES)
+        self.naming: RuleIndex[TagNamingRule] = fill(_NAMING_RULES)
+        self.quotas: RuleIndex[Quota] = fill(_QUOTAS)
 
     def __bool__(self) -> bool:
         return bool(self.immutability.all or self.naming.all or self.quotas.all)

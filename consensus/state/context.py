@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
+from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import RULE_KINDS, Rules
@@ -41,16 +42,6 @@ class StoredContent(NamedTuple):
     size_bytes: int
 
 
-class CompiledResources(NamedTuple):
-    """The result of a function of some kinds of resources, and the mod index of those kinds at that time."""
-
-    mod_index: int
-    value: Any
-
-
-CompiledCache = dict[object, CompiledResources]  # The key consists of the kinds and the function.
-
-
 class ApplyContext:
     """The database connection, log index and log time of the entry being applied.
 
@@ -63,7 +54,7 @@ class ApplyContext:
     """
 
     def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
-        self._cache = {} if cache is None else cache
+        self._cache = cache or CompiledCache()
         self.connection = connection
         self.index = 0
         self.now_ms = self.proposed_ms = meta.log_time_ms
@@ -78,18 +69,21 @@ class ApplyContext:
 
     def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
         """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
-        changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
-        mod_index = max((index for (index,) in changes), default=0)
-        cached = self._cache.get((kinds, build))
-        if cached is None or cached.mod_index != mod_index:
-            rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
-            cached = self._cache[kinds, build] = CompiledResources(mod_index, build(list(rows)))
-        result: T = cached.value
-        return result
+        rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
+        return self._cache.result((kinds, build), self._mod_index(kinds), lambda: build(list(rows)))
+
+    def indexed(self, empty: Index) -> Index:
+        """Return an index filled with the resources of its kind (see `ReadTxn.indexed`)."""
+        return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)), lambda: self.cluster_version)
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
-        return self.compiled(RULE_KINDS, Rules)
+        return self._cache.result(Rules, self._mod_index(RULE_KINDS), lambda: Rules(self.indexed))
+
+    def _mod_index(self, kinds: tuple[str, ...]) -> int:
+        self._cache.open_index = self.index
+        changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
+        return max((index for (index,) in changes), default=0)
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""

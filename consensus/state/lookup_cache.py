@@ -12,7 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from consensus.model.caches import make_room
 from consensus.model.names import Digest, Reference, RepositoryName
+from consensus.model.projects import project_of
 from consensus.state import queries
 from consensus.state.view import ReadTxn, StateReader
 
@@ -85,9 +87,9 @@ class LookupCache(Generic[R, T]):
             value = self._lookup(txn, repository, reference)
         entry = CachedLookup(value, txn.applied, txn.generation, txn.mod_index)
         if value is not None:
-            if len(self._entries) >= MAX_ENTRIES or len(self._volatile) >= MAX_ENTRIES:
-                self._entries.clear()
-                self._volatile.clear()
+            make_room(self._entries, MAX_ENTRIES, lambda key, _: project_of(key[0]))
+            if len(self._volatile) >= 2 * MAX_ENTRIES:
+                self._volatile.intersection_update(self._entries)
             self._entries[key] = entry
             if self._is_volatile(value):
                 self._volatile.add(key)

@@ -29,6 +29,7 @@ from consensus.db.backup import STEP_SECONDS, OnlineBackup
 from consensus.db.check import StateChecker
 from consensus.db.checkpointer import Checkpointer
 from consensus.db.commit_counter import CommitCounter
+from consensus.db.compiled_resources import CompiledCache
 from consensus.db.files import StateMeta
 from consensus.db.hash import LogHash, state_hash
 from consensus.db.snapshot import VerifiedSnapshot
@@ -50,7 +51,7 @@ from consensus.state import (
 )
 from consensus.state.codec import command_name, decode
 from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
-from consensus.state.context import ApplyContext, CompiledCache
+from consensus.state.context import ApplyContext
 from consensus.state.images import promotion, removal
 from consensus.state.notifications import replicated, webhooks
 from consensus.state.rules.enforcement import apply_within_rules
@@ -287,7 +288,7 @@ class StateMachine:
     def _open_generation(self, path: Path) -> None:
         self._connection = files.open_writer(path, self._cluster_id)
         self._checker.reset()
-        self._compiled: CompiledCache = {}
+        self._compiled = CompiledCache()
         self._generation = files.generation_number(path)
         self._checkpointer = Checkpointer(self._connection, partial(files.open_writer, path, self._cluster_id))
         self._meta = files.read_meta(self._connection)  # Safe to cache, because there is no other writer.
@@ -302,7 +303,7 @@ class StateMachine:
         except BaseException:
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
-            self._compiled.clear()
+            self._compiled = CompiledCache()
             raise
 
     def _abandon_backup(self) -> None:

@@ -13,6 +13,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, PROJECTS_VERSION, project_of_resource
+from consensus.model.resource_index import StoredResource as StoredResource  # noqa: PLC0414
 from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
 from consensus.state import events
 from consensus.state.commands import CommandResult, ResourceWrite, ResultReason, ResultStatus, WriteResources
@@ -24,20 +25,12 @@ from consensus.state.view import ReadTxn
 
 _SELECT = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources"
 _SECTION_MOD_INDEX = "SELECT mod_index FROM resource_sections WHERE kind = ? AND project = ?"
+_WRITE_SECTION = (
+    "INSERT INTO resource_sections VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE"
+    " SET mod_index = excluded.mod_index, deleted_index = max(deleted_index, excluded.deleted_index)"
+)
 # The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
 _ON_WRITE = {QUOTA_KIND: quotas.write_quota, webhooks.WEBHOOK_KIND: webhooks.write_webhook}
-
-
-class StoredResource(NamedTuple):
-    """A resource as it is stored. `spec` is JSON, and `time_ms` and `actor` describe the last change."""
-
-    kind: str
-    name: str
-    spec: bytes
-    version: int
-    owner: str
-    time_ms: int
-    actor: str
 
 
 class Section(NamedTuple):
@@ -125,8 +118,11 @@ def list_section(txn: ReadTxn, section: Section) -> list[StoredResource]:
         return [stored] if stored else []
 
     txn.kind_mod_index(kind)
-    if project == NO_PROJECT:
+    if project == NO_PROJECT and txn.cluster_version < PROJECTS_VERSION:
         rows = txn.rows(f"{_SELECT} WHERE kind = ? AND instr(name, '/') = 0 ORDER BY name", kind)
+    elif project == NO_PROJECT:
+        query = f"{_SELECT} INDEXED BY cluster_wide_resources WHERE kind = ? AND instr(name, '/') = 0 ORDER BY name"
+        rows = txn.rows(query, kind)
     else:  # "0" follows "/" in ASCII.
         query = f"{_SELECT} WHERE kind = ? AND name > ? AND name < ? ORDER BY name"
         rows = txn.rows(query, kind, f"{project}/", f"{project}0")
@@ -164,5 +160,6 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
     ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", write.kind, ctx.index, time_ms)
     if ctx.cluster_version >= PROJECTS_VERSION:
         project = project_of_resource(write.kind, write.name)
-        ctx.write("INSERT OR REPLACE INTO resource_sections VALUES (?, ?, ?)", write.kind, project, ctx.index)
+        deleted_index = ctx.index if write.spec is None else 0
+        ctx.write(_WRITE_SECTION, write.kind, project, ctx.index, deleted_index)
     events.record(ctx, event_type, resource=f"{write.kind}/{write.name}")

@@ -13,7 +13,7 @@ The mod index of each kind of read is:
 - A repository, store or row of `blobs` that does not exist: 0, because these are never deleted.
 - `tags`, `repositories`, `referrers` and `lease_holders`: the mod index of the list, which also covers the item fields
   that the list returns.
-- `kind_mod_index`, `compiled`, `policy` and `rules`: the last change to any resource of the kinds that were read.
+- `kind_mod_index`, `compiled`, `indexed`, `policy` and `rules`: the last change to any resource of the kinds read.
 - `blob_locations` and `blob_metadata`: the mod index of the blob, which covers both.
 - `missing` and `check_references`: the highest mod index of all requested items, whether present or missing.
 - `query`, `repositories_with`, `manifests_referencing`, `image_blobs`, `related_manifests`, `manifest_tags`,
@@ -35,6 +35,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 from consensus.db import files
+from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.damage import verified_manifest
 from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
@@ -48,8 +49,8 @@ from consensus.model.rules import (
     attachment_subject,
 )
 from consensus.state import queries, tombstones
-from consensus.state.context import CompiledCache, CompiledResources, select_in
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
+from consensus.state.context import select_in
 from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
 MAX_REFERENCING_MANIFESTS = 4
@@ -444,7 +445,7 @@ class ReadTxn:
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
-        return self.compiled(RULE_KINDS, Rules)
+        return self._compiled.result(Rules, self.kind_mod_index(*RULE_KINDS), lambda: Rules(self.indexed))
 
     def check_tag(
         self, repository: str, tag: str, change: TagChange, target: Digest | None = None, source: str = ""
@@ -467,15 +468,20 @@ class ReadTxn:
         """Return `build` applied to all resources of the given kinds, in any order.
 
         The result is cached until one of those resources changes, so `build` must be pure, and must be the same object
-        in every call.
+        in every call. Use `indexed` for a kind that projects can have.
         """
         mod_index = self.kind_mod_index(*kinds)
-        cached = self._compiled.get((kinds, build))
-        if cached is None or cached.mod_index != mod_index:
-            rows = self.rows_in(queries.RESOURCE_SPECS, kinds)
-            cached = self._compiled[kinds, build] = CompiledResources(mod_index, build(rows))
-        result: T = cached.value
-        return result
+        return self._compiled.result(
+            (kinds, build), mod_index, lambda: build(self.rows_in(queries.RESOURCE_SPECS, kinds))
+        )
+
+    def indexed(self, empty: Index) -> Index:
+        """Return an index filled with the resources of its kind. `empty` must be the same object in every call.
+
+        The result stays the same object until the kind changes. Only the changed resources are then decoded.
+        """
+        mod_index = self.kind_mod_index(empty.kind)
+        return self._compiled.index(self._connection, empty, mod_index, lambda: self.cluster_version)
 
     def rows(self, query: str, *values: object) -> list[Any]:
         """Run a query and return its rows. Unlike with `query`, the caller must `observe` their mod index."""
@@ -536,7 +542,7 @@ class StateReader:
     def __init__(self, directory: Path, commit_count: Callable[[], int | None] = lambda: None) -> None:
         self._directory = directory
         self._reader = DatabaseReader(directory, commit_count)
-        self._compiled: CompiledCache = {}
+        self._compiled = CompiledCache()
         self._compiled_from: sqlite3.Connection | None = None  # The connection that filled that cache.
         self.version = self._reader.version
         self.cluster_id = files.read_meta(self._reader.connection()).cluster_id
@@ -549,7 +555,7 @@ class StateReader:
         """
         connection = self._reader.connection()
         if self._compiled_from is not connection:
-            self._compiled = {}
+            self._compiled = CompiledCache()
             self._compiled_from = connection
         return ReadTxn(connection, self._reader.generation, self._compiled, self._reader.report_if_damaged)
 

@@ -1,7 +1,7 @@
 """The identification of the caller of each request, for `auth.mode = "rbac"`.
 
 Every request reads the access state as linearizably as it reads a tag, so a revocation applies to the very next request
-in every region. Verified headers are cached only for as long as that state stays the same.
+in every region. A header is verified again only if its account, the providers or the signing keys have changed.
 """
 
 from __future__ import annotations
@@ -12,13 +12,14 @@ from contextlib import suppress
 from hashlib import sha256
 from typing import NamedTuple
 
+from consensus.model.caches import make_room
 from consensus.state.lookup_cache import CachedLookup
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.access import AccessDenied, Caller, InvalidCredentials, RateLimited
+from node.access import ANONYMOUS, AccessDenied, Caller, InvalidCredentials, RateLimited
 from node.auth import tokens
 from node.auth.login import Logins
-from node.auth.principal import Login, Principal
+from node.auth.principal import Login, Principal, TokenScope
 from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
 from node.config.addresses import client_key
@@ -33,11 +34,21 @@ _EMPTY_BASIC = b"Basic Og=="  # Some clients send an empty name and password whe
 
 
 class _Verified(NamedTuple):
-    """A header that was verified at `time_ms`. `username` is set if the header has a password."""
+    """A header that was verified at `time_ms`. It has no reference to the state, which would keep that in memory.
 
-    principal: Principal
+    Attributes:
+        username: The user name if the header has a password, or else "".
+        basis: The result of `_basis` at that time.
+        share: The share of the cache that the header uses.
+    """
+
+    login: Login
+    scope: TokenScope | None
     username: str
     time_ms: int
+    expires_ms: int
+    basis: object
+    share: str
 
 
 class RbacAuthenticator:
@@ -54,6 +65,7 @@ class RbacAuthenticator:
         self._local: tuple[object, CachedLookup[AccessState]] | None = None
         self._anonymous: Principal | None = None
         self._headers: dict[bytes, _Verified] = {}  # By their SHA-256, so that no secret stays in memory.
+        self._principals: dict[bytes, Principal] = {}  # The callers of those headers, until the state changes.
 
     async def state(self) -> AccessState:
         """Return the state as of a linearizable read, or a stale one if the request allows that.
@@ -131,7 +143,7 @@ class RbacAuthenticator:
             with self._views.snapshot() as txn:
                 state = self._cache.load(txn)
             if self._local and self._local[1].value is not state:
-                self._headers.clear()
+                self._principals.clear()
             self._local = version, CachedLookup(state, txn.applied, txn.generation, txn.mod_index)
         return self._local[1]
 
@@ -142,13 +154,11 @@ class RbacAuthenticator:
 
         key = sha256(header).digest()
         cached = self._headers.get(key)
-        if (
-            cached
-            and cached.principal.state is state
-            and cached.time_ms <= clock.cluster_ms() < cached.principal.expires_ms
-        ):
-            needs_check = cached.username and not self.logins.passwords.may_use_cache(cached.username, address)
-            return None if needs_check else cached.principal
+        if cached and cached.time_ms <= clock.cluster_ms() < cached.expires_ms:
+            if cached.username and not self.logins.passwords.may_use_cache(cached.username, address):
+                return None
+            if principal := self._restore(state, key, cached):
+                return principal
 
         scheme, _, token = header.partition(b" ")
         if scheme.lower() != b"bearer":
@@ -169,10 +179,40 @@ class RbacAuthenticator:
         return self._remember(sha256(header).digest(), principal, username if has_password else "")
 
     def _remember(self, key: bytes, principal: Principal, username: str = "") -> Principal:
-        if len(self._headers) >= MAX_CACHED_HEADERS:
-            self._headers.clear()
-        self._headers[key] = _Verified(principal, username, clock.cluster_ms())
+        self._headers.pop(key, None)
+        make_room(self._headers, MAX_CACHED_HEADERS, lambda _, verified: verified.share)
+        if len(self._principals) > len(self._headers):
+            self._principals = {kept: self._principals[kept] for kept in self._principals.keys() & self._headers}
+
+        self._headers[key] = _Verified(
+            login=principal.login,
+            scope=principal.scope,
+            username=username,
+            time_ms=clock.cluster_ms(),
+            expires_ms=principal.expires_ms,
+            basis=_basis(principal.state, principal.login, username),
+            share=principal.account.share if principal.account else ANONYMOUS,
+        )
+        self._principals[key] = principal
         return principal
+
+    def _restore(self, state: AccessState, key: bytes, verified: _Verified) -> Principal | None:
+        """Return the caller of a verified header with its current permissions, or None if it needs a new check."""
+        principal = self._principals.get(key)
+        if principal and principal.state is state:
+            return principal
+        if verified.basis != _basis(state, verified.login, verified.username):
+            return None
+
+        principal = self._principals[key] = Principal(state, verified.login, verified.scope)
+        principal.expires_ms = min(principal.expires_ms, verified.expires_ms)
+        return principal
+
+
+def _basis(state: AccessState, login: Login, username: str) -> object:
+    """Return everything in the state on which the verification of a header depends."""
+    local_user = state.accounts.get(f"user:{username}") if username else None  # It hides an LDAP user of that name.
+    return state.login_version, state.accounts.get(login.principal), local_user
 
 
 class _Unconfirmed(Principal):

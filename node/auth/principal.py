@@ -116,7 +116,7 @@ class Principal(Caller):
         A reader therefore cannot use up a project's share, and a grant on `**` does not give one share for each name.
         """
         project = project_of(repository)
-        if project in self.grants.permissions.writable_projects:
+        if self.grants.permissions.is_writer_in(project):
             return project_share(project)
         if not self.account:
             return address_share(client)

@@ -7,19 +7,27 @@ every repository that could match, which is what stops a maintainer from grantin
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
+import msgspec
+
 from consensus.model import globs
-from consensus.model.projects import project_of, repositories_of
+from consensus.model.projects import repositories_of
+from consensus.model.resource_index import ResourceIndex, StoredResource
+from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, Project, Role, RoleBinding
+from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, PROJECT, ROLE_BINDING, Project, Role, RoleBinding
 
 ANONYMOUS_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE})
 WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
-MAX_CACHED_DECISIONS = 1024  # For each principal.
+WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
+MAX_CACHED_DECISIONS = 64  # For each principal.
+
+_ANONYMOUS_SUBJECTS = frozenset({ANONYMOUS})
+_PUBLIC = "public"  # The key of the group of public projects.
 
 
 @dataclass(frozen=True)
@@ -38,11 +46,11 @@ class Rule:
             return ALL_REPOSITORIES in self.repositories
         if target in self.repositories or target.startswith(self._subtrees):
             return True
-        return bool(self._patterns) and not _is_glob(target) and globs.matches(self._patterns, target)
+        return bool(self._patterns) and not globs.has_wildcard(target) and globs.matches(self._patterns, target)
 
     def overlaps(self, action: Action, target: str) -> bool:
         """Return whether the rule may apply to any repository that matches `target`."""
-        if action not in self.actions or action in CLUSTER_ACTIONS or not _is_glob(target):
+        if action not in self.actions or action in CLUSTER_ACTIONS or not globs.has_wildcard(target):
             return self.covers(action, target)
         start = globs.literal_prefix(target)
         return any(
@@ -70,12 +78,158 @@ class Decision(NamedTuple):
     reason: str
 
 
+class _Binding(NamedTuple):
+    """A role binding, with its subjects and globs as sets."""
+
+    name: str
+    role: str
+    effect: str
+    subjects: frozenset[str]
+    repositories: frozenset[str]
+
+
+def _decode_binding(stored: StoredResource) -> _Binding:
+    spec = msgspec.json.decode(stored.spec, type=RoleBinding)
+    return _Binding(stored.name, spec.role, spec.effect, frozenset(spec.subjects), frozenset(spec.repositories))
+
+
+def _binding_keys(binding: _Binding) -> Iterator[tuple[str, str, str]]:
+    for glob in binding.repositories:
+        yield binding.effect, "segment", globs.first_segment(glob)
+    for subject in binding.subjects:
+        yield binding.effect, "subject", subject
+
+
+BINDINGS = ResourceIndex(ROLE_BINDING.name, _decode_binding, _binding_keys)
+PROJECTS = ResourceIndex(
+    PROJECT.name,
+    lambda stored: msgspec.json.decode(stored.spec, type=Project),
+    lambda project: [_PUBLIC] if project.public else [],
+)
+
+
+class _Segment:
+    """The bindings with one effect whose globs have the same first segment. Their globs are matched together."""
+
+    def __init__(self, bindings: Mapping[str, _Binding]) -> None:
+        self._by_subject = defaultdict[str, list[_Binding]](list)
+        patterns = set[str]()
+        for binding in bindings.values():
+            patterns |= binding.repositories
+            for subject in binding.subjects:
+                self._by_subject[subject].append(binding)
+        self._globs = globs.GlobSet(patterns)
+        self._simple_globs = globs.GlobSet(filter(globs.is_simple, patterns))
+
+    def roles_of(self, subjects: frozenset[str]) -> Iterator[tuple[str, str]]:
+        """Yield each of the subjects with the role of each of its bindings."""
+        for subject in self._by_subject.keys() & subjects:
+            for binding in self._by_subject[subject]:
+                yield subject, binding.role
+
+    def covering(self, subjects: frozenset[str], target: str) -> Iterator[tuple[str, _Binding]]:
+        """Yield each of the subjects with its bindings that certainly apply to every repository in `target`."""
+        named = sorted(self._by_subject.keys() & subjects)
+        if not named:
+            return
+
+        candidates = self._simple_globs if globs.has_wildcard(target) else self._globs
+        covering = {target, *candidates.matching(target)}
+        for subject in named:
+            for binding in self._by_subject[subject]:
+                if not covering.isdisjoint(binding.repositories):
+                    yield subject, binding
+
+
+class Policy:
+    """All roles, role bindings and projects. A decision looks only at the bindings that can concern its project."""
+
+    def __init__(
+        self,
+        roles: Mapping[str, frozenset[Action]],
+        bindings: ResourceIndex[_Binding] = BINDINGS,
+        projects: ResourceIndex[Project] = PROJECTS,
+    ) -> None:
+        self.roles = roles
+        self.projects = projects.all
+        self._bindings = bindings
+        self._public_projects = projects.group(_PUBLIC)
+        self.anonymous = Permissions(self, _ANONYMOUS_SUBJECTS, None)
+
+    def permissions(self, subjects: Iterable[str]) -> Permissions:
+        """Return the permissions of an authenticated principal that has the given subjects."""
+        return Permissions(self, frozenset(subjects), self.anonymous)
+
+    def find_grant(self, subjects: frozenset[str], action: Action, target: str) -> str:
+        """Describe a resource that grants the action on all of `target` to one of the subjects, or return ""."""
+        if source := self._find_covering("allow", subjects, action, target):
+            return source
+
+        project, separator, _ = target.partition("/")
+        is_public = bool(separator) and project in self._public_projects
+        return f"the public project {project}" if is_public and _is_public_action(subjects, action) else ""
+
+    def find_denial(self, subjects: frozenset[str], action: Action, target: str) -> str:
+        """Describe a binding that may deny the action on some of `target` to one of the subjects, or return ""."""
+        if action in CLUSTER_ACTIONS or not globs.has_wildcard(target):
+            return self._find_covering("deny", subjects, action, target)
+
+        for subject in sorted(subjects):
+            for binding in self._bindings.group(("deny", "subject", subject)).values():
+                rule = Rule("", self._actions(binding.role, subject), tuple(binding.repositories))
+                if rule.overlaps(action, target):
+                    return _describe(binding, subject)
+        return ""
+
+    def grants_somewhere(self, subjects: frozenset[str], action: Action) -> bool:
+        """Return whether the action is granted on any repository to one of the subjects."""
+        is_public = bool(self._public_projects) and _is_public_action(subjects, action)
+        return is_public or any(self._granted(subjects, action))
+
+    def granted_globs(self, subjects: frozenset[str], action: Action) -> set[str]:
+        """Return the globs on which the action is granted to one of the subjects, whatever the deny rules."""
+        granted = set[str]().union(*self._granted(subjects, action))
+        if _is_public_action(subjects, action):
+            granted.update(map(repositories_of, self._public_projects))
+        return granted
+
+    def names_as_writer(self, subjects: frozenset[str], project: str) -> bool:
+        """Return whether a binding names the project without a wildcard, and allows a subject changes in it."""
+        group = self._bindings.group(("allow", "segment", project))
+        if not group or project == globs.ANY_SEGMENT:
+            return False
+
+        roles = group.compiled(_Segment).roles_of(subjects)
+        return any(not WRITING_ACTIONS.isdisjoint(self._actions(role, subject)) for subject, role in roles)
+
+    def _granted(self, subjects: frozenset[str], action: Action) -> Iterator[set[str]]:
+        for subject in subjects:
+            globs_by_role = self._bindings.group(("allow", "subject", subject)).compiled(_globs_by_role)
+            yield from (granted for role, granted in globs_by_role.items() if action in self._actions(role, subject))
+
+    def _find_covering(self, effect: str, subjects: frozenset[str], action: Action, target: str) -> str:
+        if action in CLUSTER_ACTIONS:
+            target = ALL_REPOSITORIES  # No other glob covers this one.
+        for segment in dict.fromkeys((globs.ANY_SEGMENT, globs.first_segment(target))):
+            group = self._bindings.group((effect, "segment", segment))
+            if not group:
+                continue
+            for subject, binding in group.compiled(_Segment).covering(subjects, target):
+                if action in self._actions(binding.role, subject):
+                    return _describe(binding, subject)
+        return ""
+
+    def _actions(self, role: str, subject: str) -> frozenset[Action]:
+        actions = self.roles.get(role, frozenset())
+        return actions & ANONYMOUS_ACTIONS if subject == ANONYMOUS else actions
+
+
 class Permissions:
     """The rules of one principal. `public` has those of anonymous clients, and is None if these are theirs."""
 
-    def __init__(self, grants: list[Rule], denials: list[Rule], public: Permissions | None) -> None:
-        self._grants = grants
-        self._denials = denials
+    def __init__(self, policy: Policy, subjects: frozenset[str], public: Permissions | None) -> None:
+        self._policy = policy
+        self._subjects = subjects
         self._public = public
         self._cache: dict[tuple[Action, str], bool] = {}
 
@@ -88,70 +242,53 @@ class Permissions:
             allowed = self._cache[action, target] = self.decide(action, target).allowed
         return allowed
 
-    @cached_property
-    def writable_projects(self) -> frozenset[str]:
-        """The projects that a rule of this principal names without a wildcard, and in which it allows changes."""
-        writing = [rule for rule in self._grants if rule.actions & WRITING_ACTIONS]
-        projects = {project_of(glob) for rule in writing for glob in rule.repositories}
-        return frozenset(project for project in projects if not _is_glob(project))
-
     def allows_some(self, action: Action) -> bool:
         """Return whether a rule grants the action somewhere. A deny rule may still leave no such repository."""
-        has_grant = any(action in rule.actions for rule in self._grants)
+        has_grant = self._policy.grants_somewhere(self._subjects, action)
         return has_grant or (self._public is not None and self._public.allows_some(action))
+
+    def is_writer_in(self, project: str) -> bool:
+        """Return whether a rule of this principal names the project without a wildcard, and allows changes in it."""
+        return self._policy.names_as_writer(self._subjects, project)
 
     def granted_globs(self, action: Action) -> set[str]:
         """Return the globs of the rules that grant the action, whatever the deny rules."""
-        granted = {glob for rule in self._grants if action in rule.actions for glob in rule.repositories}
+        granted = self._policy.granted_globs(self._subjects, action)
         if self._public and action in ANONYMOUS_ACTIONS:
             granted |= self._public.granted_globs(action)
         return granted
 
-    def denial(self, action: Action, target: str) -> Rule | None:
-        """Return a deny rule that may apply to the action on a repository or glob, if there is one."""
-        return next((rule for rule in self._denials if rule.overlaps(action, target)), None)
+    def denial(self, action: Action, target: str) -> str:
+        """Describe a deny rule that may apply to the action on a repository or glob, or return ""."""
+        return self._policy.find_denial(self._subjects, action, target)
 
     def decide(self, action: Action, target: str) -> Decision:
         """Decide whether the action is allowed on a repository or glob. Everyone may do what anonymous clients may."""
-        if denial := self.denial(action, target):
-            return Decision(False, f"{denial.source} denies it")
-        for rule in self._grants:
-            if rule.covers(action, target):
-                return Decision(True, f"{rule.source} grants it")
+        if source := self.denial(action, target):
+            return Decision(False, f"{source} denies it")
+        if source := self._policy.find_grant(self._subjects, action, target):
+            return Decision(True, f"{source} grants it")
         if self._public and (public := self._public.decide(action, target)).allowed:
             return public
         return Decision(False, "no role binding grants it")
 
 
-class Policy:
-    """All roles and role bindings, indexed by subject."""
-
-    def __init__(
-        self, roles: Mapping[str, Role], bindings: Mapping[str, RoleBinding], projects: Mapping[str, Project] = {}
-    ) -> None:
-        self.roles = {name: frozenset(map(Action, role.actions)) for name, role in roles.items()} | BUILT_IN_ROLES
-        self._rules: defaultdict[tuple[str, str], list[Rule]] = defaultdict(list)
-        for name, binding in bindings.items():
-            actions = self.roles.get(binding.role, frozenset())
-            for subject in set(binding.subjects):
-                source = f"RoleBinding {name} (role {binding.role} for {subject})"
-                limited = actions & ANONYMOUS_ACTIONS if subject == ANONYMOUS else actions
-                self._rules[binding.effect, subject].append(Rule(source, limited, binding.repositories))
-        for name, project in projects.items():
-            if project.public:
-                rule = Rule(f"the public project {name}", BUILT_IN_ROLES["reader"], (repositories_of(name),))
-                self._rules["allow", ANONYMOUS].append(rule)
-        self.anonymous = Permissions(self._rules["allow", ANONYMOUS], self._rules["deny", ANONYMOUS], None)
-
-    def permissions(self, subjects: Iterable[str]) -> Permissions:
-        """Return the permissions of an authenticated principal that has the given subjects."""
-        grants: list[Rule] = []
-        denials: list[Rule] = []
-        for subject in sorted(subjects):
-            grants += self._rules.get(("allow", subject), ())
-            denials += self._rules.get(("deny", subject), ())
-        return Permissions(grants, denials, self.anonymous)
+def decode_roles(rows: ResourceRows) -> dict[str, frozenset[Action]]:
+    """Return the actions of the built-in roles, and of the custom roles in `rows`."""
+    roles = {name: msgspec.json.decode(spec, type=Role) for _, name, spec in rows}
+    return {name: frozenset(map(Action, role.actions)) for name, role in roles.items()} | BUILT_IN_ROLES
 
 
-def _is_glob(text: str) -> bool:
-    return "*" in text or "?" in text
+def _globs_by_role(bindings: Mapping[str, _Binding]) -> dict[str, set[str]]:
+    by_role = defaultdict[str, set[str]](set)
+    for binding in bindings.values():
+        by_role[binding.role] |= binding.repositories
+    return by_role
+
+
+def _is_public_action(subjects: frozenset[str], action: Action) -> bool:
+    return ANONYMOUS in subjects and action in BUILT_IN_ROLES["reader"]
+
+
+def _describe(binding: _Binding, subject: str) -> str:
+    return f"RoleBinding {binding.name} (role {binding.role} for {subject})"

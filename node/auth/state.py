@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
 
 import msgspec
 
-from consensus.model.projects import project_of, split_name
+from consensus.model.projects import NO_PROJECT, project_of, split_name
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.shares import project_share
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
@@ -38,7 +39,7 @@ from node.auth.providers.kinds import (
     WORKLOAD_IDENTITY,
     registered_issuers,
 )
-from node.auth.rules import Decision, Permissions, Policy, Rule
+from node.auth.rules import BINDINGS, PROJECTS, Decision, Permissions, Policy, Rule, decode_roles
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
 # An internal kind for the users of identity providers. The name of a resource is `<provider>/<username>`.
@@ -56,6 +57,9 @@ _DOCUMENTS = (
     WORKLOAD_IDENTITY,
 )
 KINDS = (*(kind.name for kind in _DOCUMENTS), EXTERNAL_USER, signing_keys.KIND)
+_ACCOUNT_KINDS = (USER.name, ROBOT.name, EXTERNAL_USER)
+_GRANT_KINDS = (PROJECT.name, GROUP.name, ROLE.name, ROLE_BINDING.name, RATE_LIMIT.name)
+_LOGIN_KINDS = tuple(kind for kind in KINDS if kind not in (*_ACCOUNT_KINDS, WORKLOAD_IDENTITY.name, *_GRANT_KINDS))
 
 T = TypeVar("T")
 
@@ -140,7 +144,8 @@ class AccessState:
     """The state of access control at one log index.
 
     `providers` has the OIDC and LDAP providers, `workloads` the workload identities, and `owners` the account of each
-    credential id. `memberships` maps a subject to the local groups that list it.
+    credential id. `memberships` maps a subject to the local groups that list it. `login_version` changes with
+    everything on which a login depends besides its account, such as the providers and the signing keys.
     """
 
     policy: Policy
@@ -151,6 +156,7 @@ class AccessState:
     providers: Mapping[str, StoredResource]
     workloads: Mapping[str, Workload]
     keys: Mapping[str, signing_keys.SigningKey]
+    login_version: tuple[int, int] = (0, 0)
     _grants: dict[str, Grants] = field(default_factory=dict)
 
     def grants(self, account: Account | None) -> Grants:
@@ -196,44 +202,75 @@ class AccessState:
         return self.grants(account).permissions.decide(action, repositories)
 
 
+class _AccountMap(Mapping[str, Account]):
+    """The accounts of all kinds by one type of `_account_keys`, without the users of providers that do not exist."""
+
+    def __init__(
+        self,
+        key_type: str,
+        indexes: list[ResourceIndex[Account]],
+        providers: Mapping[str, StoredResource],
+        workloads: Mapping[str, Workload],
+    ) -> None:
+        self._key_type = key_type
+        self._indexes = indexes
+        self._providers = providers
+        self._workloads = workloads
+
+    def __getitem__(self, key: str) -> Account:
+        if key.startswith("workload:"):
+            return self._workloads[key.removeprefix("workload:")].account
+
+        for index in self._indexes:
+            for account in index.group((self._key_type, key)).values():
+                if self._exists(account):
+                    return account
+        raise KeyError(key)
+
+    def __iter__(self) -> Iterator[str]:
+        for index in self._indexes:
+            for account in filter(self._exists, index.all.values()):
+                yield from (key for key_type, key in _account_keys(account) if key_type == self._key_type)
+        yield from (f"workload:{name}" for name in self._workloads)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def _exists(self, account: Account) -> bool:
+        return account.kind != EXTERNAL_USER or account.provider in self._providers
+
+
 class StateCache:
-    """The latest `AccessState` of one state reader. A change compiles only the kinds that it affects."""
+    """The latest `AccessState` of one state reader. A change decodes only the resources that it affects."""
 
     def __init__(self) -> None:
         self._parts: dict[tuple[str, ...], tuple[tuple[int, int], Any]] = {}
-        self._accounts: dict[str, dict[StoredResource, Account]] = {}
 
     def load(self, txn: ReadTxn) -> AccessState:
         """Return the state that the transaction sees. It is the same object for as long as nothing changes."""
         return self._cached(txn, KINDS, partial(self._build, txn))
 
     def _build(self, txn: ReadTxn) -> AccessState:
-        def accounts_of(kind: str) -> list[Account]:
-            return self._cached(txn, (kind,), partial(self._load_accounts, txn, kind))
-
         def build_policy() -> Policy:
-            return Policy(_specs(txn, ROLE), _specs(txn, ROLE_BINDING), _specs(txn, PROJECT))
+            return Policy(txn.compiled((ROLE.name,), decode_roles), txn.indexed(BINDINGS), txn.indexed(PROJECTS))
 
-        providers = _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
-        workloads = self._cached(txn, (WORKLOAD_IDENTITY.name,), partial(_workloads, txn))
-        accounts = accounts_of(USER.name) + accounts_of(ROBOT.name)
-        accounts += [workload.account for workload in workloads.values()]
-        accounts += [account for account in accounts_of(EXTERNAL_USER) if account.provider in providers]
+        def read_providers() -> dict[str, StoredResource]:
+            return _stored(txn, OIDC_PROVIDER.name) | _stored(txn, LDAP_PROVIDER.name)
+
+        providers = self._cached(txn, (OIDC_PROVIDER.name, LDAP_PROVIDER.name), read_providers)
+        workloads = self._cached(txn, (WORKLOAD_IDENTITY.name,), lambda: _Workloads(txn.indexed(_IDENTITIES)))
+        accounts = [txn.indexed(index) for index in _ACCOUNTS]
         return AccessState(
             policy=self._cached(txn, (ROLE.name, ROLE_BINDING.name, PROJECT.name), build_policy),
-            accounts={account.name: account for account in accounts},
-            owners={credential_id: account for account in accounts for credential_id in account.credentials},
+            accounts=_AccountMap("name", accounts, providers, workloads),
+            owners=_AccountMap("credential", accounts, providers, {}),  # CI identities have no keys.
             memberships=self._cached(txn, (GROUP.name,), partial(_memberships, txn)),
-            limits=_specs(txn, RATE_LIMIT),
+            limits=self._cached(txn, (RATE_LIMIT.name,), partial(_specs, txn, RATE_LIMIT)),
             providers=providers,
             workloads=workloads,
-            keys=signing_keys.read_keys(txn),
+            keys=self._cached(txn, (signing_keys.KIND,), partial(signing_keys.read_keys, txn)),
+            login_version=(txn.generation, txn.kind_mod_index(*_LOGIN_KINDS)),
         )
-
-    def _load_accounts(self, txn: ReadTxn, kind: str) -> list[Account]:
-        known = self._accounts.get(kind, {})
-        self._accounts[kind] = {stored: known.get(stored) or _account(stored) for stored in list_resources(txn, kind)}
-        return list(self._accounts[kind].values())
 
     def _cached(self, txn: ReadTxn, kinds: tuple[str, ...], build: Callable[[], T]) -> T:
         version = (txn.generation, txn.kind_mod_index(*kinds))
@@ -262,20 +299,33 @@ def _memberships(txn: ReadTxn) -> dict[str, list[str]]:
     return groups
 
 
-def _workloads(txn: ReadTxn) -> dict[str, Workload]:
-    """Return the identities that admit someone. That of a project does so only while its issuer is registered."""
-    identities = _stored(txn, WORKLOAD_IDENTITY.name)
-    issuers = registered_issuers({name: stored.spec for name, stored in identities.items()})
+class _Workloads(Mapping[str, Workload]):
+    """The identities that admit someone. That of a project does so only while its issuer is registered."""
 
-    workloads = {}
-    for name, stored in identities.items():
+    def __init__(self, identities: ResourceIndex[StoredResource]) -> None:
+        self._identities = identities.all
+        self._issuers = identities.in_project(NO_PROJECT).compiled(_issuers)
+
+    def __getitem__(self, name: str) -> Workload:
+        stored = self._identities[name]
         spec = msgspec.json.decode(stored.spec)
         project, _ = split_name(name)
-        registration_name = issuers.get(spec["issuer"]) if project else name
-        if registration_name and "claims" in spec:
-            registration = identities[registration_name]
-            workloads[name] = Workload(_workload_account(stored, spec, registration), stored, registration)
-    return workloads
+        registration_name = self._issuers.get(spec["issuer"]) if project else name
+        if not registration_name or "claims" not in spec:
+            raise KeyError(name)
+
+        registration = self._identities[registration_name]
+        return Workload(_workload_account(stored, spec, registration), stored, registration)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in self._identities if name in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def _issuers(identities: Mapping[str, StoredResource]) -> dict[str, str]:
+    return registered_issuers({name: stored.spec for name, stored in identities.items()})
 
 
 def _workload_account(stored: StoredResource, spec: dict[str, Any], registration: StoredResource) -> Account:
@@ -287,6 +337,10 @@ def _workload_account(stored: StoredResource, spec: dict[str, Any], registration
     credential = msgspec.structs.replace(limits[0], id=credential_id)
     session = {"session_seconds": spec.get("session_seconds", DEFAULT_SESSION_SECONDS)}
     return Account(f"workload:{stored.name}", stored.kind, session, {credential.id: credential})
+
+
+def _account_keys(account: Account) -> list[tuple[str, str]]:
+    return [("name", account.name), *(("credential", credential_id) for credential_id in account.credentials)]
 
 
 def _account(stored: StoredResource) -> Account:
@@ -305,3 +359,7 @@ def _account(stored: StoredResource) -> Account:
 def robot_expiry_ms(robot: Robot) -> int:
     """Return the Unix time from which a robot is refused, or 0 if it does not expire."""
     return max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0
+
+
+_ACCOUNTS = [ResourceIndex(kind, _account, _account_keys) for kind in _ACCOUNT_KINDS]
+_IDENTITIES = ResourceIndex(WORKLOAD_IDENTITY.name, lambda stored: stored)

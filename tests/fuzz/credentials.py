@@ -18,9 +18,7 @@ from node.auth.state import AccessState
 from node.http.errors import MalformedRequest
 
 _KEY = ECKey.generate_key("P-256")
-_STATE = AccessState(
-    Policy({}, {}), {}, {}, {}, {}, {}, {}, {"key": SigningKey(_KEY.as_pem(private=False).decode(), 0)}
-)
+_STATE = AccessState(Policy({}), {}, {}, {}, {}, {}, {}, {"key": SigningKey(_KEY.as_pem(private=False).decode(), 0)})
 _LOGIN = Login("user:alice", "credential", expires_ms=1 << 50)
 
 

@@ -23,13 +23,12 @@ from consensus.model.rules import (
 
 DIGEST = Digest("sha256", "ab" * 32)
 PIN = {"repository": "app", "digest": str(DIGEST), "expires": "1970-01-01T00:00:01Z"}
-RULES = Rules(
-    [
-        (IMMUTABILITY_KIND, "releases", b'{"repositories":["**/app"],"tags":["v*"],"except_tags":["*-rc"]}'),
-        (IMMUTABILITY_KIND, "all", b'{"repositories":["prod/*"],"allow_delete":true}'),
-        (NAMING_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
-    ]
-)
+ROWS = [
+    (IMMUTABILITY_KIND, "releases", b'{"repositories":["**/app"],"tags":["v*"],"except_tags":["*-rc"]}'),
+    (IMMUTABILITY_KIND, "all", b'{"repositories":["prod/*"],"allow_delete":true}'),
+    (NAMING_KIND, "names", b'{"repositories":["prod/*"],"allow":["rc-*"],"allow_versions":true,"deny":["*-dev"]}'),
+]
+RULES = Rules(lambda index: index.filled(ROWS))
 
 
 @pytest.mark.parametrize(

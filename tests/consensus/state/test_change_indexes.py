@@ -22,6 +22,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import Rules
 from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
 from consensus.state.commands import (
@@ -117,6 +118,7 @@ QUERIES: list[Query] = [
     *(("repository_id", (name,)) for name in NAMES),
     *(("kind_mod_index", (kind,)) for kind in KINDS),
     ("compiled", (KINDS, sorted)),
+    *(("indexed", (ResourceIndex(kind, lambda stored: stored),)) for kind in KINDS),
     *(
         ("inspect", (lambda db, digest=digest: plan_restore(db, 1, digest, set(), sparse=False),))
         for digest in DIGESTS[:3]
@@ -153,6 +155,8 @@ def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
     assert txn.mod_index <= txn.applied
     if isinstance(result, Rules):
         result = result.immutability.all, result.naming.all, result.quotas.all
+    if isinstance(result, ResourceIndex):
+        result = result.all
     return result, txn.mod_index
 
 

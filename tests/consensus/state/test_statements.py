@@ -24,8 +24,8 @@ from tests.support.consensus.state_node import create_state
 # These tables may be scanned, because they have one row or a small size limit.
 BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
-# The tables and columns that cluster version 11 adds.
-_LATER_NAMES = re.findall(r"(?:CREATE TABLE|ADD COLUMN) (\w+)", " ".join(UPGRADES[11]))
+# The tables, indexes and columns that cluster version 11 adds.
+_LATER_NAMES = re.findall(r"(?:CREATE TABLE|CREATE INDEX|ADD COLUMN) (\w+)", " ".join(UPGRADES[11]))
 _FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import itertools
 
+import msgspec
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from consensus.model import globs
 from node.access import Action
 from node.auth.kinds import Role, RoleBinding
-from node.auth.rules import Policy, Rule
+from node.auth.rules import BINDINGS, Policy, Rule, decode_roles
 
 SEGMENTS = ("a", "b", "ab")
 NAMES = ["/".join(parts) for depth in (1, 2, 3) for parts in itertools.product(SEGMENTS, repeat=depth)]
@@ -48,7 +49,9 @@ def test_decisions() -> None:
         "not-public": RoleBinding(("anonymous",), "reader", ("public/draft", "team/**"), "deny"),
         "banned": RoleBinding(("user:eve",), "admin", ("**",), "deny"),
     }
-    policy = Policy({"deleter": Role(("delete",))}, bindings)
+    roles = decode_roles([("Role", "deleter", msgspec.json.encode(Role(("delete",))))])
+    rows = [("RoleBinding", name, msgspec.json.encode(binding)) for name, binding in bindings.items()]
+    policy = Policy(roles, BINDINGS.filled(rows))
     for subject, action, target, allowed in (
         ("group:devs", Action.DELETE, "team/a", True),
         ("group:devs", Action.PULL, "team/a/**", True),

@@ -10,7 +10,7 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
 from consensus.model.tag_order import TAG_ORDER_VERSION
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.view import ReadTxn
 from node.resources.kinds import ResourceKind, since
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
@@ -101,12 +101,9 @@ class RetentionPolicy(ScopedSpec, frozen=True):
 RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000, max_per_project=20)
 PIN = ResourceKind(PIN_KIND, Pin)
 
-
-def index_policies(rows: ResourceRows) -> RuleIndex[RetentionPolicy]:
-    """Index the retention policies among some resources."""
-    return RuleIndex(rows, RETENTION_KIND, RetentionPolicy)
+_POLICIES = RuleIndex(RETENTION_KIND, RetentionPolicy)
 
 
 def retention_policies(txn: ReadTxn) -> RuleIndex[RetentionPolicy]:
     """Return all retention policies."""
-    return txn.compiled((RETENTION_KIND,), index_policies)
+    return txn.indexed(_POLICIES)

@@ -9,7 +9,7 @@ from msgspec import Meta
 from consensus.model.globs import ends_in_single_star
 from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import ResourceSpec
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.kinds import DigestText, Signers, Text
@@ -85,18 +85,17 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         return [signers for signers in (self.require_signature, self.require_provenance) if signers]
 
 
+_POLICIES = RuleIndex(ADMISSION_KIND, AdmissionPolicy)
+
+
 def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
     """Return all policies."""
-    return txn.compiled((ADMISSION_KIND,), _index)
-
-
-def _index(rows: ResourceRows) -> RuleIndex[AdmissionPolicy]:
-    return RuleIndex(rows, ADMISSION_KIND, AdmissionPolicy)
+    return txn.indexed(_POLICIES)
 
 
 async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
-    for name, policy in _index(list(changed)).all.items():
+    for name, policy in _POLICIES.filled(changed).all.items():
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"

@@ -8,6 +8,7 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import RuleIndex
 from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
@@ -19,29 +20,30 @@ from node.registry.checks import is_region_allowed
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
 
+_SCANNERS = RuleIndex(kinds.EXTERNAL_SCANNER.name, ExternalScanner)
+_EXCEPTIONS = RuleIndex(kinds.EXCEPTION.name, VulnerabilityException)
+_VEX_SOURCES = RuleIndex(kinds.VEX_SOURCE.name, VexSource)
+_VEX_STATEMENTS = ResourceIndex(
+    kinds.VEX_SOURCE.name, lambda stored: cache(msgspec.json.decode(stored.spec, type=VexSource).statements)
+)
 
-class _Resources:
-    def __init__(self, rows: ResourceRows) -> None:
-        policy_specs = [spec for kind, _, spec in rows if kind == kinds.SCAN_POLICY.name]
-        self.policy = msgspec.json.decode(policy_specs[0], type=ScanPolicy) if policy_specs else ScanPolicy()
-        self.scanners = RuleIndex(rows, kinds.EXTERNAL_SCANNER.name, ExternalScanner)
-        self.exceptions = RuleIndex(rows, kinds.EXCEPTION.name, VulnerabilityException)
-        self.vex = RuleIndex(rows, kinds.VEX_SOURCE.name, VexSource)
-        self.statements = cache(lambda name: self.vex.all[name].statements())
+
+def _decode_policy(rows: ResourceRows) -> ScanPolicy:
+    return msgspec.json.decode(rows[0][2], type=ScanPolicy) if rows else ScanPolicy()
 
 
 class ScanSettings:
     """The settings as of one transaction. The object can be used after it, and in any thread."""
 
     def __init__(self, txn: ReadTxn) -> None:
-        resources = txn.compiled(_OWN_KINDS, _Resources)
-        self.policy = resources.policy
-        self.exceptions = resources.exceptions
-        self.vex = resources.vex
-        self.statements = resources.statements
+        self.policy = txn.compiled((kinds.SCAN_POLICY.name,), _decode_policy)
+        self.exceptions = txn.indexed(_EXCEPTIONS)
+        self.vex = txn.indexed(_VEX_SOURCES)
+        statements = txn.indexed(_VEX_STATEMENTS).all
+        self.statements = lambda name: statements[name]()
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
         self.trust = cluster_trust(txn)
-        self._scanners = resources.scanners
+        self._scanners = txn.indexed(_SCANNERS)
         self._replication = txn.policy().policy
         self._has_feeds = queries.has_resources(txn, FEED_KIND)
         self.has_admission_policies = queries.has_resources(txn, ADMISSION_KIND)

@@ -234,14 +234,14 @@ async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
     monkeypatch.setattr(placement, "MAX_MATCH_STEPS", 500_000)
     rows: ResourceRows = [(each.kind, each.name, each.spec or b"") for each in write_policy(largest_policy()).writes]
     before = [row for row in rows if row[:2] != ("BandwidthLimit", "rule-000")]
-    steps, matches = Counter[bool](), globs._Automaton.matches
+    steps, matches = Counter[bool](), globs._Automaton.matching
 
-    def counting_matches(automaton: globs._Automaton, name: str) -> bool:
+    def counting_matches(automaton: globs._Automaton, name: str) -> list[str]:
         steps[asyncio._get_running_loop() is not None] += len(name)
         assert steps.total() <= 4 * placement.MAX_MATCH_STEPS  # Two checks of each of the two policies.
         return matches(automaton, name)
 
-    monkeypatch.setattr(globs._Automaton, "matches", counting_matches)
+    monkeypatch.setattr(globs._Automaton, "matching", counting_matches)
     async with first_region(cluster) as eu:
         review = Review(before, rows, False, eu.services.this_member, eu.services.cluster)
         with pytest.raises(InvalidPolicy, match=r"would have \d+ bytes, and the limit is 500000"):

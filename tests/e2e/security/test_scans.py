@@ -14,6 +14,7 @@ import pytest
 from chaos.harness import procfs
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
+from node.health.effects import NEEDED_FOR_JOBS
 from tests.support.nodes import blobs_at, set_policy
 from tests.support.oci_client import push_blob, retry_on_503
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions
@@ -52,6 +53,11 @@ def layer_readers(node: NodeProcess) -> list[int]:
     return [pid for pid in node.pids() if b"catalog_layer" in procfs.command_line(pid)]
 
 
+def is_fit_for_jobs(node: NodeProcess) -> bool:
+    checks = node.admin("/readyz").json()
+    return all(checks[check] == "ok" for check in NEEDED_FOR_JOBS)
+
+
 @pytest.mark.parametrize(
     ("version", "is_leader", "has_copy"),
     [
@@ -64,6 +70,7 @@ def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_
     victim = (regions.leader() + (not is_leader)) % 3
     node, other, content = regions.nodes[victim], (victim + 1) % 3, slow_layer(version)
     image = image_of(content, config=json.dumps({"os": "linux", "variant": version}).encode())
+    eventually(lambda: is_fit_for_jobs(node))  # The previous case may have just restarted it.
     if has_copy:  # The victim gets the job because it also has the configuration.
         push_blob(regions.clients[other], content, "pushed/killed")
     push(regions.clients[victim], "pushed/killed", image, version)

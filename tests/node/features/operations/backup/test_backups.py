@@ -158,6 +158,17 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
         await registry.restore()
 
 
+async def test_restore_has_the_projects_and_names_their_lost_secrets(registry: Registry) -> None:
+    webhook = msgspec.json.encode({"url": "https://example.com/", "secret": f"{id_of(KEY)}:sealed"})
+    writes = (ResourceWrite("Project", "pay", b"{}"), ResourceWrite("Webhook", "pay/deploy", webhook))
+    registry.node.apply(WriteResources(writes))
+    assert (await registry.create()).manifest.lost_secrets == ("Webhook/pay/deploy/secret",)
+
+    await registry.restore()
+    with closing(StateReader(registry.root / "new/state")) as reader, reader.snapshot() as txn:
+        assert txn.rows("SELECT name FROM resources ORDER BY kind") == [("pay",), ("pay/deploy",)]
+
+
 @both_formats
 async def test_verify_names_damage_and_the_next_backup_repairs_it(registry: Registry) -> None:
     flipped, deleted = registry.file_of(registry.push("v1")), registry.file_of(registry.push("v2"))

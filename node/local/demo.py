@@ -108,7 +108,8 @@ def _apply_samples(cluster: LocalCluster, region: LocalRegion, region_names: Seq
     except LocalClusterError as error:
         echo(f"warning: the sample resources were not applied: {error}")
     else:
-        names = [f"{resource['kind']}/{resource['name']}" for resource in resources]
+        parts = [(resource["kind"], resource.get("project"), resource["name"]) for resource in resources]
+        names = ["/".join(filter(None, name_parts)) for name_parts in parts]
         echo(f"Sample resources: {', '.join(names)}")
 
 

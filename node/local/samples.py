@@ -56,18 +56,21 @@ def sample_repositories() -> dict[str, list[Push]]:
 
 
 def sample_resources(regions: Sequence[str]) -> list[dict[str, Any]]:
-    """Return resource documents that affect only `demo/`. The robots have no keys, so they cannot log in."""
-    scope = {"repositories": ["demo/**"]}
+    """Return the project `demo` and resources that affect only it. The robots have no keys, so they cannot log in."""
     specs = {
-        ("Robot", "demo-ci"): {"description": "Pushes the sample images.", **scope},
-        ("Robot", "demo-deploy"): {"description": "Pulls the sample images.", **scope},
-        ("Group", "demo-readers"): {"description": "A sample group.", "members": ["robot:demo-deploy"]},
-        ("RoleBinding", "demo-ci"): {"subjects": ["robot:demo-ci"], "role": "writer", **scope},
-        ("RoleBinding", "demo-readers"): {"subjects": ["group:demo-readers"], "role": "reader", **scope},
-        ("ReplicationRule", "demo-web"): {"repositories": ["demo/shop/web"], "regions": regions},
-        ("AdmissionPolicy", "demo-shop"): {"repositories": ["demo/shop/**"], "mode": "warn", "vulnerabilities": {}},
+        ("Robot", "ci"): {"description": "Pushes the sample images."},
+        ("Robot", "deploy"): {"description": "Pulls the sample images."},
+        ("RoleBinding", "robot-ci"): {"subjects": ["robot:demo/ci"], "role": "writer"},
+        ("RoleBinding", "readers"): {"subjects": ["group:demo-readers"], "role": "reader"},
+        ("ReplicationRule", "web"): {"repositories": ["demo/shop/web"], "regions": regions},
     }
-    return [{"kind": kind, "name": name, "spec": spec} for (kind, name), spec in specs.items()]
+    admission = {"repositories": ["demo/shop/**"], "mode": "warn", "vulnerabilities": {}}
+    return [
+        {"kind": "Project", "name": "demo", "spec": {"description": "A sample web shop."}},
+        *({"kind": kind, "project": "demo", "name": name, "spec": spec} for (kind, name), spec in specs.items()),
+        {"kind": "Group", "name": "demo-readers", "spec": {"members": ["robot:demo/deploy"]}},
+        {"kind": "AdmissionPolicy", "name": "demo-shop", "spec": admission},
+    ]
 
 
 def sample_advisories() -> list[dict[str, Any]]:

@@ -19,7 +19,7 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         output = machine.cli("local", "demo")
 
         assert "0 pushed, 8 already present" in output
-        assert "ReplicationRule/demo-web" in output
+        assert "ReplicationRule/demo/web" in output
         assert machine.cli("tag", "list", "demo/shop/web", "--json") == tags
         machine.cli("delete", "RoleBinding", "user-admin")
         assert "warning: the sample resources were not applied" in machine.cli("local", "demo")

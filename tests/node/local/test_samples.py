@@ -31,4 +31,9 @@ def test_image_configs_describe_their_layers() -> None:
 async def test_resources_are_accepted(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
         await node.apply(*sample_resources(["eu"]))
-        assert {each["kind"] for each in await node.items("/resources")} >= {"Group", "Robot", "ReplicationRule"}
+        assert {each["kind"] for each in await node.items("/resources")} >= {
+            "Project",
+            "Group",
+            "Robot",
+            "ReplicationRule",
+        }

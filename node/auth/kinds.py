@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Mapping
 from datetime import datetime
 from ipaddress import ip_network
 from typing import Annotated, Any, Literal
@@ -12,8 +13,9 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
-from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION
+from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec
+from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import ResourceKind, Review, since
 
@@ -179,6 +181,33 @@ async def review_bindings(review: Review) -> None:
             raise ValueError(f"{subject} needs the role {binding.role}, which would not exist (built in: {known})")
         if (kind, name, spec) not in before:
             review.warnings.extend(f"{subject} {warning}" for warning in _warnings(binding, roles[binding.role]))
+
+    if review.is_delegated:
+        _keep_maintainers(review, roles)
+
+
+def _keep_maintainers(review: Review, roles: Mapping[str, frozenset[Action]]) -> None:
+    """Keep a maintainer from leaving a project without any user or group that can manage it."""
+
+    def maintained_projects(rows: ResourceRows) -> set[str]:
+        projects = set()
+        for kind, name, spec in rows:
+            project, _ = split_name(name)
+            if kind != "RoleBinding" or not project:
+                continue
+            binding = msgspec.json.decode(spec, type=RoleBinding)
+            has_people = any(subject.startswith(("user:", "group:")) for subject in binding.subjects)
+            can_manage = binding.effect == "allow" and Action.GRANT in roles.get(binding.role, ())
+            if has_people and can_manage and repositories_of(project) in binding.repositories:
+                projects.add(project)
+        return projects
+
+    abandoned = maintained_projects(review.before) - maintained_projects(review.after)
+    if abandoned:
+        raise ValueError(
+            f"this would remove the last maintainer of the project {min(abandoned)}; first add another user or group "
+            "as a maintainer, or ask an administrator"
+        )
 
 
 async def review_robots(review: Review) -> None:

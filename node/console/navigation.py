@@ -16,6 +16,7 @@ class NavigationSection(NamedTuple):
 
 SECTIONS = {  # The key is the first segment of a path below /ui.
     "": NavigationSection("Overview", ("inspect",)),
+    "projects": NavigationSection("Projects"),
     "repositories": NavigationSection("Repositories"),
     "activity": NavigationSection("Activity"),
     "policies": NavigationSection("Policies", ("inspect",)),

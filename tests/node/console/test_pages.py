@@ -26,7 +26,7 @@ LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hid
 }
 FORM = {"name": "ci", "repository": "team/app", "reference": "v1", "region": "eu", "days": "1", "version": "1"}
 FORM |= {"role": "admin", "repositories": "**", "password": "a new long password", "digest": "", "member": ""}
-FORM |= {"run": "1"}
+FORM |= {"run": "1", "id": "1"}
 FORM |= {"target": "team/other"}
 
 
@@ -88,6 +88,7 @@ async def test_a_reader_can_change_nothing(secured: SecuredNode) -> None:
     old, _ = [await secured.admin.node.push_image("team/app", "v1", seed) for seed in "ab"]
     await secured.robot("ci")
     await secured.user("ci")
+    await secured.admin.post("/projects", name="team")
     browser, applied = await create_reader(secured), secured.services.state.applied()
     own = ("/ui/login", "/ui/logout", "/ui/access", "/ui/access/revoke")  # These concern the reader's own account.
     for path in (each for each in paths("POST", name=["ci"]) if each not in own):

@@ -99,6 +99,7 @@ def paths(method: str, **values: list[str]) -> list[str]:
     """Return the path of every page with this method, with each combination of the values of its parameters."""
     known = {"name": ["team/app:v1", "ci"], "repository": ["team/app"], "kind": ["Robot"], "id": ["1"]} | values
     known.setdefault("webhook", ["deploy"])
+    known.setdefault("project", ["team"])
     return [
         "/ui" + re.sub(r"\{.*?\}", "{}", each.path).format(*chosen)
         for each in CONSOLE.pages

@@ -22,6 +22,7 @@ from consensus.errors import DECODE_ERRORS
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
+from node.units import format_duration, format_size
 
 MAX_FILE_BYTES = 4 * 1024 * 1024
 MAX_EXPANDED_BYTES = 2 * 1024 * 1024  # The size of all documents as JSON. The server accepts no larger request.
@@ -55,6 +56,22 @@ def to_mapping(document: msgspec.Struct) -> dict[str, Any]:
     fields: dict[str, Any] = msgspec.to_builtins(document)
     identity = {name: fields[name] for name in ("kind", "project") if name in fields}
     return identity | fields
+
+
+def describe_spec(document: ResourceDocument) -> list[str]:
+    """Return one short text for each field of a spec, such as "keep_last: 10". Sizes and durations have units."""
+    texts = []
+    for name, value in document.spec.items():
+        if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
+            text = ", ".join(value)
+        elif isinstance(value, int) and name.endswith("_bytes"):
+            text = format_size(value)
+        elif isinstance(value, int | float) and name.endswith("_seconds"):
+            text = format_duration(value)
+        else:
+            text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        texts.append(f"{name}: {text}")
+    return texts
 
 
 def read_documents(paths: Sequence[Path]) -> list[SourceDocument]:

@@ -2,9 +2,251 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import click
+import msgspec
+
+from consensus.model.projects import PROJECT_KIND
+from node.auth.kinds import ROLE_BINDING
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.features.content.resources import api as resources
+from node.features.content.resources.documents import describe_spec
+from node.features.content.resources.options import complete_projects
+from node.features.identity.access.cli.accounts import complete_roles
+from node.features.identity.projects import api
+from node.features.identity.projects.members import ProjectMember, parse_subject
+from node.schemas.resources import ApplyResult, ResourceDocument
+
+MAX_SUMMARY_CHARACTERS = 100
+
+_name_argument = click.argument("name", shell_complete=complete_projects)
 
 
 @click.group("project")
 def project() -> None:
-    """Manage projects and their members."""
+    """Manage projects and their members.
+
+    A project is a team's repositories, which are those whose names start with NAME/, together with its members, robots,
+    rules and webhooks. An administrator creates it, and its maintainers do the rest.
+
+    \b
+    Example:
+      meridian project create payments --maintainer carol
+      meridian project add-member payments group:corp/payments --role writer
+      meridian robot create ci --project payments --role writer
+      meridian apply -f rules.yaml --project payments
+    """
+
+
+@project.command("create")
+@click.argument("name")
+@click.option("--public", is_flag=True, help="Let anyone list and pull its images without logging in.")
+@click.option(
+    "--maintainer",
+    "maintainers",
+    metavar="SUBJECT",
+    multiple=True,
+    help="A user or group that manages the project, as in `meridian project add-member`. Can be repeated.",
+)
+@click.option("--description", metavar="TEXT", default="", help="A note for people.")
+@pass_client
+@json_option
+def create_project(
+    client: ApiClient, name: str, *, public: bool, maintainers: Sequence[str], description: str, as_json: bool
+) -> None:
+    """Create a project with its first maintainers.
+
+    NAME must be new. Repositories whose names already start with NAME/ become part of the project.
+
+    \b
+    Examples:
+      meridian project create payments --maintainer carol
+      meridian project create base --public --maintainer group:corp/platform
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    subjects = tuple(map(parse_subject, maintainers))
+    result = client.call(api.create_project, api.ProjectCreation(name, description, public, subjects))
+    maintained = f", maintained by {', '.join(subjects)}" if subjects else ""
+    _show_result(result, f"project {name} created{maintained}", as_json=as_json)
+
+
+@project.command("list")
+@pass_client
+@json_option
+def list_projects(client: ApiClient, as_json: bool) -> None:
+    """List your projects and the public ones."""
+    projects = list(client.items(api.list_projects, api.ProjectsQuery()))
+    if as_json:
+        show_json(projects)
+    else:
+        rows = [row_of(found, visibility=_visibility(found)) | {"your role": found.role} for found in projects]
+        show_table(("name", "visibility", "your role", "description"), rows)
+
+
+@project.command("show")
+@_name_argument
+@pass_client
+@json_option
+def show_project(client: ApiClient, name: str, as_json: bool) -> None:
+    """Show a project with its members, its resources and the cluster-wide rules that apply to it.
+
+    Only maintainers see the members, the resources and the rules.
+    """
+    details = client.call(api.get_project, api.ProjectQuery(name))
+    documents: list[ResourceDocument] = []
+    if details.members is not None:
+        query = resources.AllResourcesQuery(project=name, cluster_rules=True)
+        documents += client.items(resources.list_all_resources, query)
+    own = [found for found in documents if not found.read_only and found.kind not in (PROJECT_KIND, ROLE_BINDING.name)]
+    cluster_rules = [found for found in documents if found.read_only]
+    if as_json:
+        show_json(msgspec.to_builtins(details) | {"resources": own, "cluster_rules": cluster_rules})
+        return
+
+    click.echo(f"project:     {name}\nvisibility:  {_visibility(details)}\nyour role:   {details.role or '-'}")
+    if details.description:
+        click.echo(f"description: {printable(details.description)}")
+    if details.members:
+        _show_members(details.members)
+    _show_resources("Resources", own)
+    _show_resources("Cluster-wide rules that apply (read-only)", cluster_rules)
+
+
+@project.command("update")
+@_name_argument
+@click.option("--public", is_flag=True, help="Let anyone list and pull its images without logging in.")
+@click.option("--private", is_flag=True, help="Let only its members list and pull its images.")
+@click.option("--description", metavar="TEXT", help="A note for people.")
+@pass_client
+@json_option
+def update_project(
+    client: ApiClient, name: str, *, public: bool, private: bool, description: str | None, as_json: bool
+) -> None:
+    """Change the visibility or the description of a project.
+
+    \b
+    Example:
+      meridian project update payments --private --description 'The payments team'
+    """
+    if public and private:
+        raise click.UsageError("give either --public or --private")
+    if not public and not private and description is None:
+        raise click.UsageError("give --public, --private or --description")
+
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    update = api.ProjectUpdate(name, description, public if public or private else None)
+    result = client.call(api.update_project, update)
+    _show_result(result, f"project {name} {result.changes[0].action}", as_json=as_json)
+
+
+@project.command("delete")
+@_name_argument
+@click.option("--force", is_flag=True, help="Delete the project even if it has images. The images are kept.")
+@click.option("--dry-run", is_flag=True, help="List the resources that would be deleted, and change nothing.")
+@pass_client
+@json_option
+def delete_project(client: ApiClient, name: str, *, force: bool, dry_run: bool, as_json: bool) -> None:
+    """Delete a project with its members, robots, rules and webhooks.
+
+    Images are never deleted. The command fails if the project has any, unless you give --force.
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    result = client.call(api.delete_project, api.ProjectDeletion(name, force, dry_run))
+    outcome = "deleted (dry run)" if dry_run else "deleted"
+    deleted = [change.before for change in result.changes if change.before]
+    lines = [f"{document.kind}/{document.qualified_name} {outcome}" for document in deleted]
+    _show_result(result, "\n".join(lines), as_json=as_json)
+
+
+@project.command("add-member")
+@_name_argument
+@click.argument("subject")
+@click.option(
+    "--role", required=True, shell_complete=complete_roles, help="One of reader, writer, maintainer or a custom role."
+)
+@pass_client
+@json_option
+def add_member(client: ApiClient, name: str, subject: str, role: str, as_json: bool) -> None:
+    """Add a member to a project, or change its role.
+
+    \b
+    SUBJECT is one of:
+      NAME or user:NAME        a local user
+      user:PROVIDER/NAME       a user of an OIDC or LDAP provider
+      group:PROVIDER/NAME      a group of an OIDC or LDAP provider
+      group:NAME               a local group
+      robot:PROJECT/NAME       a robot of this or another project
+      workload:PROJECT/NAME    a CI identity
+
+    \b
+    Examples:
+      meridian project add-member payments bob --role writer
+      meridian project add-member payments robot:deploy/argo --role reader
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    request = api.ProjectMemberRole(name, parse_subject(subject), role)
+    result = client.call(api.set_project_member, request)
+    _show_result(result, f"{request.subject} has the role {role} in the project {name}", as_json=as_json)
+
+
+@project.command("remove-member")
+@_name_argument
+@click.argument("subject")
+@pass_client
+@json_option
+def remove_member(client: ApiClient, name: str, subject: str, as_json: bool) -> None:
+    """Remove a member from a project.
+
+    Once the command returns, every region enforces the change. Only an administrator can remove the last maintainer.
+
+    \b
+    Example:
+      meridian project remove-member payments bob
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    removal = api.ProjectMemberRemoval(name, parse_subject(subject))
+    result = client.call(api.remove_project_member, removal)
+    _show_result(result, f"{removal.subject} removed from the project {name}", as_json=as_json)
+
+
+def _visibility(summary: api.ProjectSummary) -> str:
+    return "public" if summary.public else "private"
+
+
+def _show_result(result: ApplyResult, message: str, *, as_json: bool) -> None:
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(message)
+    for warning in result.warnings:
+        warn(warning)
+
+
+def _show_members(members: Sequence[ProjectMember]) -> None:
+    rows = []
+    for member in members:
+        role = f"denied: {member.role}" if member.effect == "deny" else member.role
+        rows.append(row_of(member, role=role, repositories=", ".join(member.repositories)))
+
+    columns = ["subject", "role", "repositories"]
+    if any(member.warning for member in members):
+        columns.append("warning")
+    click.echo("\nMembers")
+    show_table(columns, rows)
+
+
+def _show_resources(heading: str, documents: Sequence[ResourceDocument]) -> None:
+    if not documents:
+        return
+
+    rows = []
+    for document in documents:
+        summary = "; ".join(describe_spec(document))
+        if len(summary) > MAX_SUMMARY_CHARACTERS:
+            summary = f"{summary[:MAX_SUMMARY_CHARACTERS]}..."
+        rows.append(row_of(document, spec=summary))
+    click.echo(f"\n{heading}")
+    show_table(("kind", "name", "spec"), rows)

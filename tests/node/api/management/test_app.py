@@ -52,6 +52,7 @@ FIELDS: dict[str, Any] = {
     "after": "latest",
     "id": "0" * 24,
     "user": "alice",
+    "subject": "user:alice",
     "password": "a long password",
     "action": "pull",
     "provider": "corp",
@@ -90,11 +91,13 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
     body = {name: FIELDS[name] for name in operation.request_type.__struct_fields__ if name in FIELDS}
     if operation.name == "create_personal_token":
         body["repositories"] = [FIELDS["repositories"]]
+    if operation.name == "set_project_member":
+        body["role"] = "reader"
     if operation.name == "pin_images":
         body["images"] = [{"repository": "team/app", "reference": "v1"}]
     if operation.name == "preview_admission_draft":
         body = {"spec": {"repositories": ["**"], "expression": "true"}}
-    path = operation.path.removeprefix(PREFIX).format(**FIELDS)
+    path = operation.path.removeprefix(PREFIX).format(**FIELDS, project="team")
     if operation.has_body:
         return await client.request(operation.method, path, json=body, headers=headers)
     required = {each.name for each in msgspec.structs.fields(operation.request_type) if each.required}

@@ -1,0 +1,378 @@
+"""The operations on projects and their members. They are shortcuts for changes to resources.
+
+A caller without access to a project gets the same response whether the project exists or not.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from consensus.model import globs
+from consensus.model.projects import PROJECT_KIND, ProjectName, project_of, repositories_of
+from consensus.model.spec import ResourceName
+from consensus.state.resources import Section, StoredResource, get_resource, list_resources, list_section
+from consensus.state.view import ReadTxn
+from node.access import Action, Caller
+from node.auth.kinds import BUILT_IN_ROLES, PROJECT, REPOSITORY_ACTIONS, ROLE_BINDING, Description, Subject
+from node.auth.state import AccessState
+from node.errors import Conflict, InvalidRequest, NotFound, Problem
+from node.features.identity.projects import members
+from node.features.identity.projects.members import BindingChanges, ProjectMember
+from node.management.operation import operation
+from node.management.services import Services
+from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
+from node.schemas.base import Schema
+from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceDocument
+
+MAINTAINER = "maintainer"
+
+Public = Annotated[bool, Meta(description="Whether anyone can list and pull the images without logging in.")]
+
+
+class ProjectsQuery(ApiRequest, frozen=True):
+    """A request for a page of projects."""
+
+    after: NameCursor = ""
+    limit: Limit = 100
+
+
+class ProjectQuery(ApiRequest, frozen=True):
+    """A request about one project."""
+
+    project: ProjectName
+
+
+class ProjectCreation(ApiRequest, frozen=True):
+    """A request to create a project."""
+
+    name: ProjectName
+    description: Description = ""
+    public: Public = False
+    maintainers: Annotated[tuple[Subject, ...], Meta(max_length=32, description="The first maintainers.")] = ()
+
+
+class ProjectUpdate(ProjectQuery, frozen=True):
+    """A request to change a project. A field that is omitted keeps its value."""
+
+    description: Description | None = None
+    public: Public | None = None
+
+
+class ProjectDeletion(ProjectQuery, frozen=True):
+    """A request to delete a project."""
+
+    force: Annotated[bool, Meta(description="Whether to delete it even if it has images. They are kept.")] = False
+    dry_run: Annotated[bool, Meta(description="Whether to only report the change.")] = False
+
+
+class ProjectMemberRemoval(ProjectQuery, frozen=True):
+    """A request to remove a member."""
+
+    subject: Subject
+
+
+class ProjectMemberRole(ProjectQuery, frozen=True):
+    """A request to give a subject a role on all repositories of a project."""
+
+    subject: Subject
+    role: ResourceName
+
+
+class ProjectSummary(Schema, frozen=True):
+    """A project.
+
+    Attributes:
+        role: The highest of reader, writer and maintainer whose actions the caller has on the whole project, or "".
+    """
+
+    name: str
+    description: str
+    public: bool
+    role: str
+
+
+class ProjectDetails(ProjectSummary, frozen=True):
+    """A project with its members.
+
+    Attributes:
+        members: Null unless the caller has the permission grant on the project, or inspect.
+        roles: The roles that the caller can give to members. It is empty if the caller cannot change the project.
+    """
+
+    members: tuple[ProjectMember, ...] | None
+    roles: tuple[str, ...]
+
+
+@operation("GET", "/projects", Action.CONNECT)
+async def list_projects(services: Services, query: ProjectsQuery) -> Page[ProjectSummary]:
+    """List the projects in which the caller has a role and the public ones, or all with the permission inspect."""
+
+    def read(txn: ReadTxn) -> list[StoredResource]:
+        return list(islice(_visible_projects(txn, services.caller, query.after), query.limit + 1))
+
+    found = await services.read(read)
+    return page_of([_summary(services.caller, stored) for stored in found], query.limit, lambda project: project.name)
+
+
+@operation("GET", "/projects/{project}", Action.CONNECT, NotFound)
+async def get_project(services: Services, query: ProjectQuery) -> ProjectDetails:
+    """Get a project that the caller can list. Maintainers also get its members."""
+    caller = services.caller
+    name = query.project
+    if not _is_visible(caller, name, _granted_globs(caller)[name]):
+        raise _not_found(name)
+
+    stored = await services.read(partial(_find, name))
+    summary = msgspec.structs.asdict(_summary(caller, stored))
+    is_maintainer = caller.allows(Action.GRANT, repositories_of(name))
+    if not is_maintainer and not caller.allows(Action.INSPECT):
+        return ProjectDetails(**summary, members=None, roles=())
+
+    state, bindings = await services.read(partial(_read_bindings, services, name))
+    roles = members.grantable_roles(state, caller, name) if is_maintainer or caller.allows(Action.MANAGE) else []
+    found = members.list_members(state, caller, name, bindings)
+    return ProjectDetails(**summary, members=tuple(found), roles=tuple(roles))
+
+
+@operation("POST", "/projects", Action.MANAGE, Conflict)
+async def create_project(services: Services, creation: ProjectCreation) -> ApplyResult:
+    """Create a project together with the role bindings of its first maintainers. The name must be new."""
+    name = creation.name
+    maintainers = list(dict.fromkeys(creation.maintainers))
+    bindings: list[ResourceDocument] = []
+    for subject in maintainers:
+        bindings += members.plan_role(name, subject, MAINTAINER, bindings).writes
+
+    spec = {"description": creation.description, "public": creation.public}
+    project = ResourceDocument(PROJECT_KIND, name, spec, version=0, owner=MANUAL_OWNER)
+    try:
+        result = await _apply(services, [project, *bindings])
+    except Conflict as error:
+        if await services.read(lambda txn: get_resource(txn, PROJECT_KIND, name)):
+            raise Conflict(f"the name is taken: the project {name} exists already; nothing was changed") from error
+        raise
+
+    state = await services.read(services.access.load)
+    warnings = _subject_warnings(state, services.caller, name, maintainers)
+    if repository := await services.read(partial(_first_repository, name)):
+        audience = "everyone" if creation.public else "its members"
+        warnings.append(f"existing repositories, such as {repository}, are now in the project and open to {audience}")
+    return _with_warnings(result, warnings)
+
+
+@operation("PUT", "/projects/{project}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
+async def update_project(services: Services, update: ProjectUpdate) -> ApplyResult:
+    """Change the description or the visibility of a project."""
+    _authorize_maintainer(services.caller, update.project)
+    current = services.resources.to_document(await services.read(partial(_find, update.project)))
+
+    fields = {"description": update.description, "public": update.public}
+    spec = current.spec | {name: value for name, value in fields.items() if value is not None}
+    result = await _apply(services, [replace(current, spec=spec)])
+
+    warnings = _pipeline_warnings(result)
+    state = await services.read(services.access.load)
+    if update.public is False and state.decide(None, Action.PULL, repositories_of(update.project)).allowed:
+        warnings.append("anyone can still pull its images, because a role binding grants that to anonymous")
+    return _with_warnings(result, warnings)
+
+
+@operation("DELETE", "/projects/{project}", Action.MANAGE, NotFound, Conflict)
+async def delete_project(services: Services, deletion: ProjectDeletion) -> ApplyResult:
+    """Delete a project with its members, robots, rules and webhooks. Images are never deleted.
+
+    The request is refused if the project has images, unless `force` is set.
+    """
+    name = deletion.project
+    await services.read(partial(_find, name))
+    repository = await services.read(partial(_first_repository, name))
+    if repository and not deletion.force:
+        raise Conflict(
+            f"the project {name} still has images, for example in {repository}. Delete them first, or use --force to "
+            "keep them without the project's members and rules."
+        )
+
+    result = await services.resources.delete_project(name, dry_run=deletion.dry_run, caller=services.caller)
+    kept = f"the images in {repositories_of(name)} are kept, and a new project with this name would own them"
+    return _with_warnings(result, [kept] if repository else [])
+
+
+@operation("PUT", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
+async def set_project_member(services: Services, request: ProjectMemberRole) -> ApplyResult:
+    """Add a member to a project, or replace the role that it has on the whole project.
+
+    The subject does not have to exist yet. The response then has a warning.
+    """
+    project = request.project
+    _authorize_maintainer(services.caller, project)
+    state, bindings = await services.read(partial(_read_bindings, services, project))
+    if request.role not in state.policy.roles:
+        choices = ", ".join(members.grantable_roles(state, services.caller, project))
+        raise InvalidRequest(Problem(f"there is no role {request.role}; choose one of {choices}", "role"))
+    if Action.GRANT not in state.policy.roles[request.role]:
+        _keep_one_maintainer(state, services.caller, project, request.subject, bindings)
+
+    result = await _change_bindings(services, members.plan_role(project, request.subject, request.role, bindings))
+    return _with_warnings(result, _subject_warnings(state, services.caller, project, [request.subject]))
+
+
+@operation("DELETE", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
+async def remove_project_member(services: Services, removal: ProjectMemberRemoval) -> ApplyResult:
+    """Remove every role that the role bindings of a project give to a subject.
+
+    Only an administrator can remove the last user or group that maintains the project.
+    """
+    project = removal.project
+    subject = removal.subject
+    _authorize_maintainer(services.caller, project)
+    state, bindings = await services.read(partial(_read_bindings, services, project))
+    if not members.grants_of(subject, bindings):
+        raise NotFound(f"{subject} is not a member of the project {project}; see `meridian project show {project}`")
+    _keep_one_maintainer(state, services.caller, project, subject, bindings)
+
+    result = await _change_bindings(services, members.plan_removal(subject, bindings))
+    state = await services.read(services.access.load)
+    return _with_warnings(result, _remaining_access(state, project, subject))
+
+
+def _granted_globs(caller: Caller) -> defaultdict[str, set[str]]:
+    """Return the globs on which the caller is granted anything, by their first segment."""
+    granted = defaultdict[str, set[str]](set)
+    for action in REPOSITORY_ACTIONS:
+        for glob in caller.granted_globs(action):
+            granted[project_of(glob)].add(glob)
+    return granted
+
+
+def _is_visible(caller: Caller, project: str, granted: Iterable[str]) -> bool:
+    """Return whether the caller can do anything in a project. `granted` has the caller's globs that name it."""
+    # A deny rule for a single repository refuses a whole glob, so each glob is represented by a name that matches it.
+    names = {re.sub("[*?]", "0", glob) for glob in (repositories_of(project), *granted) if "/" in glob}
+    has_access = any(caller.allows(action, name) for name in names for action in REPOSITORY_ACTIONS)
+    return has_access or caller.allows(Action.INSPECT) or caller.allows(Action.MANAGE)
+
+
+def _visible_projects(txn: ReadTxn, caller: Caller, after: str) -> Iterator[StoredResource]:
+    """Yield projects in order. Only a caller whose grants can cover any project causes a read of all of them."""
+    granted = _granted_globs(caller)
+    has_wildcard = any(globs.literal_prefix(name) != name for name in granted)
+    candidates: Iterable[StoredResource | None]
+    if has_wildcard or caller.allows(Action.INSPECT) or caller.allows(Action.MANAGE):
+        candidates = list_resources(txn, PROJECT_KIND, after)
+    else:
+        candidates = (get_resource(txn, PROJECT_KIND, name) for name in sorted(granted) if name > after)
+
+    for stored in candidates:
+        if stored and _is_visible(caller, stored.name, granted[stored.name]):
+            yield stored
+
+
+def _summary(caller: Caller, stored: StoredResource) -> ProjectSummary:
+    spec = msgspec.json.decode(stored.spec, type=PROJECT.spec_type)
+    everything = repositories_of(stored.name)
+    role = ""
+    for candidate in ("reader", "writer", MAINTAINER):
+        if all(caller.allows(action, everything) for action in BUILT_IN_ROLES[candidate]):
+            role = candidate
+    return ProjectSummary(name=stored.name, description=spec.description, public=spec.public, role=role)
+
+
+def _not_found(project: str) -> NotFound:
+    return NotFound(f"the project {project} does not exist, or you are not a member of it")
+
+
+def _find(project: str, txn: ReadTxn) -> StoredResource:
+    stored = get_resource(txn, PROJECT_KIND, project)
+    if stored is None:
+        raise _not_found(project)
+    return stored
+
+
+def _first_repository(project: str, txn: ReadTxn) -> str:
+    """Return the first repository of a project that has a manifest, or ""."""
+    prefix = f"{project}/"
+    following = txn.repositories(prefix, 1)
+    return following[0] if following and following[0].startswith(prefix) else ""
+
+
+def _read_bindings(services: Services, project: str, txn: ReadTxn) -> tuple[AccessState, list[ResourceDocument]]:
+    _find(project, txn)
+    bindings = list_section(txn, Section(ROLE_BINDING.name, project))
+    return services.access.load(txn), list(map(services.resources.to_document, bindings))
+
+
+def _authorize_maintainer(caller: Caller, project: str) -> None:
+    if not caller.allows(Action.MANAGE):
+        caller.authorize(Action.GRANT, repositories_of(project))
+
+
+def _keep_one_maintainer(
+    state: AccessState, caller: Caller, project: str, subject: str, bindings: Sequence[ResourceDocument]
+) -> None:
+    """Raise Conflict if the subject is the last user or group that maintains the project.
+
+    Unlike the review of role bindings, which covers every way to change them, this ignores mistyped subjects.
+    """
+    maintainers = {
+        member.subject
+        for member in members.list_members(state, caller, project, bindings)
+        if member.effect == "allow"
+        and member.subject.startswith(("user:", "group:"))
+        and repositories_of(project) in member.repositories
+        and Action.GRANT in state.policy.roles.get(member.role, ())
+        and not member.warning
+    }
+    if maintainers == {subject} and not caller.allows(Action.MANAGE):
+        raise Conflict(
+            f"{subject} is the last maintainer of the project {project}; first add another user or group as a "
+            "maintainer, or ask an administrator"
+        )
+
+
+async def _apply(
+    services: Services, documents: Sequence[ResourceDocument], deletions: Sequence[ResourceDocument] = ()
+) -> ApplyResult:
+    request = ApplyRequest(resources=tuple(documents))
+    return await services.resources.apply(request, path="", caller=services.caller, deletions=deletions)
+
+
+async def _change_bindings(services: Services, changes: BindingChanges) -> ApplyResult:
+    result = await _apply(services, changes.writes, changes.deletions)
+    return _with_warnings(result, _pipeline_warnings(result))
+
+
+def _with_warnings(result: ApplyResult, warnings: Iterable[str]) -> ApplyResult:
+    return replace(result, warnings=(*result.warnings, *warnings))
+
+
+def _pipeline_warnings(result: ApplyResult) -> list[str]:
+    changed = [change.before for change in result.changes if change.before and change.action != "unchanged"]
+    return [
+        f"{document.kind} {document.qualified_name} comes from a file, so the next `meridian apply` can undo this"
+        for document in changed
+        if document.owner != MANUAL_OWNER
+    ]
+
+
+def _subject_warnings(state: AccessState, caller: Caller, project: str, subjects: Iterable[str]) -> list[str]:
+    warnings = {subject: members.subject_warning(state, caller, project, subject) for subject in subjects}
+    return [f"{subject} was added, but check its name: {warning}" for subject, warning in warnings.items() if warning]
+
+
+def _remaining_access(state: AccessState, project: str, subject: str) -> list[str]:
+    """Return a warning if a user who was removed can still do more in the project than an anonymous client."""
+    account = state.accounts.get(subject) if subject.startswith("user:") else None
+    everything = repositories_of(project)
+    for action in (Action.PUSH, Action.PULL):
+        if state.decide(account, action, everything).allowed and not state.decide(None, action, everything).allowed:
+            return [f"{subject} can still {action} in {project}, through a group or a cluster-wide role binding"]
+    return []

@@ -1,0 +1,166 @@
+"""The members of a project, which are the subjects of its role bindings. Everything here is a pure function."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from consensus.model.projects import repositories_of, split_name
+from node.access import ANONYMOUS, Action, Caller
+from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, ROLE_BINDING
+from node.auth.state import AccessState
+from node.schemas.base import Schema
+from node.schemas.resources import MANUAL_OWNER, ResourceDocument
+
+MAX_NAME_LENGTH = 63
+_HASH_LENGTH = 8
+
+
+class ProjectMember(Schema, frozen=True):
+    """One subject of one role binding of a project.
+
+    Attributes:
+        binding: The name of the role binding within the project.
+        warning: The reason why the subject may be mistyped, or "".
+    """
+
+    subject: str
+    role: str
+    repositories: tuple[str, ...]
+    effect: str
+    binding: str
+    warning: str
+
+
+@dataclass(frozen=True, slots=True)
+class BindingChanges:
+    """The role bindings to write and to delete in one atomic change. Each states the version that was read."""
+
+    writes: list[ResourceDocument] = field(default_factory=list)
+    deletions: list[ResourceDocument] = field(default_factory=list)
+
+    def remove(self, binding: ResourceDocument, subject: str) -> None:
+        """Take a subject out of a binding, and delete the binding if it has no other."""
+        others = [other for other in binding.spec["subjects"] if other != subject]
+        if others:
+            self.writes.append(replace(binding, spec=binding.spec | {"subjects": others}))
+        else:
+            self.deletions.append(binding)
+
+
+def parse_subject(text: str) -> str:
+    """Return the subject for a login name, such as `bob` or `robot+payments/ci`. A subject is returned as it is."""
+    if ":" in text or text in (ANONYMOUS, AUTHENTICATED):
+        return text
+    return text.replace("+", ":", 1) if text.startswith(("robot+", "workload+")) else f"user:{text}"
+
+
+def list_members(
+    state: AccessState, caller: Caller, project: str, bindings: Sequence[ResourceDocument]
+) -> list[ProjectMember]:
+    """Return the members that the bindings of a project name, sorted by subject."""
+    members = [
+        ProjectMember(
+            subject=subject,
+            role=binding.spec["role"],
+            repositories=tuple(binding.spec["repositories"]),
+            effect=binding.spec.get("effect", "allow"),
+            binding=binding.name,
+            warning=subject_warning(state, caller, project, subject),
+        )
+        for binding in bindings
+        for subject in binding.spec["subjects"]
+    ]
+    return sorted(members, key=lambda member: (member.subject, member.binding))
+
+
+def subject_warning(state: AccessState, caller: Caller, project: str, subject: str) -> str:
+    """Return the reason why a subject may be mistyped, or "".
+
+    Without the permission inspect, the result never depends on the robots and workloads outside the project.
+    """
+    kind, _, name = subject.partition(":")
+    provider, is_external, _ = name.partition("/")
+    if not name or (subject in state.accounts and kind == "user"):
+        return ""
+
+    if kind in ("robot", "workload"):
+        own_account = f"{kind}:{project}/{name}"
+        if own_account in state.accounts:
+            return f"this is not the project's own {kind}, which is {own_account}"
+        may_know = split_name(name)[0] == project or caller.allows(Action.INSPECT)
+        return f"there is no such {kind}" if may_know and subject not in state.accounts else ""
+
+    if is_external and provider not in state.providers:
+        return f"there is no identity provider named {provider}"
+    if kind == "user":
+        return "this user has never logged in" if is_external else "there is no such user"
+    if is_external or any(subject in groups for groups in state.memberships.values()):
+        return ""
+    return "there is no such local group, or it is empty; the group of an identity provider is group:PROVIDER/NAME"
+
+
+def grantable_roles(state: AccessState, caller: Caller, project: str) -> list[str]:
+    """Return the roles that the caller can give in a project, from the fewest actions to the most."""
+    everything = repositories_of(project)
+    roles = state.policy.roles
+    names = [
+        name
+        for name, actions in roles.items()
+        if actions.isdisjoint(CLUSTER_ACTIONS) and all(caller.allows(action, everything) for action in actions)
+    ]
+    return sorted(names, key=lambda name: (len(roles[name]), name))
+
+
+def grants_of(subject: str, bindings: Sequence[ResourceDocument]) -> list[ResourceDocument]:
+    """Return the bindings that give a subject a role. Deny rules are not among them."""
+    allowing = [binding for binding in bindings if binding.spec.get("effect") != "deny"]
+    return [binding for binding in allowing if subject in binding.spec["subjects"]]
+
+
+def plan_role(project: str, subject: str, role: str, bindings: Sequence[ResourceDocument]) -> BindingChanges:
+    """Plan to make `role` the subject's only role on the whole project. Grants on some of its repositories stay."""
+    everything = repositories_of(project)
+    current = [binding for binding in grants_of(subject, bindings) if everything in binding.spec["repositories"]]
+    reusable = [binding for binding in current if binding.spec["role"] == role or len(binding.spec["subjects"]) == 1]
+
+    changes = BindingChanges()
+    if reusable:
+        kept = reusable[0]
+        current.remove(kept)
+        changes.writes.append(replace(kept, spec=kept.spec | {"role": role}))
+    else:
+        name = _binding_name(project, subject, {binding.name for binding in bindings})
+        spec = {"subjects": [subject], "role": role, "repositories": [everything]}
+        changes.writes.append(ResourceDocument(ROLE_BINDING.name, name, spec, 0, MANUAL_OWNER, project=project))
+
+    for binding in current:
+        changes.remove(binding, subject)
+    return changes
+
+
+def plan_removal(subject: str, bindings: Sequence[ResourceDocument]) -> BindingChanges:
+    """Plan to remove every role that the bindings give to a subject."""
+    changes = BindingChanges()
+    for binding in grants_of(subject, bindings):
+        changes.remove(binding, subject)
+    return changes
+
+
+def _binding_name(project: str, subject: str, taken: set[str]) -> str:
+    """Return a free name, such as `user-alice`. A subject that a name cannot spell gets a hash as a suffix."""
+    spelled = re.sub(rf"^(robot|workload):{re.escape(project)}/", r"\1:", subject).replace(":", "-", 1)
+    readable = re.sub("[^A-Za-z0-9._-]+", "-", spelled)
+    name = readable[:MAX_NAME_LENGTH]
+    if name == spelled and name not in taken:
+        return name
+
+    while True:
+        suffix = hashlib.sha256(f"{subject} {name}".encode()).hexdigest()[:_HASH_LENGTH]
+        name = f"{readable[: MAX_NAME_LENGTH - _HASH_LENGTH - 1]}-{suffix}"
+        if name not in taken:
+            return name

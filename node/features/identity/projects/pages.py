@@ -1,0 +1,163 @@
+"""The list of projects, and the pages on which a maintainer manages one. The editor of resources edits the rules."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from starlette.responses import Response
+
+from consensus.model.projects import PROJECT_KIND
+from node.auth.kinds import ROBOT, ROLE_BINDING
+from node.console.client import Refusal
+from node.console.navigation import Tab
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.resources import api as resources
+from node.features.content.resources.documents import describe_spec
+from node.features.identity.access import keys
+from node.features.identity.access.pages import create_robot
+from node.features.identity.projects import api
+from node.features.identity.projects.members import parse_subject
+from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Page
+from node.schemas.resources import ApplyResult, ResourceDocument
+
+ROBOTS_PER_PAGE = 25  # The page makes one request for the keys of each robot.
+
+_PROJECT = "/projects/{project}"
+_KINDS_WITH_OWN_PAGE = (PROJECT_KIND, ROLE_BINDING.name, ROBOT.name, "WorkloadIdentity", "Webhook")
+
+PAGES = PageGroup(__file__, Tab("Projects", "/projects", position=10))
+
+
+@PAGES.get("/projects")
+async def show_projects(view: View) -> Response:
+    """List the user's projects and the public ones."""
+    return view.render("projects", projects=await view.api.call(api.list_projects, api.ProjectsQuery(view["after"])))
+
+
+@PAGES.post("/projects")
+async def create_project(view: View) -> Response:
+    """Create a project with its first maintainer."""
+    name = view["name"].strip()
+    maintainer = view["maintainer"].strip()
+    maintainers = (parse_subject(maintainer),) if maintainer else ()
+    creation = api.ProjectCreation(name, view["description"].strip(), bool(view["public"]), maintainers)
+    result = await view.api.call(api.create_project, creation)
+    return view.redirect(f"/projects/{name}", _message(f"Created the project {name}.", result))
+
+
+@PAGES.get(_PROJECT)
+async def show_members(view: View) -> Response:
+    """Show a project with its members."""
+    return view.render("project_members", project=await find_project(view))
+
+
+@PAGES.post(_PROJECT)
+async def change_member(view: View) -> Response:
+    """Add a member, change its role or remove it."""
+    project = view["project"]
+    path = f"/projects/{project}"
+    subject = parse_subject(view["subject"].strip())
+    if not view["remove"]:
+        result = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))
+        return view.redirect(path, _message(f"{subject} has the role {view['role']}.", result))
+
+    effects = ["It loses all of its roles in the project, in every region at once."]
+    if question := view.confirm(f"Remove {subject} from {project}?", "Remove", path, effects):
+        return question
+
+    result = await view.api.call(api.remove_project_member, api.ProjectMemberRemoval(project, subject))
+    is_self = view.identity and view.identity.principal == subject
+    return view.redirect("/projects" if is_self else path, _message(f"Removed {subject}.", result))
+
+
+@PAGES.get(f"{_PROJECT}/robots")
+async def show_robots(view: View) -> Response:
+    """List a project's robots with their keys, and its CI identities."""
+    project = await find_project(view)
+    query = resources.ResourcesQuery(view["after"], ROBOTS_PER_PAGE, project.name, kind=ROBOT.name)
+    robots = await view.api.call(resources.list_resources, query)
+
+    robot_keys = {}
+    for robot in robots.items:
+        with suppress(Refusal):  # The user may see a robot without being allowed to manage it.
+            found = await view.api.call(keys.list_robot_keys, keys.RobotQuery(robot.name, project=project.name))
+            robot_keys[robot.name] = found.items
+
+    query = resources.ResourcesQuery(limit=MAX_PAGE_SIZE, project=project.name, kind="WorkloadIdentity")
+    workloads = await view.api.call(resources.list_resources, query)
+    return view.render("project_robots", project=project, robots=robots, keys=robot_keys, workloads=workloads.items)
+
+
+PAGES.post(f"{_PROJECT}/robots")(create_robot)
+
+
+@PAGES.get(f"{_PROJECT}/rules")
+async def show_rules(view: View) -> Response:
+    """List a project's own rules, and the cluster-wide rules that apply to it."""
+    project = await find_project(view)
+    kinds = (await view.api.call(resources.list_kinds, ApiRequest())).items
+    documents = await _all_resources(view, project.name)
+    rules = [document for document in documents if document.kind not in _KINDS_WITH_OWN_PAGE]
+    return view.render(
+        "project_rules",
+        project=project,
+        kinds=[kind for kind in kinds if kind.max_per_project and kind.name not in _KINDS_WITH_OWN_PAGE],
+        own=[rule for rule in rules if not rule.read_only],
+        cluster_wide=[rule for rule in rules if rule.read_only],
+        describe=describe_spec,
+    )
+
+
+@PAGES.get(f"{_PROJECT}/settings")
+async def show_settings(view: View) -> Response:
+    """Show the form for a project's description and visibility."""
+    return view.render("project_settings", project=await find_project(view))
+
+
+@PAGES.post(f"{_PROJECT}/settings")
+async def save_settings(view: View) -> Response:
+    """Change a project's description and visibility. Making it public needs a confirmation."""
+    project = await find_project(view)
+    path = f"/projects/{project.name}/settings"
+    is_public = bool(view["public"])
+    if is_public and not project.public:
+        effects = ["Anyone who can reach the registry can then list and pull its images, without logging in."]
+        if question := view.confirm(f"Make {project.name} public?", "Make public", path, effects):
+            return question
+
+    result = await view.api.call(
+        api.update_project, api.ProjectUpdate(project.name, view["description"].strip(), is_public)
+    )
+    return view.redirect(path, _message(f"Saved the project {project.name}.", result))
+
+
+@PAGES.post(f"{_PROJECT}/delete")
+async def delete_project(view: View) -> Response:
+    """Show what deleting a project removes, and then delete it."""
+    name = view["project"]
+    deletion = api.ProjectDeletion(name, force=bool(view["force"]), dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(api.delete_project, deletion)
+
+    effects = ["Its members, robots, rules and webhooks are deleted in every region at once.", *result.warnings]
+    question = view.confirm(f"Delete the project {name}?", "Delete", f"/projects/{name}/settings", effects)
+    return question or view.redirect("/projects", f"Deleted the project {name}.")
+
+
+async def find_project(view: View) -> api.ProjectDetails:
+    """Return the project in the page's path, for a template that extends `project`."""
+    return await view.api.call(api.get_project, api.ProjectQuery(view["project"]))
+
+
+async def _all_resources(view: View, project: str) -> list[ResourceDocument]:
+    documents: list[ResourceDocument] = []
+    page = Page[ResourceDocument](items=(), next="")
+    while page.next is not None:
+        query = resources.AllResourcesQuery(page.next, MAX_PAGE_SIZE, project, cluster_rules=True)
+        page = await view.api.call(resources.list_all_resources, query)
+        documents += page.items
+    return documents
+
+
+def _message(text: str, result: ApplyResult) -> str:
+    return " ".join((text, *(f"Warning: {warning}." for warning in result.warnings)))

@@ -1,0 +1,96 @@
+"""The cluster-wide rules and other resources that a maintainer can read."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from chaos.harness.access import binding
+from consensus.model import globs
+from consensus.state.view import ReadTxn
+from node.features.content.resources.visibility import RULE_KINDS, can_match_project
+from tests.support.management import document
+from tests.support.projects import Team
+from tests.support.projects import team as team
+from tests.support.terminal import terminal as terminal
+
+SPECS: dict[str, dict[str, Any]] = {
+    "AdmissionPolicy": {"vulnerabilities": {}},
+    "CopyRule": {"copies": 1},
+    "DurabilityRule": {"copies": 2},
+    "ImmutabilityRule": {},
+    "Quota": {"max_tags": 10},
+    "ReplicationRule": {"regions": ["eu"]},
+    "ResidencyRule": {"regions": ["us"]},
+    "RetentionPolicy": {"keep_last": 3, "ignore_pulls_by": ["robot:secret-scanner"]},
+    "TagNamingRule": {"deny": ["latest"]},
+}
+
+
+@pytest.mark.parametrize("glob", ["**", "**/app", "p**", "p**x/y", "*/app", "pa?/**", "pay/app", "pay*/**"])
+def test_glob_that_can_match_the_project(glob: str) -> None:
+    assert any(globs.matches((glob,), name) for name in ("pay/app", "pay/x/y"))
+    assert can_match_project(glob, "pay")
+
+
+@pytest.mark.parametrize("glob", ["pay-eu/**", "pa/**", "hr/pay/**", "h**", "pay?/**", "*x/**"])
+def test_glob_that_cannot_match_the_project(glob: str) -> None:
+    assert not can_match_project(glob, "pay")
+
+
+async def test_maintainer_sees_only_the_part_of_each_rule_that_applies(team: Team) -> None:
+    for kind in RULE_KINDS:
+        shared = document(kind, "shared", {**SPECS[kind], "repositories": ["secret/**", "pay/**"]})
+        await team.node.admin.apply(shared, document(kind, "secret", {**SPECS[kind], "repositories": ["secret/**"]}))
+    hook = document("Webhook", "secret", {"url": "https://example.com/", "repositories": ["pay/**"]})
+    await team.node.admin.apply(hook, binding("secret", "user:bob", "reader"))
+
+    listed = (await team.node.call(team.users["carol"], "GET", "/resources")).json()["items"]
+    shown = await team.json("carol", "project show pay")
+    for rules in ([found for found in listed if found.get("read_only")], shown["cluster_rules"]):
+        assert [(rule["kind"], rule["spec"]["repositories"]) for rule in rules] == [
+            (kind, ["pay/**"]) for kind in SPECS
+        ]
+    assert "secret" not in json.dumps([listed, shown])
+
+    for command in ("get Quota", "get Quota --project pay", "get Quota shared -o yaml", "project show pay"):
+        output = await team.run("carol", command)
+        assert ("shared" in output, "secret" in output) == (True, False)
+    assert "not found" in await team.run("carol", "get Quota secret", code=1)
+    assert await team.json("carol", "get Quota --project secret") == []
+
+
+async def test_partial_view_is_neither_exported_nor_applied(team: Team) -> None:
+    await team.node.admin.apply(document("ImmutabilityRule", "all", {"repositories": ["hr/**", "pay/**"]}))
+    assert await team.run("carol", "export ImmutabilityRule") == ""
+
+    view = await team.run("carol", "get ImmutabilityRule all -o yaml")
+    for user in ("carol", "root"):
+        assert "partial view" in await team.run(user, "apply -f -", stdin=view, code=1)
+
+
+async def test_maintainer_of_a_prefix_without_a_project_sees_its_rules(team: Team) -> None:
+    rule = document("RetentionPolicy", "all", {"repositories": ["**"], "keep_last": 3})
+    await team.node.admin.apply(rule, binding("legacy", "user:bob", "maintainer", "old/**"))
+    assert [found["name"] for found in await team.json("bob", "get RetentionPolicy")] == ["all"]
+
+
+async def test_listing_reads_no_resources_of_other_projects(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in (f"team-{number}" for number in range(5)):
+        await team.node.admin.post("/projects", name=name, maintainers=["user:bob"])
+    await team.run("carol", "project list")  # This compiles the role bindings.
+
+    rows = ReadTxn.rows
+    seen = []
+
+    def record(txn: ReadTxn, query: str, *values: object) -> list[Any]:
+        found = rows(txn, query, *values)
+        seen.extend(found)
+        return found
+
+    monkeypatch.setattr(ReadTxn, "rows", record)
+    for command in ("export", "project list", "project show pay"):
+        await team.run("carol", command)
+    assert ("pay/user-carol" in str(seen), "team-" in str(seen)) == (True, False)

@@ -23,6 +23,8 @@
         ├── MembershipRefused    a membership change is invalid or unsafe; nothing was changed
         ├── MemberHalted     this member must stop serving until an operator intervenes
         ├── LogFull          the disk is full; nothing was appended and reads continue
+        ├── LogBusy          the proposer's share has to wait; nothing was appended
+        │   └── HistoryFull      it has made too many of the events that the cluster keeps
         ├── LogCompacted     the requested entries have been compacted
         └── LogUnavailable   the log has stopped or failed; a pending append may or may not be in the log
             └── LogPartitioned   no quorum is reachable, so an immediate retry will not help
@@ -152,6 +154,18 @@ class MemberHalted(LogError):
 
 class LogFull(LogError):
     """The disk is full. The entry is not in the log and will not appear there later."""
+
+
+class LogBusy(LogError):
+    """The proposer's share has used up its part of the log. The entry is not in the log and will not appear there."""
+
+    retry_seconds = 2
+
+
+class HistoryFull(LogBusy):
+    """The proposer's share has made too many of the events in the rollback window, so a prompt retry will not help."""
+
+    retry_seconds = 60
 
 
 class LogCompacted(LogError):

@@ -12,13 +12,19 @@ import asyncio
 from contextvars import ContextVar
 from typing import Protocol
 
-from consensus.errors import LogFull, LogPartitioned, LogUnavailable
+from msgspec.structs import replace
+
+from consensus.errors import HistoryFull, LogBusy, LogFull, LogPartitioned, LogUnavailable
+from consensus.fairness import costs
+from consensus.model.shares import access_share, is_limited
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
-from consensus.system import tracing
+from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
+from consensus.system.fair_queue import FairQueue
 
 DEFAULT_DEADLINE_SECONDS = 10.0
-MAX_IN_FLIGHT = 1024
+MAX_QUEUED_SECONDS = 20.0  # How long a command waits for the turn of its share.
+MAX_IN_FLIGHT = 1024  # For one share. All shares together can have half as many more.
 MAX_SEQUENCE_WINDOW = 32_768  # Maximum distance from the watermark, half of the limit in consensus.state.sessions.
 
 _MAX_SESSIONS = 3  # Sessions to try for one command.
@@ -48,7 +54,7 @@ class ProposalChannel(Protocol):
         """Propose a command and return its result.
 
         Raises:
-            InvalidCommand, LogFull: the command was not applied and never will be.
+            InvalidCommand, LogFull, LogBusy: the command was not applied and never will be.
             LogUnavailable: the command may have been applied, or may still be.
             LogPartitioned: the same, but there is no quorum, so an immediate retry will not help.
         """
@@ -63,7 +69,7 @@ class Proposer:
         self._channel = channel
         self._name = name
         self._deadline_seconds = deadline_seconds
-        self._slots = asyncio.Semaphore(MAX_IN_FLIGHT)
+        self._slots = FairQueue(MAX_IN_FLIGHT * 3 // 2, MAX_IN_FLIGHT)
         self._register_lock = asyncio.Lock()
         self._session: _Session | None = None
 
@@ -75,18 +81,43 @@ class Proposer:
 
         Raises:
             InvalidCommand, LogFull: the command was not applied and never will be.
+            LogBusy: the same, because the turn of the actor's share did not come within MAX_QUEUED_SECONDS.
             LogUnavailable: no result was received before the deadline.
             LogPartitioned: there is no quorum. This is raised immediately.
         """
         with tracing.child_span(f"commit {type(command).__name__}", tracing.traceparent()):
-            return await self._propose(command)
+            actor = current_actor.get()
+            if costs.changes_access(command):
+                actor = replace(actor, share=access_share(actor.share))
+            if is_limited(actor.share) and costs.may_be_cheap(command):
+                result = await self._propose_in_turn(command, replace(actor, cheap_only=True))
+                if result.reason is not ResultReason.TOO_COSTLY:
+                    return result
+            return await self._propose_in_turn(command, actor)
 
-    async def _propose(self, command: Command) -> CommandResult:
+    async def _propose_in_turn(self, command: Command, actor: Actor) -> CommandResult:
+        give_up_at = clock.monotonic() + MAX_QUEUED_SECONDS
+        if not await self._slots.acquire(actor.share, seconds=MAX_QUEUED_SECONDS):
+            raise LogBusy(f"too many changes of {actor.share or actor.name} are waiting. Retry shortly.")
+
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         try:
-            async with asyncio.timeout(self._deadline_seconds), self._slots:
+            while True:
+                try:
+                    return await self._propose(command, actor)
+                except LogBusy as error:
+                    if isinstance(error, HistoryFull) or clock.monotonic() >= give_up_at:
+                        raise
+                await asyncio.sleep(backoff.next_delay())
+        finally:
+            self._slots.release(actor.share)
+
+    async def _propose(self, command: Command, actor: Actor) -> CommandResult:
+        try:
+            async with asyncio.timeout(self._deadline_seconds):
                 for _ in range(_MAX_SESSIONS):
                     session = await self._get_session()
-                    result = await self._propose_in_session(session, command)
+                    result = await self._propose_in_session(session, command, actor)
                     if result is not None:
                         return result
                     self._drop_session(session)
@@ -94,11 +125,11 @@ class Proposer:
             raise LogUnavailable(f"the proposal got no response within {self._deadline_seconds:g} s") from error
         raise LogUnavailable("every new client session expired immediately; the command was not applied")
 
-    async def _propose_in_session(self, session: _Session, command: Command) -> CommandResult | None:
+    async def _propose_in_session(self, session: _Session, command: Command, actor: Actor) -> CommandResult | None:
         """Return the command's result, or None if the session was unknown and the command was not applied."""
         sequence = await session.next_sequence()
         try:
-            result, maybe_applied = await self._propose_with_retries(session, sequence, command)
+            result, maybe_applied = await self._propose_with_retries(session, sequence, command, actor)
         finally:
             # This sequence number is never retried, whether the proposal got a result or was abandoned.
             session.settle(sequence)
@@ -110,17 +141,15 @@ class Proposer:
         return None
 
     async def _propose_with_retries(
-        self, session: _Session, sequence: int, command: Command
+        self, session: _Session, sequence: int, command: Command, actor: Actor
     ) -> tuple[CommandResult, bool]:
         """Retry until a result is received. Also return whether an earlier attempt may have been applied."""
         maybe_applied = False
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         while True:
             try:
-                result = await self._channel.propose(
-                    session.proposer, sequence, session.acknowledged, command, current_actor.get()
-                )
-            except LogFull:
+                result = await self._channel.propose(session.proposer, sequence, session.acknowledged, command, actor)
+            except (LogFull, LogBusy):
                 # This attempt definitely failed, but an earlier attempt may still have been applied.
                 if not maybe_applied:
                     raise

@@ -18,10 +18,14 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec import structs
+
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, MemberHalted, StateRejected
+from consensus.fairness.queue import ProposalQueue
 from consensus.log.port import Entry, Log, LogStatus
 from consensus.model.members import Membership
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.snapshots.sync import SnapshotSync
 from consensus.state.codec import command_name, encode
 from consensus.state.commands import (
@@ -34,6 +38,7 @@ from consensus.state.commands import (
     RegisterProposer,
 )
 from consensus.state.machine import StateMachine
+from consensus.state.rules.history_usage import HistoryUsage
 from consensus.system import clock, heartbeats
 from consensus.system.tasks import first_error
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
@@ -79,6 +84,7 @@ class Replica:
         self._checkpoint_due = asyncio.Event()
         self._compact_upto = 0
         self._appending = 0
+        self._queue = ProposalQueue()
         self._proposals: dict[int, asyncio.Future[CommandResult]] = {}  # Keyed by the log index of the proposal.
         self._unclaimed: dict[int, CommandResult] = {}  # Results of entries applied before their append returned.
         self._index_waiters: dict[asyncio.Future[None], int] = {}  # Maps each waiter to the index that it waits for.
@@ -138,6 +144,11 @@ class Replica:
         return self._applied_state
 
     @property
+    def history_usage(self) -> HistoryUsage:
+        """The shares' use of the event history, as of a recently applied entry."""
+        return self._queue.history
+
+    @property
     def status(self) -> LogStatus:
         """The current status of the log."""
         return self._log.status
@@ -170,6 +181,7 @@ class Replica:
         Raises:
             InvalidCommand: the command is invalid, too large or not allowed by the cluster version. It was not applied.
             LogFull: the disk is full. The command was not applied and never will be.
+            LogBusy: the actor's share has to wait (see `consensus.fairness.queue`). The command was not applied.
             LogUnavailable: the command may have been applied, or may still be. Retry with the same sequence.
         """
         self._check_running()
@@ -178,13 +190,17 @@ class Replica:
 
         if command.since > self.cluster_version:
             await self._require_cluster_version(command)
-        payload = encode(Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region))
-        self._appending += 1
-        try:
-            index = await self._log.append(payload)
-        finally:
-            self._appending -= 1
-        return await self._wait_for_result(index)
+
+        async with self._queue.admit(command, actor):
+            if self.cluster_version < PROJECTS_VERSION:
+                actor = structs.replace(actor, share="", cheap_only=False)
+            envelope = Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region)
+            self._appending += 1
+            try:
+                index = await self._log.append(encode(envelope))
+            finally:
+                self._appending -= 1
+            return await self._wait_for_result(index)
 
     async def read_index(self) -> int:
         """Return a read index: an index at or above that of every proposal completed on any node before this call.
@@ -290,14 +306,16 @@ class Replica:
         # An installed snapshot may cover some of the entries.
         new_entries = [entry for entry in batch if entry.index > self.applied]
         if new_entries:
-            results, applied_state = await self._in_thread(partial(self._apply, new_entries))
+            results, applied_state, history = await self._in_thread(partial(self._apply, new_entries))
+            self._queue.charge(self._state.costs, history)
             self._applied_state = replace(applied_state, durable=self._applied_state.durable)
             self._publish(new_entries, results)
 
-    def _apply(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], AppliedState]:
+    def _apply(self, entries: Sequence[Entry]) -> tuple[list[CommandResult], AppliedState, HistoryUsage]:
         results = self._state.apply(entries)
         changes_members = any(entry.is_membership for entry in entries)
-        return results, _read_applied_state(self._state, None if changes_members else self._applied_state)
+        applied_state = _read_applied_state(self._state, None if changes_members else self._applied_state)
+        return results, applied_state, self._state.read_history_usage()
 
     async def _install_snapshots(self, snapshot_sync: SnapshotSync) -> None:
         while True:

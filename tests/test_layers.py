@@ -28,6 +28,7 @@ SUB_LAYERS = {
         "system model",
         "db log transport",
         "raft state",
+        "fairness",
         "compatibility proposer snapshots",
         "replica",
         "leases",

@@ -64,12 +64,19 @@ _RESOURCE_SECTIONS = (
     "CREATE INDEX cluster_wide_resources ON resources (kind, name) WHERE instr(name, '/') = 0",
 )
 
+# The events that each share has made on each day. See `consensus.state.rules.history_usage`.
+_EVENT_COUNTS = (
+    "CREATE TABLE event_counts (day INTEGER NOT NULL, share TEXT NOT NULL, events INTEGER NOT NULL,"
+    " last_ms INTEGER NOT NULL, PRIMARY KEY (day, share)) STRICT, WITHOUT ROWID",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
         *_PENDING_LINKS,
         *_TAG_ORDER,
         *_PURGE_EVENTS,
+        *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,
     ),
 }

@@ -25,7 +25,12 @@ class HistoryPolicy(ResourceSpec, frozen=True):
         int, Meta(ge=1, le=MAX_SECONDS), Meta(description="The age at which events are trimmed.")
     ] = 90 * DAY_SECONDS
     max_events: Annotated[
-        int, Meta(ge=1, le=20_000_000), Meta(description="The number of events above which the oldest are trimmed.")
+        int,
+        Meta(ge=1, le=20_000_000),
+        Meta(
+            description="The number of events above which those before the rollback window are trimmed. If the window "
+            "itself nearly reaches it, the projects and accounts that make the most events are slowed down."
+        ),
     ] = 2_000_000
 
     def __post_init__(self) -> None:

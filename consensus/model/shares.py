@@ -17,3 +17,13 @@ def project_share(project: str) -> str:
 def address_share(client: str) -> str:
     """Return the share of the anonymous requests from an IP address or an IPv6 network."""
     return f"address:{client}"
+
+
+def access_share(share: str) -> str:
+    """Return the separate share in which a share changes accounts and roles, so that its revocations never wait."""
+    return f"{share} (access)" if is_limited(share) else share
+
+
+def is_limited(share: str) -> bool:
+    """Return whether a share's proposals wait for their turn. Those of administrators and controllers do not."""
+    return share not in ("", ADMINISTRATORS_SHARE) and not share.startswith("system:")

@@ -491,13 +491,18 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     """The user or component on whose behalf a command is proposed, with the client's IP address if there is one.
 
     `is_mirror` means that the client is the mirror of another registry.
-    `source_time` is set if the client copies tags from another registry. It needs cluster version 11.
+    `source_time` is set if the client copies tags from another registry.
+    `share` is the share of the log that the command uses, and is empty for the registry's own commands.
+    `cheap_only` makes a command fail with TOO_COSTLY if its size does not bound its cost (`consensus.fairness.costs`).
+    The last three need cluster version 11.
     """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]
     address: OptionalLabel = ""
     is_mirror: bool = False
     source_time: SourceTime | None = None
+    share: Annotated[str, Meta(pattern=r"^[ -~]{0,280}\Z")] = ""
+    cheap_only: bool = False
 
 
 SYSTEM = Actor("system")
@@ -544,6 +549,7 @@ class ResultReason(StrEnum):
     BLOB_IN_USE = "blob_in_use"  # REJECTED: `digests` lists some or all manifests that reference the blob.
     MANIFEST_IN_USE = "manifest_in_use"  # REJECTED: `tags` lists some or all tags that the command would break.
     TOO_MANY_REFERENCES = "too_many_references"  # REJECTED: see `consensus.state.reachability.MAX_REFERENCES`.
+    TOO_COSTLY = "too_costly"  # REJECTED: propose the command again without `Actor.cheap_only`.
     RULE_VIOLATED = "rule_violated"  # REJECTED: `violation` names the rule or the quota.
     SIZE_MISMATCH = "size_mismatch"  # REJECTED: the blob or manifest is already known with a different size.
     STAGE_INCOMPLETE = "stage_incomplete"  # REJECTED: staged parts of the manifest are missing. Stage them again.

@@ -14,6 +14,7 @@ import msgpack
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
@@ -35,6 +36,7 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.images import removal
+from consensus.state.rules import history_usage
 
 EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
@@ -65,7 +67,7 @@ _DELETED_BLOBS = (
 class RestorePlan(NamedTuple):
     """The deleted manifests to restore for an image, children first, or the digest that makes this impossible.
 
-    `examined` is the number of references that were read before that digest was found.
+    `examined` is the number of references to manifests that were read.
     """
 
     restores: list[manifests.ManifestRows]
@@ -118,7 +120,7 @@ def plan_restore(
             seen.remove(key)
 
     visited |= seen
-    return RestorePlan(restores)
+    return RestorePlan(restores, examined=examined)
 
 
 def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
@@ -253,6 +255,8 @@ def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
     if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
         return resources.conflict(ctx)
     ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
+    if ctx.cluster_version >= PROJECTS_VERSION:
+        history_usage.forget_trimmed(ctx)
     return ctx.done(ctx.index)
 
 

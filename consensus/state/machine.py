@@ -18,11 +18,12 @@ state.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from consensus.db import files
 from consensus.db.backup import STEP_SECONDS, OnlineBackup
@@ -36,6 +37,7 @@ from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
 from consensus.model.members import Membership
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.state import (
     blobs,
     cluster,
@@ -54,11 +56,14 @@ from consensus.state.commands import Command, CommandResult, Envelope, ResultSta
 from consensus.state.context import ApplyContext
 from consensus.state.images import promotion, removal
 from consensus.state.notifications import replicated, webhooks
+from consensus.state.rules import history_usage
 from consensus.state.rules.enforcement import apply_within_rules
 from consensus.state.scans import commands as scan_commands
 from consensus.state.scans import handlers as scans
+from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
+HISTORY_USAGE_SECONDS = 1.0
 MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot advance log time and expire everything.
 
 # The handler of every command except `RegisterProposer`, which has no session yet.
@@ -100,8 +105,20 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
 }
 
 
+class ApplyCost(NamedTuple):
+    """The cost to this member of applying one command of a share. It is a measurement, and not part of the state."""
+
+    share: str
+    cpu_seconds: float
+    events: int
+    changed_resources: bool
+
+
 class StateMachine:
-    """The only writer of the state database. Use it from one thread at a time."""
+    """The only writer of the state database. Use it from one thread at a time.
+
+    `costs` describes the commands with a share in the last call of `apply`.
+    """
 
     def __init__(self, directory: Path, cluster_id: str, path: Path, commit_counter: CommitCounter) -> None:
         self._commit_counter = commit_counter
@@ -110,6 +127,10 @@ class StateMachine:
         self._backup: OnlineBackup | None = None
         self._checker = StateChecker(directory)
         self._meta: StateMeta
+        self.costs: list[ApplyCost] = []
+        self._history = history_usage.HistoryUsage()
+        self._history_read_at = -math.inf
+        self._events_since_read = 0
         self._open_generation(path)
 
     @classmethod
@@ -169,6 +190,7 @@ class StateMachine:
             sqlite3.Error: a disk operation failed. No entry of the transaction was applied.
         """
         results: list[CommandResult] = []
+        self.costs = []
         while len(results) < len(entries):
             self._checkpointer.step()
             ctx = ApplyContext(self._connection, self._meta, self._compiled)
@@ -210,6 +232,23 @@ class StateMachine:
     def last_event_ms(self) -> int:
         """Return the Unix time in milliseconds of the newest event, or 0 if there has been none."""
         return events.last_event(ApplyContext(self._connection, self._meta)).time_ms
+
+    def read_history_usage(self) -> history_usage.HistoryUsage:
+        """Return the shares' use of the event history.
+
+        It is read again after HISTORY_USAGE_SECONDS, after a change to the policy, or once 1% of the table is new.
+        """
+        if self.cluster_version < PROJECTS_VERSION:
+            return self._history
+
+        policy = history_usage.read_policy(self._connection)
+        now = clock.monotonic()
+        is_old = now - self._history_read_at > HISTORY_USAGE_SECONDS
+        if is_old or policy != self._history.policy or 100 * self._events_since_read > policy.max_events:
+            self._history = history_usage.read_usage(self._connection, policy, clock.cluster_ms())
+            self._history_read_at = now
+            self._events_since_read = 0
+        return self._history
 
     def checkpoint(self) -> int:
         """Make everything applied so far durable, and return the index up to which the log may be trimmed.
@@ -331,7 +370,7 @@ class StateMachine:
             if entry.is_membership:
                 results.append(cluster.apply_membership(ctx, entry.payload))
             elif envelope:
-                results.append(_apply_envelope(ctx, envelope))
+                results.append(self._apply_and_measure(ctx, envelope))
             else:
                 results.append(CommandResult(ResultStatus.DONE, index))
             log_hash.add(index, entry.payload, is_membership=entry.is_membership)
@@ -344,6 +383,30 @@ class StateMachine:
             (index, ctx.now_ms, ctx.catalog_mod_index, ctx.lease_holders_mod_index),
         )
         return results, unsupported
+
+    def _apply_and_measure(self, ctx: ApplyContext, envelope: Envelope[Command]) -> CommandResult:
+        if ctx.cluster_version < PROJECTS_VERSION:
+            return _apply_envelope(ctx, envelope)
+
+        command = envelope.command
+        cursor = events.last_event(ctx).cursor
+        started_at = clock.thread_cpu_seconds()
+        result = _apply_envelope(ctx, envelope)
+
+        event_count = events.last_event(ctx).cursor - cursor
+        changed_resources = isinstance(command, commands.WriteResources) and event_count > 0
+        if changed_resources:
+            ctx.rules()  # Otherwise the next push would be charged for compiling them.
+        if isinstance(command, scan_commands.AssignJobs) and envelope.actor.share:
+            event_count += len(command.jobs)  # The registry itself records their events later.
+        if event_count:
+            history_usage.add_events(ctx, event_count)
+            self._events_since_read += event_count
+
+        if envelope.actor.share:
+            cpu_seconds = clock.thread_cpu_seconds() - started_at
+            self.costs.append(ApplyCost(envelope.actor.share, cpu_seconds, event_count, changed_resources))
+        return result
 
 
 def _decode_entry(entry: Entry, cluster_version: int) -> Envelope[Command]:

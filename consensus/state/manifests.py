@@ -43,6 +43,8 @@ STAGED_TTL_MS = 3600 * 1000
 MAX_STAGED_BYTES = 64 * 1024 * 1024
 MAX_STAGED_PARTS = 2048
 
+_MAX_CHEAP_BYTES = 16 * 1024
+_MAX_CHEAP_TAGS = 10
 _MAX_IMAGE_BYTES = 2**62  # Nested indexes that share children could otherwise overflow the total.
 _PUT = (
     "INSERT INTO manifests (content, repository, media_type, subject, mod_index, artifact_type, image_bytes, time_ms,"
@@ -231,6 +233,8 @@ def delete_manifest(ctx: ApplyContext, command: DeleteManifest) -> CommandResult
     content = find_live_content(ctx.connection, repository, command.digest)
     if content is None:
         return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [command.digest], mod_index=ctx.index)
+    if ctx.actor.cheap_only and not _is_cheap_to_delete(ctx, repository, content):
+        return _limit_exceeded(ctx)
     if refusal := _check_not_in_use(ctx, repository, command.digest):
         return refusal
     remove_manifest(ctx, StoredRepository(repository, command.repository), content, command.digest)
@@ -303,9 +307,12 @@ def _check_pullable(
 ) -> CommandResult | None:
     """Return a refusal if the push would create an image that cannot be pulled, or would break another tag."""
     if command.facts.manifests and not command.sparse:
-        missing = reachability.missing_descendants(ctx.connection, repository, command.facts.manifests)
+        children = command.facts.manifests
+        missing = reachability.missing_descendants(
+            ctx.connection, repository, children, cheap_only=ctx.actor.cheap_only
+        )
         if missing is None:
-            return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+            return _limit_exceeded(ctx)
         if missing:
             return ctx.not_found(ResultReason.BLOB_UNKNOWN, missing, mod_index=ctx.index)
     if not stored:
@@ -330,10 +337,23 @@ def _check_pullable(
 
 def _check_not_in_use(ctx: ApplyContext, repository: int, digest: Digest) -> CommandResult | None:
     """Return a refusal if a tagged index contains the manifest at any depth."""
-    needed_by = reachability.tags_of_ancestors(ctx.connection, repository, digest)
+    needed_by = reachability.tags_of_ancestors(ctx.connection, repository, digest, cheap_only=ctx.actor.cheap_only)
     if needed_by is None:
-        return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+        return _limit_exceeded(ctx)
     return _in_use(ctx, needed_by) if needed_by else None
+
+
+def _limit_exceeded(ctx: ApplyContext) -> CommandResult:
+    if ctx.actor.cheap_only:
+        return ctx.rejected(ResultReason.TOO_COSTLY, mod_index=0)
+    return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+
+
+def _is_cheap_to_delete(ctx: ApplyContext, repository: int, content: int) -> bool:
+    """Return whether a manifest has few tags, and is too small to have many references."""
+    (size_bytes,) = ctx.row("SELECT size_bytes FROM contents WHERE id = ?", content)
+    own_tags = reachability.tags_of(ctx.connection, repository, content, _MAX_CHEAP_TAGS + 1)
+    return size_bytes <= _MAX_CHEAP_BYTES and len(own_tags) <= _MAX_CHEAP_TAGS
 
 
 def _in_use(ctx: ApplyContext, needed_by: list[Tag]) -> CommandResult:

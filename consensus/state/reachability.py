@@ -21,6 +21,7 @@ from consensus.state.context import select_in
 # A check gives up after following this many references between manifests, because it delays all other writes. The
 # largest possible index has about 45,000 children. The children of the index that is being pushed do not count.
 MAX_REFERENCES = 50_000
+CHEAP_REFERENCES = 128  # The limit of a check that must take about as long as an ordinary push.
 MAX_TAGS = 10
 _EXAMINED_ENTRIES = 64  # Per index in `is_ordinary_image`. This bounds the work.
 
@@ -34,7 +35,7 @@ _INDEXES = f"SELECT c.id FROM contents c WHERE {_IS_INDEX} AND c.digest IN"  # n
 _CHILDREN = (
     f"SELECT k.child, m.content, {_IS_INDEX} FROM manifest_children k LEFT JOIN contents c ON c.digest = k.child"  # noqa: S608
     " LEFT JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE k.content = ?2 AND k.repository = ?1"
-    " ORDER BY k.child"
+    " ORDER BY k.child LIMIT ?3"
 )
 _OWN_CHILDREN = "SELECT child FROM manifest_children WHERE content = ? AND repository = ? ORDER BY child"
 _REFERRERS = "SELECT digest FROM referrers WHERE repository = ? AND subject = ? ORDER BY digest LIMIT ?"
@@ -121,15 +122,17 @@ def tags_of(connection: sqlite3.Connection, repository: int | None, content: int
     return [Tag(name) for (name,) in connection.execute(_TAGS, (repository, content, limit)).fetchall()]
 
 
-def tags_of_ancestors(connection: sqlite3.Connection, repository: int | None, digest: Digest) -> list[Tag] | None:
+def tags_of_ancestors(
+    connection: sqlite3.Connection, repository: int | None, digest: Digest, *, cheap_only: bool = False
+) -> list[Tag] | None:
     """Return up to MAX_TAGS tags of the indexes that contain a manifest at any depth.
 
-    Returns None if no tag was found within MAX_REFERENCES.
+    Returns None if no tag was found within MAX_REFERENCES, or within CHEAP_REFERENCES for `cheap_only`.
     """
     tags: list[Tag] = []
     pending = [digest.packed]
     seen = set[int]()
-    remaining = MAX_REFERENCES
+    remaining = CHEAP_REFERENCES if cheap_only else MAX_REFERENCES
     while pending:
         parents = connection.execute(_PARENTS, (repository, pending.pop(), remaining + 1)).fetchall()
         for content, packed in parents:
@@ -146,18 +149,20 @@ def tags_of_ancestors(connection: sqlite3.Connection, repository: int | None, di
 
 
 def missing_descendants(
-    connection: sqlite3.Connection, repository: int | None, children: Sequence[Digest]
+    connection: sqlite3.Connection, repository: int | None, children: Sequence[Digest], *, cheap_only: bool = False
 ) -> list[Digest] | None:
     """Return some of the manifests that `children` contain at any depth, but that the repository lacks.
 
-    The result is empty if none is missing, and None if there are more than MAX_REFERENCES references to check.
+    The result is empty if none is missing, and None if there are more than MAX_REFERENCES references to check, or
+    more than CHEAP_REFERENCES for `cheap_only`.
     """
     packed_children = [child.packed for child in children]
     seen = {content for (content,) in select_in(connection, _INDEXES, (repository,), packed_children)}
     pending = sorted(seen)
-    remaining = MAX_REFERENCES
+    remaining = CHEAP_REFERENCES if cheap_only else MAX_REFERENCES
     while pending:
-        rows = connection.execute(_CHILDREN, (repository, pending.pop())).fetchall()
+        limit = remaining + 1 if cheap_only else -1
+        rows = connection.execute(_CHILDREN, (repository, pending.pop(), limit)).fetchall()
         if missing := [Digest.from_bytes(child) for child, content, _ in rows if content is None]:
             return missing
         remaining -= len(rows)

@@ -250,6 +250,19 @@ tests:
           - {value: 1, labels: '{alertname="MeridianCorruptBlobs", severity="warning", instance="eu-1"}'}
           - {value: 1, labels: '{alertname="MeridianAuditRecordsDropped", severity="warning", instance="eu-1"}'}
           - {value: 1, labels: '{alertname="MeridianControllerFailing", severity="warning", instance="eu-1", controller="gc"}'}
+  - name: The events in the rollback window approach their limit.
+    interval: 1m
+    input_series:
+      - {series: 'up{job="meridian", instance="eu-1"}', values: 1x21}
+      - {series: 'meridian_caught_up{job="meridian", instance="eu-1"}', values: 1x21}
+      - {series: 'meridian_history_usage_ratio{job="meridian", instance="eu-1"}', values: 0.5x10 0.7x10}
+      - {series: 'meridian_history_usage_ratio{job="meridian", instance="us-1"}', values: 0.5x10 0.7x10}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {value: 1, labels: '{alertname="MeridianHistoryFull", severity="warning"}'}
   - name: Requests fail and are slow.
     interval: 1m
     input_series:

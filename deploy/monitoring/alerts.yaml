@@ -124,6 +124,14 @@ groups:
           summary: A background job keeps failing or has missed events.
           description: The controller {{ $labels.controller }} on {{ $labels.instance }} is not working.
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridiancontrollerfailing
+      - alert: MeridianHistoryFull
+        expr: max by (job) (meridian_history_usage_ratio{job="meridian"}) > 0.6
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The event history is nearly full.
+          description: The projects that make the most changes are slowed down, or will be soon.
+          runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianhistoryfull
       - alert: MeridianVersionSkew
         expr: count by (job) (count by (job, release) (meridian_build_info{job="meridian"})) > 1
         for: 6h

@@ -240,6 +240,6 @@ def parse_basic(header: bytes) -> tuple[str, str]:
 
 def _allowances(principal: Principal, address: str) -> Iterator[tuple[str, Rate]]:
     for name, limit in principal.grants.limits:
-        owner = principal.name if principal.account and limit.per == "principal" else client_key(address)
+        owner = principal.account.share if principal.account and limit.per == "principal" else client_key(address)
         key = f"limit {name} {limit.requests_per_second} {limit.burst} {owner}"  # A changed limit starts afresh.
         yield key, Rate(1 / limit.requests_per_second, limit.burst)

@@ -150,7 +150,10 @@ class RateLimit(ResourceSpec, frozen=True):
     subjects: Annotated[Subjects, Meta(description="The principals to limit.")] = (ANONYMOUS, AUTHENTICATED)
     per: Annotated[
         Literal["principal", "address"],
-        Meta(description="What has an allowance of its own. Anonymous requests are always counted per address."),
+        Meta(
+            description="What has an allowance of its own. A project's robots and CI identities have one together. "
+            "Anonymous requests are always counted per address."
+        ),
     ] = "principal"
 
     def needed_version(self) -> int:

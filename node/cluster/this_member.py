@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Collection, Container, Mapping, Sequence
 from concurrent.futures import Executor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,8 +22,11 @@ import msgspec
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.shares import is_limited
+from consensus.proposer import current_actor
 from consensus.state.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
+from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
 from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import ReaderPool
@@ -54,6 +57,7 @@ PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
 STREAM_CHUNK_BYTES = 1024 * 1024
+MAX_REQUEST_READS = 4  # Queries in threads on behalf of requests. The shares take turns.
 READER_IDLE_SECONDS = 60.0  # Database readers are closed if no query has run for this long.
 FETCH_POLL_SECONDS = 0.2
 FETCH_STALL_SECONDS = 10.0
@@ -122,6 +126,7 @@ class ThisMember:
     ) -> None:
         self._others = others
         self._readers = ReaderPool(state)
+        self._read_turns = FairQueue(MAX_REQUEST_READS, share_limit=1)
         self._close_readers: asyncio.TimerHandle | None = None
         self.member = member
         self.region = region
@@ -396,8 +401,10 @@ class ThisMember:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
         loop = asyncio.get_running_loop()
+        share = current_actor.get().share
         try:
-            return await loop.run_in_executor(executor, copy_context().run, self._readers.read, query)
+            async with self._read_turns.turn(share) if is_limited(share) else nullcontext():
+                return await loop.run_in_executor(executor, copy_context().run, self._readers.read, query)
         finally:
             if self._close_readers:
                 self._close_readers.cancel()

@@ -272,7 +272,7 @@ class LimitsConfig(Section, frozen=True):
     ] = 20000
     uploads_per_client: Annotated[
         Positive,
-        Meta(description="The maximum number of open uploads started from one IPv4 address or IPv6 /64 network."),
+        Meta(description="The maximum number of open uploads of one project or account, or else of one address."),
     ] = 15000
     upload_idle_seconds: Annotated[
         Seconds, Meta(description="The time, in seconds, after which an upload without activity is deleted.")

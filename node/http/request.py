@@ -163,6 +163,11 @@ class Request:
         return self.caller.share(self.client, self.repository)
 
     @property
+    def sender(self) -> str:
+        """The key of the limits on memory and uploads: the share, or the client's address without authentication."""
+        return self.client if self.caller is UNRESTRICTED else self.share
+
+    @property
     def actor(self) -> Actor:
         """The actor that the events of this request record."""
         return Actor(self.caller.name, self.address)

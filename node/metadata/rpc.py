@@ -13,7 +13,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable, MembershipRefused
+from consensus.errors import (
+    HistoryFull,
+    InvalidCommand,
+    LogBusy,
+    LogFull,
+    LogPartitioned,
+    LogUnavailable,
+    MembershipRefused,
+)
 from consensus.log.port import LogStatus
 from consensus.model.members import Membership
 from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
@@ -23,7 +31,7 @@ from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, serve_calls
 from node.schemas.leases import LeaseReport
 
-MAX_IN_FLIGHT = 1024
+MAX_IN_FLIGHT = 4096  # Far more than `consensus.fairness.queue` admits, so that proposals leave room for reads.
 CALL_TIMEOUT_SECONDS = 5.0
 STATUS_TIMEOUT_SECONDS = 1.0
 STOP_SECONDS = 3.0
@@ -32,7 +40,7 @@ R = TypeVar("R")
 TransferLeadership = Callable[[str], Awaitable[None]]
 ChangeMembership = Callable[[Membership], Awaitable[int]]
 
-_LOG_ERRORS = (InvalidCommand, LogFull, LogPartitioned, LogUnavailable, MembershipRefused)
+_LOG_ERRORS = (HistoryFull, InvalidCommand, LogBusy, LogFull, LogPartitioned, LogUnavailable, MembershipRefused)
 
 
 @dataclass(frozen=True, slots=True)

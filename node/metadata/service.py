@@ -310,6 +310,9 @@ class MetadataService:
         gauges.term.set(status.term)
         gauges.is_leader.set(status.is_leader)
         gauges.caught_up.set(caught_up)
+        history = self._replica.history_usage
+        gauges.history_usage.set(history.events / history.policy.max_events)
+        gauges.slowed_shares.set(len(history.slowed))
         gauges.members.set(status.members)
         gauges.voters.set(status.voters)
         gauges.tolerated_failures.set(status.tolerated_failures)

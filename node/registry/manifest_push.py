@@ -23,7 +23,7 @@ from consensus.errors import InvalidManifest
 from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, is_opaque, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
-from consensus.proposer import Proposer
+from consensus.proposer import Proposer, current_actor
 from consensus.state.codec import split_manifest
 from consensus.state.commands import (
     ABSENT,
@@ -35,6 +35,7 @@ from consensus.state.commands import (
 )
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group
 from node.errors import (
     ManifestDigestMismatch,
@@ -147,8 +148,8 @@ class ManifestPusher:
         self._checks = checks
         self._sparse = sparse
         self._durability = durability
-        self._staging = asyncio.Semaphore(_MAX_CONCURRENT_STAGING)
-        self._complex = asyncio.Semaphore(_MAX_CONCURRENT_COMPLEX)
+        self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
+        self._complex = FairQueue(_MAX_CONCURRENT_COMPLEX)
 
     async def push(self, repository: RepositoryName, push: ManifestPush) -> ManifestPushResult:
         """Validate a manifest, wait for any required copies, and commit it.
@@ -365,17 +366,15 @@ class ManifestPusher:
 
 
 @asynccontextmanager
-async def _slot(slots: asyncio.Semaphore) -> AsyncIterator[None]:
+async def _slot(slots: FairQueue) -> AsyncIterator[None]:
     """Limit the concurrent pushes of large manifests, which use much memory and evict each other's staged parts."""
-    try:
-        async with asyncio.timeout(_SLOT_TIMEOUT_SECONDS):
-            await slots.acquire()
-    except TimeoutError as error:
-        raise ClientLimitExceeded("too many large manifests are being pushed at once. Retry shortly.") from error
+    share = current_actor.get().share
+    if not await slots.acquire(share, seconds=_SLOT_TIMEOUT_SECONDS):
+        raise ClientLimitExceeded("too many large manifests are being pushed at once. Retry shortly.")
     try:
         yield
     finally:
-        slots.release()
+        slots.release(share)
 
 
 def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
-from consensus.proposer import Proposer
+from consensus.proposer import Proposer, current_actor
 from consensus.state import reachability
 from consensus.state.commands import (
     DeleteBlob,
@@ -27,6 +27,7 @@ from consensus.state.commands import (
 from consensus.state.gc_queries import grace_seconds, is_marked
 from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
 from node.cluster.settings import current_settings
 from node.cluster.stores import is_leaving
@@ -70,6 +71,7 @@ from replication.placement.scan import build_blob_request, is_allowed, is_denied
 from replication.stores import BlobReader, BlobStore, StoreUnavailable, UploadStore
 
 LINK_WAIT_SECONDS = 2.0  # How long to wait for a newly uploaded blob to be linked to its repository.
+LONG_CHECK_PAUSE_SECONDS = 0.25  # Before each check that may block the event loop for tens of milliseconds.
 MAX_TAGS_PER_DELETE = 1000  # A manifest with more tags than this is not deleted atomically with all of them.
 
 _MAX_CHECKED_BLOBS = 512
@@ -126,6 +128,7 @@ class Registry:
         self._views = views
         self._consistency = consistency or StandaloneConsistency(views)
         self._proposer = proposer
+        self._long_checks = FairQueue(1)
         self._blobs = blobs
         self._remote_blobs = remote.blobs if remote else None
         self._remote = remote
@@ -267,7 +270,13 @@ class Registry:
     async def _delete_excess_tags(self, repository: RepositoryName, digest: Digest) -> None:
         """Delete a manifest's tags in batches until few remain, so that no single command delays all other writes."""
         batch = MAX_TAGS_PER_DELETE
-        await check_tags_deletable(self._views, repository, digest, batch)
+        if len(self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))) <= batch:
+            return
+
+        async with self._long_checks.turn(current_actor.get().share):
+            await asyncio.sleep(LONG_CHECK_PAUSE_SECONDS)
+            await self._consistency.read(partial(_check_not_in_use, repository, digest, cheap_only=False))
+            await check_tags_deletable(self._views, repository, digest, batch)
         while True:
             tags = self._views.read(lambda txn: txn.manifest_tags(repository, digest, batch + 1))
             if len(tags) <= batch:
@@ -481,8 +490,15 @@ def _check_deletable(repository: RepositoryName, digest: Digest, condition: Cond
         raise ManifestUnknown(repository, digest)
     if not condition.holds(digest):
         raise ConditionFailed(digest)
-    tags = txn.inspect(partial(reachability.tags_of_ancestors, repository=txn.repository_id(repository), digest=digest))
-    if tags is None:
+    _check_not_in_use(repository, digest, txn, cheap_only=True)
+
+
+def _check_not_in_use(repository: RepositoryName, digest: Digest, txn: ReadTxn, *, cheap_only: bool) -> None:
+    """Check that no tagged index contains the manifest. `cheap_only` leaves a long search to the state machine."""
+    repository_id = txn.repository_id(repository)
+    search = partial(reachability.tags_of_ancestors, repository=repository_id, digest=digest, cheap_only=cheap_only)
+    tags = txn.inspect(search)
+    if tags is None and not cheap_only:
         raise TooManyReferences(digest, reachability.MAX_REFERENCES)
     if tags:
         raise ManifestInUse(digest, tags)

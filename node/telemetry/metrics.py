@@ -214,6 +214,12 @@ class Metrics:
         )
         self.members: Gauge = _gauge("meridian_members", "Members of the cluster, according to this node's log.")
         self.voters: Gauge = _gauge("meridian_voters", "Voters of the cluster, according to this node's log.")
+        self.history_usage: Gauge = _gauge(
+            "meridian_history_usage_ratio", "Events in the rollback window, as a fraction of max_events."
+        )
+        self.slowed_shares: Gauge = _gauge(
+            "meridian_slowed_shares", "Shares whose changes are slowed down because the event history is nearly full."
+        )
         self.tolerated_failures: Gauge = _gauge(
             "meridian_tolerated_failures", "On the leader, the further voters that can fail without stopping writes."
         )

@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -23,13 +22,14 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidName, InvalidPolicy, LogError, StateRejected
+from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidName, InvalidPolicy, LogBusy, LogError, StateRejected
 from consensus.model.names import RepositoryName
+from consensus.model.shares import ADMINISTRATORS_SHARE, access_share
 from consensus.proposer import current_actor
+from consensus.state.commands import Actor
 from consensus.system import clock
 from node.access import (
     ALL_REPOSITORIES,
-    ANONYMOUS,
     AccessDenied,
     Action,
     Caller,
@@ -39,6 +39,7 @@ from node.access import (
     Unauthenticated,
 )
 from node.api.management.openapi import EVENT_STREAM, JSON, openapi_document
+from node.api.management.slots import Pool, RequestSlots
 from node.api.oci.access import challenge
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.errors import (
@@ -74,8 +75,6 @@ from replication.stores import StoreError
 MAX_BODY_BYTES = 2 * 1024 * 1024
 MAX_PUBLIC_BODY_BYTES = 8 * 1024
 BODY_TIMEOUT_SECONDS = 30.0
-MAX_REQUESTS = 64  # Per gateway and listener, at the same time.
-MAX_STREAMS = 256
 
 _REQUEST = "meridian.request"  # The key in the ASGI scope of the request that is used for telemetry.
 _CLEANUP = "meridian.cleanup"  # The key of an ExitStack that is closed when the response has been sent.
@@ -103,8 +102,7 @@ class ManagementApp:
         self._observer = observer
         self._local_only = not trusted and services.logins is None
         self._authenticator = NoAuthentication(SystemCaller("socket")) if trusted else services.authenticator
-        # The requests being served, by pool, and by sender or class of senders.
-        self._active = Counter[tuple[str, str]]()
+        self._slots = RequestSlots()
 
         by_path: dict[str, dict[str, Operation[Any, Any]]] = {}
         for operation in operations:
@@ -189,18 +187,22 @@ class ManagementApp:
 
         is_public = operation.permission is Action.PUBLIC
         resume = request.headers.get("last-event-id") if is_stream else None
-        parse = partial(_parse, operation, request, resume=resume)
-        if is_public:  # Anyone can hold back a body, so it must not occupy the pool.
-            parsed = await parse(MAX_PUBLIC_BODY_BYTES)
-            self._take_slot("logins", record, request.scope[_CLEANUP])
-        else:
-            self._take_slot("streams" if is_stream else "requests", record, request.scope[_CLEANUP])
-            parsed = await parse(MAX_BODY_BYTES)
+        share = ADMINISTRATORS_SHARE if self._local_only else record.share
+        cleanup: ExitStack = request.scope[_CLEANUP]
+
+        # A client can hold back a body, so a request takes its slot only when the body has arrived.
+        max_bytes = MAX_PUBLIC_BODY_BYTES if is_public else MAX_BODY_BYTES
+        reserve_memory = self._slots.body_memory(share, cleanup)
+        body = await _read_body(request, max_bytes, reserve_memory) if operation.has_body else b""
+        is_grant = operation.method != "GET" and Action.GRANT in (operation.permission, operation.delegated)
+        slot_share = access_share(share) if is_grant else share
+        has_waited = await self._slots.take(_pool_of(operation, is_stream=is_stream), slot_share, cleanup)
+        parsed = _parse(operation, request, body, resume)
 
         reauthenticate = partial(self._reauthenticate, operation, record)
-        if operation.has_body and not is_public:
+        if (operation.has_body or has_waited) and not is_public:
             record.caller = await reauthenticate()  # A client could hold back the body until it has been revoked.
-        current_actor.set(record.actor)
+        current_actor.set(Actor(record.caller.name, record.address, share=share))
         services = replace(self._services, caller=record.caller, address=record.address, reauthenticate=reauthenticate)
 
         if operation.stream and is_stream:
@@ -226,29 +228,6 @@ class ManagementApp:
         _check_permission(operation, caller, record.repository)
         return caller
 
-    def _take_slot(self, pool: str, record: http.Request, cleanup: ExitStack) -> None:
-        """Count the request until `cleanup` is closed.
-
-        With authentication, one sender can fill only half of a pool. Administrators have pools of their own, so that
-        they can always revoke a sender.
-        """
-        caller = record.caller
-        limit = MAX_STREAMS if pool == "streams" else MAX_REQUESTS
-        limits = {(pool, ""): limit}
-        if self._services.logins:
-            sender = record.client if caller.name == ANONYMOUS else caller.name
-            sender_class = "manage" if caller.allows(Action.MANAGE) else ""
-            limits = {(pool, sender_class): limit, (pool, sender): limit // 2}
-        if any(self._active[key] >= maximum for key, maximum in limits.items()):
-            raise TooManyRequests(f"too many management {pool} are open; retry shortly")
-
-        slots = Counter(limits.keys())
-        self._active.update(slots)
-        cleanup.callback(self._release_slots, slots)
-
-    def _release_slots(self, slots: Counter[tuple[str, str]]) -> None:
-        self._active -= slots
-
     def _audit(self, type_: AuditType, record: http.Request, outcome: str) -> None:
         detail = f"{record.method} {record.scope['path']}: {outcome}"
         self._services.audit(type_, record.caller.name, record.address, record.repository, detail=detail)
@@ -273,7 +252,13 @@ def _wants_stream(request: Request) -> bool:
     return request.method == "GET" and EVENT_STREAM in request.headers.get("accept", "")
 
 
-async def _parse(operation: Operation[Any, Any], request: Request, max_bytes: int, *, resume: str | None) -> Any:
+def _pool_of(operation: Operation[Any, Any], *, is_stream: bool) -> Pool:
+    if operation.permission is Action.PUBLIC:
+        return "logins"
+    return "streams" if is_stream else "requests"
+
+
+def _parse(operation: Operation[Any, Any], request: Request, body: bytes, resume: str | None) -> Any:
     """Build the operation's request from the path and either the body or the query string."""
     fields: dict[str, Any] = {}
     for name, value in request.query_params.multi_items():
@@ -283,7 +268,7 @@ async def _parse(operation: Operation[Any, Any], request: Request, max_bytes: in
             raise InvalidRequest(Problem("the parameter is repeated with different values", name[:80]))
 
     if operation.has_body:
-        fields = await _read_body(request, max_bytes)
+        fields = _decode_body(body)
     elif resume:
         fields["after"] = resume
     for name, value in request.path_params.items():
@@ -296,7 +281,7 @@ async def _parse(operation: Operation[Any, Any], request: Request, max_bytes: in
         raise InvalidRequest(explain(error, schema_of(operation.request_type))) from error
 
 
-async def _read_body(request: Request, max_bytes: int) -> dict[str, Any]:
+async def _read_body(request: Request, max_bytes: int, reserve_memory: Callable[[int], None]) -> bytes:
     # Requiring JSON prevents cross-site request forgery. A web page can send plain text to any address, but sending
     # JSON needs a CORS preflight request, which this server never approves.
     if request.headers.get("content-type", "").partition(";")[0].strip().lower() != JSON:
@@ -309,10 +294,17 @@ async def _read_body(request: Request, max_bytes: int) -> dict[str, Any]:
                 body += chunk
                 if len(body) > max_bytes:
                     raise TooLarge(f"the request body exceeds the limit of {max_bytes} bytes")
-        request.scope[_REQUEST].bytes_in = len(body)
-        return msgspec.json.decode(body, type=dict[str, Any])
+                reserve_memory(len(chunk))
     except TimeoutError as error:
         raise InvalidRequest(f"the request body did not arrive within {BODY_TIMEOUT_SECONDS:g} s") from error
+
+    request.scope[_REQUEST].bytes_in = len(body)
+    return bytes(body)
+
+
+def _decode_body(body: bytes) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(body, type=dict[str, Any])
     except DECODE_ERRORS as error:
         raise InvalidRequest(f"the request body is not a JSON object: {error}") from error
 
@@ -341,7 +333,7 @@ def _error_response(error: Exception) -> Response:
         case Unauthenticated():
             status = 401
             code = "UNAUTHORIZED"
-        case RateLimited():
+        case RateLimited() | LogBusy():
             status = 429
             code = TooManyRequests.code
             headers = {"retry-after": str(error.retry_seconds)}

@@ -235,7 +235,7 @@ async def _dispatch(context: Context, match: RouteMatch, request: Request) -> Re
 
     if request.method not in ("GET", "HEAD"):
         is_mirror = await authorize_mirror(context, request)
-        current_actor.set(Actor(request.caller.name, request.address, is_mirror))
+        current_actor.set(Actor(request.caller.name, request.address, is_mirror, share=request.share))
     return await endpoint.handle(context, request, *arguments)
 
 

@@ -91,10 +91,12 @@ import msgspec
 
 from consensus.db.damage import damage_of
 from consensus.errors import (
+    HistoryFull,
     InvalidCommand,
     InvalidManifest,
     InvalidName,
     InvalidPolicy,
+    LogBusy,
     LogError,
     LogFull,
     StateRejected,
@@ -155,6 +157,8 @@ RULES: dict[type[BaseException], ErrorRule] = {
     InvalidCommand: ErrorRule(400, "MANIFEST_INVALID"),
     LogError: _UNAVAILABLE,
     LogFull: _FULL,
+    LogBusy: ErrorRule(429, "TOOMANYREQUESTS", LogBusy.retry_seconds),
+    HistoryFull: ErrorRule(429, "TOOMANYREQUESTS", HistoryFull.retry_seconds),
     stores.StoreError: _STORAGE_FAILED,
     stores.BlobNotFound: ErrorRule(404, "BLOB_UNKNOWN", 0, "blob not found"),
     stores.BlobDenied: ErrorRule(403, "DENIED"),

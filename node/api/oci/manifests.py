@@ -115,6 +115,7 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
 
     content_type = request.header(b"content-type")
     media_type = parse_media_type(content_type) if content_type else ""
+    sender = request.sender  # The caller can change below.
     content = await _read_body(context, request)
     try:
         await reauthenticate(context.access.authenticator, request)
@@ -128,12 +129,12 @@ async def put_manifest(context: Context, request: Request, repository: Repositor
             digest=reference if isinstance(reference, Digest) else None,
             tags=tags or query_tags,
             condition=condition,
-            client=request.client,
+            client=sender,
             raise_on_disconnect=partial(_raise_on_disconnect, request),
         )
         pushed = await context.registry.push_manifest(repository, push)
     finally:
-        context.manifest_buffer.release(request.client, len(content))
+        context.manifest_buffer.release(sender, len(content))
 
     headers = [
         (b"location", f"/v2/{repository}/manifests/{pushed.digest}".encode()),
@@ -227,7 +228,7 @@ async def _read_body(context: Context, request: Request) -> bytes:
     """
     limit = context.limits.manifest_bytes
     _check_size(request.content_length or 0, limit)
-    client = request.client
+    client = request.sender
     content = bytearray()
     try:
         async with asyncio.timeout(MANIFEST_TIMEOUT_SECONDS):

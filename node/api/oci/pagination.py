@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from urllib.parse import quote, urlencode
 
+from consensus.system.fair_queue import FairQueue
 from node.http.errors import ClientLimitExceeded, MalformedRequest, Overloaded
 from node.http.request import Request
 from node.http.response import Header
@@ -37,23 +38,23 @@ class PageRequest:
 class LongLists:
     """The limits on the time and memory that one gateway spends on long lists.
 
-    `build_lock` is held while a long page is built in memory. The page then counts as unsent until it has been sent.
+    A long page is built in memory during a turn of `builds`. The page then counts as unsent until it has been sent.
     """
 
     def __init__(self) -> None:
-        self.build_lock = asyncio.Lock()
-        self._turn = asyncio.Lock()
+        self.builds = FairQueue(1)
+        self._batches = FairQueue(1)
         self._unsent_bytes = 0
         self._usage = PerClientUsage()
 
     @property
     def has_long_pages(self) -> bool:
         """Whether a long page is being built in memory or is still unsent."""
-        return self.build_lock.locked() or self._unsent_bytes > 0
+        return self.builds.used > 0 or self._unsent_bytes > 0
 
-    async def wait_for_turn(self) -> None:
+    async def wait_for_turn(self, client: str) -> None:
         """Wait to read the next batch. Only one list proceeds at a time, so other requests wait for one batch only."""
-        async with self._turn:
+        async with self._batches.turn(client):
             await asyncio.sleep(0)
 
     def check_memory(self, client: str) -> None:

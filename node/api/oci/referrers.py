@@ -42,11 +42,11 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     after = Digest.parse(requested.after) if requested.after else None
     page = _Page(listing, after, requested.limit)
     if context.long_lists.has_long_pages:  # In a flood of such requests, even their first batches are expensive.
-        await context.long_lists.wait_for_turn()
+        await context.long_lists.wait_for_turn(request.sender)
     is_short = await page.fill_if_short(batch_size)
     if not is_short:
-        async with context.long_lists.build_lock:
-            context.long_lists.check_memory(request.client)
+        async with context.long_lists.builds.turn(request.sender):
+            context.long_lists.check_memory(request.sender)
             await page.fill(batch_size)
 
     headers: list[Header] = [(b"content-type", INDEX.encode())]
@@ -60,8 +60,8 @@ async def get_referrers(context: Context, request: Request, repository: Reposito
     body = b"".join((_INDEX_PREFIX, b",".join(page.descriptors), b"]}"))
     if is_short:
         return Response(200, headers, body)
-    context.long_lists.add_unsent(request.client, len(body))
-    release = partial(context.long_lists.add_unsent, request.client, -len(body))
+    context.long_lists.add_unsent(request.sender, len(body))
+    release = partial(context.long_lists.add_unsent, request.sender, -len(body))
     return Response(200, headers, length=len(body), stream=partial(_send_in_pieces, body), close=release)
 
 

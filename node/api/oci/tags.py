@@ -73,7 +73,7 @@ async def get_catalog(context: Context, request: Request) -> Response:
                 break
             after = names[-1]
             batch_size = max(limit, context.limits.page_size)
-            await context.long_lists.wait_for_turn()
+            await context.long_lists.wait_for_turn(request.sender)
         return visible[:limit]
 
     return await _list(context, request, listing, path="/v2/_catalog", key="repositories")
@@ -93,7 +93,7 @@ async def _list(
     del names
 
     async def read_batch(after: str | None, limit: int) -> list[str]:
-        await context.long_lists.wait_for_turn()
+        await context.long_lists.wait_for_turn(request.sender)
         return await listing(after, limit)
 
     last = await _last_of_page(read_batch, page, batch_size) if page.is_limited else None

@@ -44,7 +44,7 @@ async def post_upload(context: Context, request: Request, repository: Repository
     if digest and (request.has_body or digest in _EMPTY_DIGESTS):
         length = _check_size(context, request)
         try:
-            await context.registry.uploads.push(repository, request.chunks(), digest, request.client, length)
+            await context.registry.uploads.push(repository, request.chunks(), digest, request.sender, length)
         except DigestMismatch:
             if request.bytes_in:  # A chunked body can turn out to be empty.
                 raise
@@ -53,7 +53,7 @@ async def post_upload(context: Context, request: Request, repository: Repository
 
     with suppress(InvalidName):  # Like any mount that is impossible, a malformed one starts an upload.
         digest = digest or Digest.parse(_first(request, "mount"))
-    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.client, digest)
+    progress = await context.registry.uploads.begin(repository, _algorithm(request), request.sender, digest)
     return _accepted(progress)
 
 

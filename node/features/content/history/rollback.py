@@ -21,7 +21,7 @@ from consensus.model.rules import TagChange
 from consensus.state import catalog, events
 from consensus.state.codec import encode_command
 from consensus.state.commands import MoveTags, ResultStatus, TagMove
-from consensus.state.history import plan_restore
+from consensus.state.history import RestorePlan, plan_restore
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
@@ -38,6 +38,7 @@ from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 
 MAX_MOVES = 10_000
+MAX_DELEGATED_REFERENCES = 120_000  # In a rollback by anyone but an administrator.
 REASON = "rollback"
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -152,8 +153,14 @@ def _plan(request: RollbackRequest, services: Services, txn: ReadTxn) -> _Plan:
     moves = []
     changes = []
     visited: set[tuple[int, Digest]] = set()
+    references = 0
     for move in candidates:
-        change = _describe(txn, move, services, visited)
+        restore = _plan_restore(txn, move, services, visited)
+        references += restore.examined + sum(len(manifest.blobs) for manifest in restore.restores)
+        if references > MAX_DELEGATED_REFERENCES and not services.caller.allows(Action.MANAGE):
+            raise TooLarge("the rollback has too many manifests; use a narrower glob, or ask an administrator")
+
+        change = _describe(txn, move, services, restore)
         # A tag that stays where it is can still need a child manifest to be restored.
         if move.current != move.target or change.restored_manifests:
             moves.append(move)
@@ -214,19 +221,20 @@ def _move(txn: ReadTxn, repository: RepositoryName, tag: Tag, target: Digest | N
     return TagMove(repository, tag, current.digest if current else None, target)
 
 
-def _describe(txn: ReadTxn, move: TagMove, services: Services, visited: set[tuple[int, Digest]]) -> TagRollback:
-    config = services.config.registry
-    restored = 0
+def _plan_restore(txn: ReadTxn, move: TagMove, services: Services, visited: set[tuple[int, Digest]]) -> RestorePlan:
+    if move.target is None:
+        return RestorePlan([])
+
+    repository = require_repository(txn, move.repository.value)
+    sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(move.repository, txn)
+    return txn.inspect(partial(plan_restore, repository=repository, digest=move.target, visited=visited, sparse=sparse))
+
+
+def _describe(txn: ReadTxn, move: TagMove, services: Services, restore: RestorePlan) -> TagRollback:
     problem = ""
-    if move.target:
-        repository = require_repository(txn, move.repository.value)
-        sparse = config.sparse_indexes or services.registry.upstreams.is_cached(move.repository, txn)
-        restore = partial(plan_restore, repository=repository, digest=move.target, visited=visited, sparse=sparse)
-        plan = txn.inspect(restore)
-        restored = len(plan.restores)
-        if plan.missing:
-            problem = f"{plan.missing} is not in the repository and cannot be restored"
-    elif not config.delete_tags:
+    if restore.missing:
+        problem = f"{restore.missing} is not in the repository and cannot be restored"
+    elif move.target is None and not services.config.registry.delete_tags:
         problem = "the tag would be deleted, but registry.delete_tags is false"
 
     violation = txn.check_tag(move.repository.value, move.tag.value, _kind_of_change(move), move.target)
@@ -238,7 +246,7 @@ def _describe(txn: ReadTxn, move: TagMove, services: Services, visited: set[tupl
         tag=move.tag.value,
         current=str(move.current) if move.current else None,
         target=str(move.target) if move.target else None,
-        restored_manifests=restored,
+        restored_manifests=len(restore.restores),
         problem=problem,
     )
 

@@ -1,5 +1,8 @@
 """The controller that trims old events, by age and by count.
 
+Events in the rollback window are never trimmed. The shares that make too many of them are slowed down instead (see
+`consensus.state.rules.history_usage`).
+
 Trimming waits for controllers that have not handled an event yet, but only up to a limit, so that a stuck
 one cannot fill the disk. Beyond that limit it misses events, and this is logged and counted.
 """
@@ -66,11 +69,14 @@ def plan_trim(txn: ReadTxn, controllers: tuple[Controller, ...], now_ms: int) ->
     oldest = events.anchor(txn).cursor
     latest = events.latest_cursor(txn)
     times = events.event_times(txn, oldest, BATCH_SIZE)
+    window_start_ms = now_ms - 1000 * policy.rollback_window_seconds
 
     def last_expired(max_age_seconds: int, max_events: int) -> int:
         upto = oldest
         for cursor, time_ms in times:
-            if cursor <= latest - max_events or time_ms < now_ms - 1000 * max_age_seconds:
+            is_in_window = time_ms > window_start_ms and not clock.is_future(time_ms, now_ms)
+            is_excess = cursor <= latest - max_events and not is_in_window
+            if is_excess or time_ms < now_ms - 1000 * max_age_seconds:
                 upto = cursor
             elif not clock.is_future(time_ms, now_ms):  # A time from a wrong clock must not block trimming.
                 break

@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from consensus.errors import ConsensusError, InvalidManifest
+from consensus.errors import ConsensusError, InvalidManifest, LogBusy
 from consensus.model.names import Digest, RepositoryName, parse_reference
+from consensus.model.projects import project_of
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
@@ -183,7 +184,7 @@ class UpstreamJobs:
         return job
 
     async def _run(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> None:
-        current_actor.set(Actor(ACTOR))
+        current_actor.set(Actor(ACTOR, share=f"cache:{project_of(request.repository)}"))
         try:
             job.fresh_until = job.started_at + await self._perform(job, route, request)
         except _BlobFailed as error:
@@ -320,6 +321,9 @@ def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> Jo
         case RemoteError():
             status = {401: 403, 403: 403, 404: 404, 429: 429}.get(error.status, 503)
             reason = f"upstream {route.name} {error}"
+            retry_seconds = error.retry_seconds
+        case LogBusy():
+            status = 429
             retry_seconds = error.retry_seconds
         case DigestMismatch():
             reason = f"upstream {route.name} sent wrong bytes, which have the digest {error.actual}"

@@ -15,11 +15,12 @@ import pytest
 
 from consensus.errors import LogFull, LogUnavailable
 from node.access import ALL_REPOSITORIES, Action, Caller
-from node.api.management import app
+from node.api.management import app, slots
 from node.errors import StateUnconfirmed
 from node.features.loaded import OPERATIONS
 from node.management.operation import PREFIX, Operation
 from node.pki.ca import CertificateAuthority
+from node.resources.service import ResourceService
 from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems
 from tests.support.waiting import until
 
@@ -218,17 +219,22 @@ async def test_malformed_request_names_the_field(
     assert message in problems(await api.client.request(method, path, json=body))[name]
 
 
-async def test_too_many_requests_get_429_until_one_finishes(api: ManagedNode) -> None:
+async def test_too_many_requests_wait_and_then_get_429(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
     release = asyncio.Event()
+    apply = ResourceService.apply
+    running = []
 
-    async def slow() -> AsyncIterator[bytes]:
+    async def slow_apply(*arguments: Any, **options: Any) -> Any:
+        running.append(arguments)
         await release.wait()
-        yield b'{"resources": []}'
+        return await apply(*arguments, **options)
 
+    monkeypatch.setattr(ResourceService, "apply", slow_apply)
     async with asyncio.TaskGroup() as group, api_client(api.socket_app) as socket_client:
-        posts = [api.client.post("/apply", content=slow(), headers=JSON_TYPE) for _ in range(app.MAX_REQUESTS)]
+        posts = [api.client.post("/apply", json={"resources": []}) for _ in range(slots.MAX_REQUESTS + 1)]
         tasks = [*map(group.create_task, posts)]
-        await until(lambda: api.node.recorder.started == app.MAX_REQUESTS)
+        await until(lambda: len(running) == slots.MAX_REQUESTS)
+        monkeypatch.setattr(slots, "MAX_WAIT_SECONDS", 0)
         refused = await api.client.get("/kinds")
         assert problems(refused, 429)
         assert refused.headers["retry-after"] == "1"
@@ -239,8 +245,8 @@ async def test_too_many_requests_get_429_until_one_finishes(api: ManagedNode) ->
 
 
 async def test_streams_have_their_own_limit(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(app, "MAX_STREAMS", 2)
-    monkeypatch.setattr(app, "MAX_REQUESTS", 1)
+    monkeypatch.setattr(slots, "MAX_STREAMS", 2)
+    monkeypatch.setattr(slots, "MAX_REQUESTS", 1)
     async with asyncio.TaskGroup() as group, asyncio.timeout(30):
         tasks = [group.create_task(api.client.get("/events", headers=STREAM)) for _ in range(2)]
         await until(lambda: api.node.recorder.started == 2)

@@ -60,8 +60,9 @@ def add_events(state: Timeline, *days: int) -> None:
 
 
 def limit_events(state: Timeline, max_events: int) -> int:
-    """Set the history policy, which creates one event, and return its version."""
-    return state.put_resource(HISTORY_POLICY_KIND, json.dumps({"max_events": max_events}).encode())
+    """Set a history policy without a rollback window, which creates one event, and return its version."""
+    policy = {"max_events": max_events, "rollback_window_seconds": 0}
+    return state.put_resource(HISTORY_POLICY_KIND, json.dumps(policy).encode())
 
 
 def plan(state: Timeline, now_ms: int = START_MS) -> Trim | None:
@@ -86,6 +87,14 @@ def test_events_are_trimmed_by_count_in_batches(state: Timeline, monkeypatch: py
     assert plan(state) == Trim(TrimEvents(3, version), {})
     monkeypatch.setattr(trimming, "BATCH_SIZE", 2)
     assert plan(state) == Trim(TrimEvents(2, version), {})
+
+
+def test_events_in_the_rollback_window_are_not_trimmed_by_count(state: Timeline) -> None:
+    version = state.put_resource(HISTORY_POLICY_KIND, b'{"max_events": 1}')
+    add_events(state, 0, 1, 1, 1, 1)
+    window_ms = 1000 * HistoryPolicy().rollback_window_seconds
+    assert plan(state, START_MS + window_ms - 1) is None
+    assert plan(state, START_MS + window_ms) == Trim(TrimEvents(2, version), {})
 
 
 def test_wrong_times_neither_block_trimming_nor_trim_recent_events(state: Timeline) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from chaos.harness.access import binding
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
-from node.api.management import app
+from node.api.management import slots
 from node.auth import kinds
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, headers_of, set_throttle_clock
@@ -55,10 +55,8 @@ async def held(gate: asyncio.Event, body: bytes, waiting: list[bytes]) -> AsyncI
     yield body
 
 
-async def test_held_bodies_block_neither_administrators_nor_logins(
-    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(app, "MAX_REQUESTS", 2)
+async def test_held_bodies_block_no_other_request(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(slots, "MAX_REQUESTS", 2)
     a, b, c, admin = [await secured.robot(name, "admin" if name == "admin" else "") for name in (*"abc", "admin")]
     gate, waiting = asyncio.Event(), list[bytes]()
     async with secured.client_at("192.0.2.2") as second, asyncio.TaskGroup() as group:
@@ -70,7 +68,7 @@ async def test_held_bodies_block_neither_administrators_nor_logins(
         requests = [(c, "/auth/identity"), (admin, "/auth/identity"), (None, "/auth/providers")]
         statuses = [(await secured.call(sender, "GET", path)).status_code for sender, path in requests]
         gate.set()
-    assert statuses == [429, 200, 200]
+    assert statuses == [200, 200, 200]
     assert (await secured.call(None, "POST", "/auth/devices", provider="x" * 10_000)).status_code == 413
 
 

@@ -194,7 +194,7 @@ async def test_replay_repeats_events_and_ignores_earlier_senders(api: ManagedNod
 async def test_trimming_waits_and_forced_trimming_is_logged(api: ManagedNode, receiver: WebhookReceiver) -> None:
     await api.apply(webhook(receiver.url))
     start = await latest(api)
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 4}))
+    await api.apply(document("HistoryPolicy", "default", {"max_events": 4, "rollback_window_seconds": 0}))
     subjects = await set_tags(api, "a", "b", "c")
     trim = await api.services.read(lambda txn: plan_trim(txn, CONTROLLERS, 0))
     assert trim is not None

@@ -260,6 +260,19 @@ def check_webhook_operations(call: ValidatingClient) -> None:
     call("GET /webhooks/{name}/deliveries", 404, name="hook")
 
 
+def check_project_operations(call: ValidatingClient) -> None:
+    project = "/projects/{project}"
+    for status in (200, 409):
+        call("POST /projects", status, {"name": "pay", "maintainers": ["user:carol"]})
+    call(f"PUT {project}", 200, {"description": "Payments"}, project="pay")
+    call(f"PUT {project}/members", 200, {"subject": "user:bob", "role": "reader"}, project="pay")
+    call(f"DELETE {project}/members?subject=user:carol", 200, project="pay")
+    assert call("GET /projects", 200)["items"][0]["description"] == "Payments"
+    assert call(f"GET {project}", 200, project="pay")["members"][0]["subject"] == "user:bob"
+    for status in (200, 404):
+        call(f"DELETE {project}", status, project="pay")
+
+
 def check_upstream_operations(call: ValidatingClient) -> None:
     call(f"PUT {RESOURCE}", 200, {"spec": {"url": "http://127.0.0.1:9", "prefix": "up"}}, kind="Upstream", name="up")
     assert call("GET /upstreams", 200)["items"][0]["state"] == "failing"
@@ -386,6 +399,7 @@ def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluste
         check_policy_operations(call)
         check_audit_operations(call)
         check_webhook_operations(call)
+        check_project_operations(call)
         check_upstream_operations(call)
         check_mirror_operations(call)
         check_rule_operations(call)

@@ -64,6 +64,9 @@ _OPERATION_GROUPS = {
     "list_providers start_authorization start_device_login": EVERYONE,
     """get_identity check_permission log_out list_kinds set_password
        create_personal_token list_personal_tokens delete_personal_token""": LOGGED_IN,
+    "list_projects get_project": LOGGED_IN,
+    "update_project set_project_member remove_project_member": MAINTAINERS,
+    "create_project delete_project": ADMINS,
     "list_repositories": BOUND,
     "list_tags list_manifests list_tag_history get_image explain_replication_policy": PULLERS,
     "list_images describe_image locate_images": PULLERS,

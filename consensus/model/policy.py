@@ -6,8 +6,10 @@ The policy is the combination of the resources of six kinds, so that different t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property, lru_cache
 from itertools import chain
 from typing import Annotated, Any, Literal
 
@@ -16,9 +18,10 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.spec import QualifiedName, ResourceSpec
 
-MAX_RULES = 256  # Per kind.
+MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 MAX_REGIONS = 32
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
@@ -41,7 +44,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
 
     Rules with a higher `priority` are replicated first. Within one priority, images that can still meet their deadline,
     `deadline_seconds` after the push, go first. `slo` is the fraction of images that must meet the deadline: 0.99 means
-    99%.
+    99%. These three fields have no effect in a project's rule, which never precedes a cluster-wide one.
     """
 
     repositories: Repositories
@@ -106,7 +109,8 @@ class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
 
     The region that receives the push counts if it has the blobs. If the copies do not exist `deadline_seconds` after
     the manifest was received, the push is rejected and the manifest never becomes visible. If several rules match, the
-    one with the most copies applies, and the longest deadline breaks a tie.
+    one with the most copies applies, and the longest deadline breaks a tie. A project's rule can require more
+    copies than a cluster-wide one, whose deadline still applies.
     """
 
     repositories: Repositories
@@ -130,36 +134,79 @@ class PrefetchRule(ResourceSpec, frozen=True, kw_only=True):
     repositories: Repositories
 
 
+REPLICATION_KIND = "ReplicationRule"
 RESIDENCY_KIND = "ResidencyRule"
+DURABILITY_KIND = "DurabilityRule"
 POLICY_KINDS: dict[str, type[ResourceSpec]] = {
-    "ReplicationRule": ReplicationRuleSpec,
+    REPLICATION_KIND: ReplicationRuleSpec,
     RESIDENCY_KIND: ResidencyRule,
     "BandwidthLimit": BandwidthLimit,
-    "DurabilityRule": DurabilityRule,
+    DURABILITY_KIND: DurabilityRule,
     "PullOnlyRule": PullOnlyRule,
     "PrefetchRule": PrefetchRule,
 }
 
 
-class ReplicationPolicy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
     """The cluster's replication policy. An empty policy requires nothing.
 
-    `pull_only` and `prefetch` are the unions of all rules of those kinds.
+    `pull_only` and `prefetch` are the unions of all rules of those kinds. `rules` includes those of projects, and
+    `durability` does not.
     """
 
-    rules: Annotated[tuple[ReplicationRule, ...], Meta(max_length=MAX_RULES)] = ()
+    rules: tuple[ReplicationRule, ...] = ()
     residency: Annotated[tuple[ResidencyRule, ...], Meta(max_length=MAX_RULES)] = ()
     pull_only: Annotated[tuple[RegionName, ...], Meta(max_length=MAX_RULES * MAX_REGIONS)] = ()
     prefetch: Annotated[tuple[RepositoryGlob, ...], Meta(max_length=MAX_RULES * MAX_PATTERNS)] = ()
     limits: Annotated[tuple[BandwidthLimit, ...], Meta(max_length=MAX_RULES)] = ()
     durability: Annotated[tuple[DurabilityRule, ...], Meta(max_length=MAX_RULES)] = ()
+    project_durability: tuple[DurabilityRule, ...] = ()
 
     def __post_init__(self) -> None:
+        if sum("/" not in rule.name for rule in self.rules) > MAX_RULES:
+            raise ValueError(f"rules must have a length <= {MAX_RULES}, apart from those of projects")
+
+        pull_only = set(self.pull_only)
         for rule in self.rules:
-            if pull_only_targets := {*rule.regions} & {*self.pull_only}:
+            if pull_only_targets := pull_only.intersection(rule.regions):
                 raise ValueError(
                     f"ReplicationRule {rule.name} replicates to {min(pull_only_targets)}, which is pull-only"
                 )
+
+    @cached_property
+    def rules_by_project(self) -> dict[str, list[ReplicationRule]]:
+        """The replication rules of each project that has some. The cluster-wide ones are those of NO_PROJECT."""
+        rules = defaultdict(list)
+        for rule in self.rules:
+            project, _ = split_name(rule.name)
+            rules[project].append(rule)
+        return dict(rules)
+
+    @cached_property
+    def durability_by_project(self) -> dict[str, list[DurabilityRule]]:
+        """The durability rules of each project that has some."""
+        rules = defaultdict(list)
+        for rule in self.project_durability:
+            rules[project_of(rule.repositories[0])].append(rule)
+        return dict(rules)
+
+    @cached_property
+    def target_regions(self) -> frozenset[str]:
+        """The regions that any replication rule names."""
+        return frozenset(chain.from_iterable(rule.regions for rule in self.rules))
+
+    def rules_for(self, project: str) -> list[ReplicationRule]:
+        """Return the cluster-wide replication rules, followed by those of a project."""
+        own_rules = self.rules_by_project.get(project, []) if project else []
+        return self.rules_by_project.get(NO_PROJECT, []) + own_rules
+
+    def for_project(self, project: str) -> ReplicationPolicy:
+        """Return the policy without the rules of other projects. With NO_PROJECT, only cluster-wide rules remain."""
+        rules = tuple(self.rules_for(project))
+        durability = tuple(self.durability_by_project.get(project, ()))
+        if len(rules) == len(self.rules) and len(durability) == len(self.project_durability):
+            return self
+        return msgspec.structs.replace(self, rules=rules, project_durability=durability)
 
     @property
     def named_regions(self) -> set[str]:
@@ -201,29 +248,65 @@ class ManifestSelectors:
 def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPolicy:
     """Combine resources of the POLICY_KINDS into a policy. Each is given as its kind, its name and its JSON spec.
 
+    A project's rule cannot contradict the others, because it is adjusted to them (see `_project_rule`).
+
     Raises:
-        InvalidPolicy: a spec is invalid, or the rules contradict each other.
+        InvalidPolicy: a spec is invalid, or the cluster-wide rules contradict each other.
     """
     specs: dict[str, dict[str, Any]] = {kind: {} for kind in POLICY_KINDS}
+    project_specs: dict[str, dict[str, bytes]] = {kind: {} for kind in POLICY_KINDS}
     try:
         for kind, name, spec in sorted(resources):
-            specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
+            if "/" in name:
+                project_specs[kind][name] = spec
+            else:
+                specs[kind][name] = msgspec.json.decode(spec, type=POLICY_KINDS[kind])
 
-        pull_only = chain.from_iterable(rule.regions for rule in specs["PullOnlyRule"].values())
+        pull_only = tuple(dict.fromkeys(chain.from_iterable(rule.regions for rule in specs["PullOnlyRule"].values())))
         prefetch = chain.from_iterable(rule.repositories for rule in specs["PrefetchRule"].values())
+        rules = [
+            ReplicationRule(name=name, **msgspec.structs.asdict(spec)) for name, spec in specs[REPLICATION_KIND].items()
+        ]
+
+        lowest_priority = min([0, *(rule.priority for rule in rules)])
+        for name, spec in project_specs[REPLICATION_KIND].items():
+            if rule := _project_rule(name, spec, lowest_priority, pull_only):
+                rules.append(rule)
+
         return ReplicationPolicy(
-            rules=tuple(
-                ReplicationRule(name=name, **msgspec.structs.asdict(spec))
-                for name, spec in specs["ReplicationRule"].items()
-            ),
+            rules=tuple(rules),
             residency=tuple(specs[RESIDENCY_KIND].values()),
-            pull_only=tuple(dict.fromkeys(pull_only)),
+            pull_only=pull_only,
             prefetch=tuple(dict.fromkeys(prefetch)),
             limits=tuple(specs["BandwidthLimit"].values()),
-            durability=tuple(specs["DurabilityRule"].values()),
+            durability=tuple(specs[DURABILITY_KIND].values()),
+            project_durability=tuple(map(_project_durability, project_specs[DURABILITY_KIND].values())),
         )
     except (*DECODE_ERRORS, ValueError) as error:
         raise InvalidPolicy(str(error)) from error
+
+
+@lru_cache(maxsize=16_384)  # A change in one project leaves the rules of all others as they are.
+def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str, ...]) -> ReplicationRule | None:
+    """Return a project's rule with this priority, no deadline and no pull-only region, or None if no region is left."""
+    spec = msgspec.json.decode(encoded, type=ReplicationRuleSpec)
+    regions = tuple(region for region in spec.regions if region not in pull_only)
+    if not regions:
+        return None
+    return ReplicationRule(
+        name=name,
+        repositories=spec.repositories,
+        regions=regions,
+        tags=spec.tags,
+        types=spec.types,
+        copies=min(spec.copies, len(regions)) if spec.copies else None,
+        priority=priority,
+    )
+
+
+@lru_cache(maxsize=16_384)
+def _project_durability(encoded: bytes) -> DurabilityRule:
+    return msgspec.json.decode(encoded, type=DurabilityRule)
 
 
 def _require_distinct(regions: tuple[str, ...]) -> None:

@@ -182,9 +182,9 @@ def grace_seconds(txn: ReadTxn, keep_seconds: float) -> float:
 
     This is `keep_seconds`, extended if necessary to outlast the longest time that a durable push can wait.
     """
-    return max(
-        [keep_seconds, *(rule.deadline_seconds + GRACE_MARGIN_SECONDS for rule in txn.policy().policy.durability)]
-    )
+    policy = txn.policy().policy
+    rules = (*policy.durability, *policy.project_durability)
+    return max([keep_seconds, *(rule.deadline_seconds + GRACE_MARGIN_SECONDS for rule in rules)])
 
 
 def unlinked_and_unknown_blobs(txn: ReadTxn, digests: Sequence[Digest]) -> tuple[list[Digest], list[Digest]]:

@@ -7,6 +7,7 @@ kind depends. From cluster version 11 on, so has each `Section`.
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -81,6 +82,19 @@ def are_unchanged(ctx: ApplyContext, mod_indexes: dict[str, int]) -> bool:
     return all(_mod_index_of_label(ctx, label) == mod_index for label, mod_index in mod_indexes.items())
 
 
+def has_changed_for(ctx: ApplyContext, kinds: Collection[str], projects: Iterable[str], version: int) -> bool:
+    """Return whether a resource that applies to the projects has changed since the kinds had the mod index `version`.
+
+    From PROJECTS_VERSION on, a change in any other project does not count.
+    """
+    latest = max(kind_mod_index(ctx, kind) for kind in kinds)
+    if latest <= version or ctx.cluster_version < PROJECTS_VERSION:
+        return latest != version
+
+    sections = [Section(kind, project) for project in {NO_PROJECT, *projects} for kind in kinds]
+    return any(_mod_index_of_label(ctx, section.label) > version for section in sections)
+
+
 def _mod_index_of_label(ctx: ApplyContext, label: str) -> int:
     kind, separator, project = label.partition("/")
     if not separator or ctx.cluster_version < PROJECTS_VERSION:
@@ -136,6 +150,26 @@ def section_mod_index(txn: ReadTxn, section: Section) -> int:
         return of_kind
     rows = txn.rows(_SECTION_MOD_INDEX, *section)
     return rows[0][0] if rows else 0
+
+
+def mod_index_for(txn: ReadTxn, kinds: Collection[str], project: str) -> int:
+    """Return the index of the last change to a resource of the kinds that is cluster-wide or belongs to a project."""
+    of_kinds = txn.kind_mod_index(*kinds)
+    if txn.cluster_version < PROJECTS_VERSION:
+        return of_kinds
+    query = "SELECT mod_index FROM resource_sections WHERE project IN ('', ?) AND kind IN ({})"
+    rows = txn.rows(query.format(", ".join("?" * len(kinds))), project, *kinds)
+    return max((mod_index for (mod_index,) in rows), default=0)
+
+
+def changed_projects(txn: ReadTxn, kinds: Collection[str], after: int) -> set[str]:
+    """Return the projects whose resources of the kinds have changed after a log index. NO_PROJECT can be one."""
+    if txn.kind_mod_index(*kinds) <= after:
+        return set()
+    if txn.cluster_version < PROJECTS_VERSION:
+        return {NO_PROJECT}
+    query = "SELECT project FROM resource_sections WHERE kind = ? AND mod_index > ?"
+    return {project for kind in kinds for (project,) in txn.rows(query, kind, after)}
 
 
 def _can_be_enforced(write: ResourceWrite) -> bool:

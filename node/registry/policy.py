@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.projects import project_of
 from consensus.state.view import ReadTxn
 from replication.placement.rules import durability_of
 
 
 def durability_policy(txn: ReadTxn, repository: RepositoryName) -> ReplicationPolicy | None:
-    """Return the replication policy if it makes pushes to the repository wait for copies, or else None."""
+    """Return the replication policy if it makes pushes to the repository wait for copies, or else None.
+
+    The rules of other projects are left out, so that a change to them does not make a push wait again.
+    """
     policy = txn.policy().policy
-    return policy if policy.durability and durability_of(policy, repository.value) else None
+    return policy.for_project(project_of(repository.value)) if durability_of(policy, repository.value) else None

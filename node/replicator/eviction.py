@@ -130,7 +130,7 @@ class CacheEvictor:
 
     def _requirements_version(self, txn: ReadTxn) -> int | None:
         """Return a value that changes with the blobs that the policy requires here, which depend on tags too."""
-        has_rules = any(self._region in rule.regions for rule in txn.policy().policy.rules)
+        has_rules = self._region in txn.policy().policy.target_regions
         return latest_cursor(txn) if has_rules else None
 
     def _min_age_seconds(self, txn: ReadTxn) -> float:

@@ -22,7 +22,9 @@ from typing import NamedTuple
 
 from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.names import Digest
-from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
+from consensus.model.policy import POLICY_KINDS, REPLICATION_KIND, ReplicationPolicy
+from consensus.model.projects import NO_PROJECT
+from consensus.state.resources import changed_projects
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.background_reads import BackgroundReader, background_reader
@@ -52,7 +54,7 @@ class _ScanResult(NamedTuple):
     """The result of one scan step.
 
     `pushes` lists the new pushes that the region must store, each with its missing blobs. `has_more` is true if further
-    new pushes are waiting to be scanned.
+    new pushes are waiting to be scanned. `is_restarted` is true if a change to the policy has started a full scan.
     """
 
     policy: ReplicationPolicy
@@ -61,6 +63,7 @@ class _ScanResult(NamedTuple):
     fetches: list[PlannedFetch]
     pushes: list[tuple[RegionRequirement, list[PlannedFetch]]]
     has_more: bool = False
+    is_restarted: bool = False
 
 
 class PlacementController:
@@ -150,7 +153,7 @@ class PlacementController:
 
     @property
     def _is_complete(self) -> bool:
-        return self._is_scanned and self._backlog.complete
+        return self._is_scanned and not self._cursor.projects and self._backlog.complete
 
     async def _follow_policy(self, watch: StateWatch, read: BackgroundReader) -> None:
         """Keep the bandwidth limits up to date, and wake the planner when the policy changes.
@@ -183,7 +186,7 @@ class PlacementController:
         new_limit = MAX_BACKLOG_ENTRIES if is_maintainer else 0
         old_limit = self._backlog.backfill_capacity if is_maintainer else 0
         result = await read(partial(self._scan, self._cursor, new_limit=new_limit, old_limit=old_limit))
-        if result.cursor.version != self._cursor.version:
+        if result.is_restarted:
             self._adopt_policy(result.policy)
         is_finished = result.cursor == self._cursor
         self._cursor = result.cursor
@@ -291,14 +294,21 @@ class PlacementController:
 
     def _scan(self, cursor: ScanCursor, txn: ReadTxn, *, new_limit: int, old_limit: int) -> _ScanResult:
         active = txn.policy()
+        has_changed = active.version != cursor.version
         if not active.policy.rules:
-            return _ScanResult(active.policy, txn.applied, ScanCursor(active.version), [], [])
-        if active.version != cursor.version:  # Pushes since the last step still count as new.
+            return _ScanResult(active.policy, txn.applied, ScanCursor(active.version), [], [], is_restarted=has_changed)
+
+        is_restarted = has_changed and self._needs_full_scan(cursor, active.version, txn)
+        if is_restarted:  # Pushes since the last step still count as new.
             newest = cursor.newest or txn.applied
             # Plan nothing until the store listing has been refreshed.
             cursor = ScanCursor(active.version, newest, newest)
             new_limit = 0
             old_limit = 0
+        elif has_changed:
+            projects = changed_projects(txn, [REPLICATION_KIND], cursor.version)
+            cursor = cursor.with_changed_projects(active.version, projects)
+
         pushes: list[tuple[RegionRequirement, list[PlannedFetch]]] = []
         scan = PolicyScan(
             active.policy,
@@ -310,7 +320,13 @@ class PlacementController:
         )
         cursor, fetches = scan.advance(txn, cursor, new_limit=new_limit, old_limit=old_limit)
         has_more = bool(txn.pushed_manifests(cursor.newest, txn.applied, 1))
-        return _ScanResult(active.policy, txn.applied, cursor, fetches, pushes, has_more)
+        return _ScanResult(active.policy, txn.applied, cursor, fetches, pushes, has_more, is_restarted)
+
+    def _needs_full_scan(self, cursor: ScanCursor, version: int, txn: ReadTxn) -> bool:
+        """Return whether a new policy version has the first rules, or more changes than those of projects."""
+        if not cursor.newest or version < cursor.version:
+            return True
+        return NO_PROJECT in changed_projects(txn, POLICY_KINDS, cursor.version)
 
     def _build_requests(self, planned: list[PlannedFetch], txn: ReadTxn) -> dict[Digest, BlobRequest]:
         local_store = self._blobs.store_id

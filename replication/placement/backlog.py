@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter
-from collections.abc import Container, Iterable, Set
+from collections.abc import Callable, Collection, Container, Iterable, Set
 from dataclasses import dataclass
 
 from consensus.model.names import Digest
+from consensus.model.projects import project_of
 from consensus.system.backoff import backoff_seconds
 
 MAX_BACKLOG_ENTRIES = 8192
@@ -43,15 +44,15 @@ def plan(
     now_ms: int,
     limit: int = BATCH_SIZE,
     *,
-    in_flight: Iterable[PlannedFetch] = (),
+    in_flight: Collection[PlannedFetch] = (),
 ) -> list[PlannedFetch]:
     """Return up to `limit` fetches in the order in which to start them, one per blob that is not `present`.
 
     1. Higher priorities come first.
     2. Within a priority, fetches that can still meet their deadline come first, the earliest deadline first.
     3. The rest follow, newest first within each repository, so that a new push does not wait behind years of images.
-       Repositories get equal shares of bytes, including the bytes `in_flight`, so that a large repository does not
-       delay the others.
+       Projects get equal shares of bytes, including the bytes `in_flight`, and so do the repositories of a project.
+       A large project or repository therefore does not delay the others.
     """
     missing = [fetch for fetch in merge_fetches(fetches) if fetch.digest not in present]
     bytes_before = _bytes_before([fetch for fetch in missing if fetch.is_late(now_ms)], in_flight)
@@ -63,15 +64,26 @@ def plan(
     return heapq.nsmallest(limit, missing, key=sort_key)
 
 
-def _bytes_before(fetches: Iterable[PlannedFetch], in_flight: Iterable[PlannedFetch]) -> dict[Digest, int]:
-    """Return, for each blob, the bytes of the same repository and priority that come before it."""
+def _bytes_before(fetches: Iterable[PlannedFetch], in_flight: Collection[PlannedFetch]) -> dict[Digest, int]:
+    """Return, for each blob, the bytes of the same project and priority that come before it."""
+    newest_first = sorted(fetches, key=lambda fetch: (-fetch.pushed_ms, fetch.digest.hex))
+    in_repository = _offsets(newest_first, in_flight, lambda repository: repository)
+    interleaved = sorted(newest_first, key=lambda fetch: in_repository[fetch.digest])
+    return _offsets(interleaved, in_flight, project_of)
+
+
+def _offsets(
+    ordered: Iterable[PlannedFetch], in_flight: Iterable[PlannedFetch], group_of: Callable[[str], str]
+) -> dict[Digest, int]:
+    """Return, for each blob, the bytes of the same priority and group of repositories that come before it."""
     offsets: dict[Digest, int] = {}
     totals: Counter[tuple[int, str]] = Counter()
     for fetch in in_flight:
-        totals[fetch.priority, fetch.repository] += fetch.size_bytes
-    for fetch in sorted(fetches, key=lambda fetch: (-fetch.pushed_ms, fetch.digest.hex)):
-        offsets[fetch.digest] = totals[fetch.priority, fetch.repository]
-        totals[fetch.priority, fetch.repository] += fetch.size_bytes
+        totals[fetch.priority, group_of(fetch.repository)] += fetch.size_bytes
+    for fetch in ordered:
+        group = (fetch.priority, group_of(fetch.repository))
+        offsets[fetch.digest] = totals[group]
+        totals[group] += fetch.size_bytes
     return offsets
 
 

@@ -14,8 +14,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain
 
+from msgspec.structs import replace
+
 from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
+from consensus.model.projects import project_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ def place(policy: ReplicationPolicy, repository: str, selectors: Sequence[Manife
 
 def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule]:
     """Return the rules whose repository patterns match the repository."""
-    return [rule for rule in policy.rules if matches(rule.repositories, repository)]
+    return [rule for rule in policy.rules_for(project_of(repository)) if matches(rule.repositories, repository)]
 
 
 def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
@@ -78,8 +81,26 @@ def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]
 
 
 def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
-    """Return the strictest durability rule for pushes to the repository, or None if there is none."""
-    matching = [rule for rule in policy.durability if matches(rule.repositories, repository)]
+    """Return the strictest durability rule for pushes to the repository, or None if there is none.
+
+    A project's rule can raise the number of copies of a cluster-wide rule, and cannot change its deadline.
+    """
+    cluster_wide = cluster_durability_of(policy, repository)
+    own = _strictest(policy.durability_by_project.get(project_of(repository), ()), repository)
+    if cluster_wide is None or own is None:
+        return cluster_wide or own
+    if own.copies <= cluster_wide.copies:
+        return cluster_wide
+    return replace(own, deadline_seconds=cluster_wide.deadline_seconds)
+
+
+def cluster_durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
+    """Return the strictest cluster-wide durability rule for the repository, or None if there is none."""
+    return _strictest(policy.durability, repository)
+
+
+def _strictest(rules: Sequence[DurabilityRule], repository: str) -> DurabilityRule | None:
+    matching = [rule for rule in rules if matches(rule.repositories, repository)]
     return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 

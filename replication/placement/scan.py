@@ -7,7 +7,7 @@ A scan therefore misses nothing if it sees every log entry after some index, and
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, replace
 
 from consensus.model.names import Digest, RepositoryName, StoreId
@@ -15,6 +15,7 @@ from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import PushedManifest, ReadTxn
 from replication.fetch.sources import BlobRequest, Priority
 from replication.placement.backlog import PlannedFetch
+from replication.placement.queries import ProjectPosition, project_manifests
 from replication.placement.rules import (
     Placement,
     RegionRequirement,
@@ -41,6 +42,8 @@ class ScanCursor:
 
     One entry can have more manifests than a step can scan. `new_rest` and `old_rest` hold those that remain of the next
     entry in each direction.
+
+    `projects` has the position in each project that is scanned again because its own rules have changed.
     """
 
     version: int = 0
@@ -49,6 +52,12 @@ class ScanCursor:
     level: int = 0
     new_rest: tuple[PushedManifest, ...] = ()
     old_rest: tuple[PushedManifest, ...] = ()
+    projects: tuple[ProjectPosition, ...] = ()
+
+    def with_changed_projects(self, version: int, projects: Collection[str]) -> ScanCursor:
+        """Return the cursor for a policy version in which only the rules of these projects have changed."""
+        others = [position for position in self.projects if position.project not in projects]
+        return replace(self, version=version, projects=(*others, *map(ProjectPosition, sorted(projects))))
 
 
 def ignore_push(requirement: RegionRequirement, missing: list[PlannedFetch]) -> None:
@@ -91,6 +100,8 @@ class PolicyScan:
                 self.on_push(requirement, missing)
             cursor = replace(cursor, newest=pushed.entry - 1 if rest else pushed.entry, new_rest=rest)
 
+        if cursor.projects and len(fetches) < old_limit:
+            cursor = self._scan_next_project(txn, cursor, fetches)
         cursor = self._scan_older(txn, cursor, old_limit, fetches)
         return cursor, fetches
 
@@ -99,8 +110,24 @@ class PolicyScan:
         requirement = self._requirement(txn, pushed)
         return self._missing_blobs(txn, pushed, requirement) if requirement else []
 
+    def _scan_next_project(self, txn: ReadTxn, cursor: ScanCursor, fetches: list[PlannedFetch]) -> ScanCursor:
+        """Scan one batch of the project whose turn it is, and append to `fetches`. Return the new cursor."""
+        start, *waiting = cursor.projects
+        scan = PolicyScan(self.policy, self.region, self.was_present or self.is_present)
+        batch = project_manifests(txn, start, BATCH_SIZE)
+        for position, digest in batch:
+            fetches += scan.fetches_for(txn, PushedManifest(0, RepositoryName(position.repository), digest))
+
+        if len(batch) == BATCH_SIZE:
+            last_position, _ = batch[-1]
+            waiting.append(last_position)
+        return replace(cursor, projects=tuple(waiting))
+
     def _scan_older(self, txn: ReadTxn, cursor: ScanCursor, limit: int, fetches: list[PlannedFetch]) -> ScanCursor:
         """Scan older manifests and append to `fetches`. Return the new cursor."""
+        if not cursor.oldest:
+            return replace(cursor, level=0)
+
         scanned = 0
         is_present = self.was_present or self.is_present
         levels = sorted({rule.priority for rule in self.policy.rules if self.region in rule.regions}, reverse=True)
@@ -146,7 +173,7 @@ class PolicyScan:
 
         The result is also True if too many manifests reference the blob to check them all.
         """
-        if not any(self.region in rule.regions for rule in self.policy.rules):
+        if self.region not in self.policy.target_regions:
             return False
         referencing = txn.manifests_referencing(digest, MAX_RELATED_MANIFESTS)
         if len(referencing) == MAX_RELATED_MANIFESTS:

@@ -13,6 +13,7 @@ import msgpack
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import POLICY_KINDS
+from consensus.model.projects import project_of
 from consensus.model.rules import DIGEST_TAG_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
@@ -158,7 +159,8 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     needs_upgrade = has_new_fields and ctx.cluster_version < command.withheld_since
     if len({*targets}) < len(targets) or needs_upgrade:
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if max(resources.kind_mod_index(ctx, kind) for kind in POLICY_KINDS) != command.policy_version:
+    projects = {project_of(image.target.value) for image in command.images}
+    if resources.has_changed_for(ctx, POLICY_KINDS, projects, command.policy_version):
         return resources.conflict(ctx)
     if not resources.are_unchanged(ctx, command.unchanged):
         return resources.conflict(ctx)

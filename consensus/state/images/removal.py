@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import project_of
 from consensus.model.rules import DIGEST_TAG_VERSION, PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
@@ -143,7 +144,7 @@ class _Remover:
 
 def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
     """Delete the listed tags and manifests that nothing has used or protected since they were planned."""
-    if resources.kind_mod_index(ctx, RETENTION_KIND) != command.policy_version:
+    if resources.has_changed_for(ctx, [RETENTION_KIND], [project_of(command.repository.value)], command.policy_version):
         return resources.conflict(ctx)
 
     repository = find_repository(ctx, command.repository)

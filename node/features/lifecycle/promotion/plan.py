@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state.commands import PromoteImages, Promotion, ResultReason
 from consensus.state.images.promotion import (
     MAX_PROMOTED_ROWS,
@@ -21,12 +22,13 @@ from consensus.state.images.promotion import (
     digest_of_scans,
     plan_promotions,
 )
+from consensus.state.resources import Section, section_mod_index
 from consensus.state.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
-from node.features.security.scanning.settings import SETTINGS_KINDS
+from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS
 from node.registry.images.graph import ManifestReader
 from node.registry.rules import Addition
 from node.schemas.base import Schema
@@ -117,12 +119,20 @@ def preview_promotion(
             attachments += [(position, digest) for digest in sorted(plan.attachments, key=str)]
 
     if txn.cluster_version >= PromoteImages.withheld_since:
-        unchanged = {kind: txn.kind_mod_index(kind) for kind in SETTINGS_KINDS}  # The verdicts depend on these.
+        unchanged = _settings_of(txn, images)
         plan_digest = digest_of_plans(plans) if policies else None
         command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
         if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
             command = _with_scans_digest(txn, command, plans)
     return PromotionPreview(command, described, additions, current.policy, attachments)
+
+
+def _settings_of(txn: ReadTxn, images: Sequence[Promotion]) -> dict[str, int]:
+    """Return the mod indexes of the resources on which the verdicts depend. Those of other projects do not matter."""
+    projects = {project_of(repository.value) for image in images for repository in (image.source, image.target)}
+    sections = [Section(kind, NO_PROJECT) for kind in SETTINGS_KINDS]
+    sections += [Section(kind, project) for kind in PROJECT_SETTINGS_KINDS for project in sorted(projects)]
+    return {section.label: section_mod_index(txn, section) for section in sections}
 
 
 def _addition(

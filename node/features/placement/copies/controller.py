@@ -156,7 +156,7 @@ class _CopyController:
 
             ended_at = clock.monotonic()
             retry_seconds = max(RETRY_SECONDS, ended_at - started_at)
-            while self._layout == layout:
+            while self._layout.without_project_rules == layout.without_project_rules:
                 pause_seconds = retry_seconds if self._copier.has_skipped else SCAN_SECONDS
                 if clock.monotonic() > ended_at + pause_seconds:
                     break

@@ -15,6 +15,7 @@ from consensus.model.globs import matches
 from consensus.model.members import Membership
 from consensus.model.names import Digest
 from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Repositories
+from consensus.model.projects import NO_PROJECT
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ResourceRows
 from node.resources.kinds import ResourceKind
@@ -86,6 +87,11 @@ class Layout:
         """The members that can take copies."""
         return tuple(holder for holder in self.holders if holder.reachable and not holder.leaving)
 
+    @cached_property
+    def without_project_rules(self) -> Layout:
+        """The layout with only cluster-wide rules. The others do not make a stored blob need a copy by themselves."""
+        return replace(self, policy=self.policy.for_project(NO_PROJECT))
+
     def holders_of(self, stores: Collection[str]) -> list[Holder]:
         """Return the members that use one of the stores."""
         return [holder for holder in self.holders if holder.store in stores]
@@ -117,7 +123,7 @@ class Layout:
         """Return whether a blob in these stores needs another copy in some repository."""
         copies = [self.default_copies, *(rule.copies for rule in self.rules)]
         if self._has_departure(stores):
-            copies += [rule.copies for rule in self.policy.durability]
+            copies += [rule.copies for rule in (*self.policy.durability, *self.policy.project_durability)]
         return bool(self._candidates(stores, max(copies)))
 
     def targets(self, blob: Blob) -> list[CopyTarget]:

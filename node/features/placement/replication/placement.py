@@ -10,6 +10,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from consensus.model.policy import MAX_PATTERNS, CurrentPolicy, DurabilityRule, ReplicationPolicy, ReplicationRule
+from consensus.model.projects import project_of
 from node.features.placement.replication.schemas import (
     ImageStatus,
     MemberImageStatus,
@@ -39,7 +40,7 @@ def explain_placement(
     residency rules by region.
     """
     member_regions = {member.region for member in image.members if member.region}
-    regions = sorted(active.policy.named_regions | member_regions)
+    regions = sorted(active.policy.for_project(project_of(image.repository)).named_regions | member_regions)
     complete_regions = {member.region for member in image.members if member.state == "complete"}
     return PolicyExplanation(
         repository=image.repository,
@@ -97,7 +98,7 @@ def unsatisfiable_durability(policy: ReplicationPolicy, known_regions: Collectio
     the durability rules and the residency rules.
     """
     patterns_by_rule: dict[DurabilityRule, list[str]] = {}
-    for name in _sample_repositories(policy, policy.durability):
+    for name in _sample_repositories(policy, (*policy.durability, *policy.project_durability)):
         rule = durability_of(policy, name)
         if rule and len({*known_regions} - non_quorum_regions(policy, name)) < rule.copies:
             patterns_by_rule.setdefault(rule, []).append(name)

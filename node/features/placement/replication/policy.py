@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import partial
 
+import msgspec
+
 from consensus.errors import InvalidPolicy
 from consensus.model import globs
-from consensus.model.policy import MAX_RULES, POLICY_KINDS, ReplicationPolicy, build_policy
+from consensus.model.policy import (
+    DURABILITY_KIND,
+    MAX_RULES,
+    POLICY_KINDS,
+    REPLICATION_KIND,
+    ReplicationPolicy,
+    ReplicationRuleSpec,
+    build_policy,
+)
+from consensus.model.projects import NO_PROJECT, split_name
 from consensus.state import catalog
-from consensus.state.view import ReadTxn
+from consensus.state.view import ReadTxn, ResourceRows
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.features.placement.replication.placement import policy_warnings, warning_lines
@@ -19,36 +30,98 @@ from node.resources.kinds import ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from replication.placement.rules import denied_regions
 
-PROJECT_KINDS = ("ReplicationRule", "DurabilityRule")
+PROJECT_KINDS = (REPLICATION_KIND, DURABILITY_KIND)
 MAX_PER_PROJECT = 10
 MAX_EXAMPLES = 3
-MAX_POLICY_BYTES = 500_000  # Every process compiles the whole policy, and a dry run sends it in one peer request.
+# Every process compiles the whole policy, and a dry run sends the cluster-wide rules in one peer request.
+MAX_POLICY_BYTES = 500_000
+MAX_PROJECT_BYTES = 16_000
 
 
 async def review_policy(review: Review) -> None:
     """Reject a policy that contradicts itself, and warn about its consequences.
 
     Raises:
-        InvalidPolicy: a rule replicates to a pull-only region, or the policy is too large.
+        InvalidPolicy: a rule replicates to a pull-only region, or the rules are too large.
     """
-    size_bytes = sum(len(kind) + len(name) + len(spec) for kind, name, spec in review.after)
-    if size_bytes > MAX_POLICY_BYTES:
-        raise InvalidPolicy(
-            f"the replication policy would have {size_bytes} bytes, and the limit is {MAX_POLICY_BYTES}"
-        )
-
+    _check_sizes(review.after)
     before = await asyncio.to_thread(build_policy, review.before)
     after = await asyncio.to_thread(build_policy, review.after)
+    review.warnings.extend(_check_project_rules(review, after))
+
     await review.this_member.status()  # This refreshes the known regions of the other members.
     regions = frozenset(review.cluster.regions)
+    if review.is_delegated:
+        warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions)
+        review.warnings.extend(warnings)
+        return
+
     review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions))
     if after.residency != before.residency:
         review.warnings.extend(await review.this_member.read(partial(_unpullable_images, before, after, regions)))
+    if newly_pull_only := set(after.pull_only) - set(before.pull_only):
+        review.warnings.extend(await review.this_member.read(partial(_overridden_rules, newly_pull_only)))
 
     changes_placement = after.rules != before.rules or after.residency != before.residency
     if review.dry_run and after.rules and changes_placement:
         plans = await review.cluster.call_all(calls.plans, PolicyDraft(policy=after))
         review.notes.extend(_describe_plan(plan) for plan in plans)
+
+
+def _check_sizes(rows: ResourceRows) -> None:
+    """Limit each project's rules apart from the cluster-wide ones, so that none can use up the room of the others."""
+    sizes = Counter[str]()
+    for kind, name, spec in rows:
+        project, _ = split_name(name)
+        sizes[project] += len(kind) + len(name) + len(spec)
+
+    for project, size_bytes in sizes.items():
+        subject = f"the replication and durability rules of {project}" if project else "the replication policy"
+        limit = MAX_PROJECT_BYTES if project else MAX_POLICY_BYTES
+        if size_bytes > limit:
+            raise InvalidPolicy(f"{subject} would have {size_bytes} bytes, and the limit is {limit}")
+
+
+def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[str]:
+    """Yield warnings about the changed replication rules of projects, and reject one that names a pull-only region."""
+    for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        project, _ = split_name(name)
+        if kind != REPLICATION_KIND or not project:
+            continue
+
+        rule = msgspec.json.decode(encoded, type=ReplicationRuleSpec)
+        if pull_only_targets := set(after.pull_only).intersection(rule.regions):
+            raise InvalidPolicy(f"{kind} {name} replicates to {min(pull_only_targets)}, which is pull-only")
+        if rule.priority or rule.deadline_seconds:
+            yield (
+                f"{kind} {name} belongs to a project, so priority, deadline_seconds and slo have no effect; "
+                "an administrator can set them in a cluster-wide rule"
+            )
+
+
+def _project_part(policy: ReplicationPolicy) -> ReplicationPolicy:
+    """Return the rules of projects, with only those cluster-wide rules that restrict them."""
+    cluster_wide = policy.rules_for(NO_PROJECT)
+    return ReplicationPolicy(
+        rules=policy.rules[len(cluster_wide) :],
+        project_durability=policy.project_durability,
+        residency=policy.residency,
+        pull_only=policy.pull_only,
+    )
+
+
+def _overridden_rules(pull_only: set[str], txn: ReadTxn) -> list[str]:
+    """Return a warning if rules of projects name regions that become pull-only. They cannot prevent that change."""
+    rules = txn.policy().policy.rules
+    names = [rule.name for rule in rules if "/" in rule.name and pull_only.intersection(rule.regions)]
+    if not names:
+        return []
+    return [f"these rules of projects no longer replicate to {', '.join(sorted(pull_only))}: {_examples(names)}"]
+
+
+def _examples(names: list[str]) -> str:
+    more = f" and {len(names) - MAX_EXAMPLES} more" if len(names) > MAX_EXAMPLES else ""
+    return ", ".join(names[:MAX_EXAMPLES]) + more
 
 
 def _describe_plan(plan: MemberPlan | UnreachableMember) -> str:
@@ -90,12 +163,9 @@ def _unpullable_images(
 
     warnings = []
     for where, repositories in affected.items():
-        names = [name for name, _ in repositories[:MAX_EXAMPLES]]
-        more = f" and {len(repositories) - len(names)} more" if len(repositories) > len(names) else ""
+        names = _examples([name for name, _ in repositories])
         tags = sum(count for _, count in repositories)
-        warnings.append(
-            f"images become unpullable in {where}: {tags} {'tag' if tags == 1 else 'tags'} in {', '.join(names)}{more}"
-        )
+        warnings.append(f"images become unpullable in {where}: {tags} {'tag' if tags == 1 else 'tags'} in {names}")
     return warnings
 
 

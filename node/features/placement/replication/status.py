@@ -11,6 +11,7 @@ import msgspec
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.model.policy import CurrentPolicy, ReplicationPolicy
+from consensus.model.projects import NO_PROJECT
 from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
@@ -173,7 +174,7 @@ class ReplicationStatus:
         """Return the active replication policy, or the local copy if the latest version cannot be confirmed."""
         active, confirmed = await self._active_policy()
         await self._this_member.status()  # This refreshes the known regions of the other members.
-        warnings = await self._warning_fields(active.policy)
+        warnings = await self._warning_fields(active.policy.for_project(NO_PROJECT))
         return PolicyStatus(
             version=active.version, set_ms=active.set_ms, policy=active.policy, confirmed=confirmed, **warnings
         )

@@ -36,7 +36,7 @@ from node.registry.durability import replica
 from node.runtime import threads
 from node.schemas.replication import StoreCopiesRequest
 from node.storage.base import age_cutoff
-from replication.placement.rules import denied_regions, durability_of
+from replication.placement.rules import cluster_durability_of, denied_regions
 from replication.placement.scan import MAX_REPOSITORIES, is_allowed
 
 MIN_AGE_SECONDS = 3600.0  # A blob younger than this may just have been reported as present here.
@@ -242,8 +242,8 @@ def _representative_repository(blobs: _BlobGroup) -> str:
 
 
 def _required_copies(policy: ReplicationPolicy, repository: str) -> int:
-    """Return the number of regions in which the policy requires the repository's blobs to be stored."""
-    rule = durability_of(policy, repository)
+    """Return the number of regions that must store the repository's blobs. A project's rule cannot delay removals."""
+    rule = cluster_durability_of(policy, repository)
     return rule.copies if rule else 1
 
 

@@ -19,6 +19,7 @@ from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
 SETTINGS_KINDS = (*_OWN_KINDS, *SIGNER_KINDS, RESIDENCY_KIND)  # Everything that a report depends on.
+PROJECT_SETTINGS_KINDS = (ADMISSION_KIND, kinds.EXCEPTION.name)  # Those that can belong to a project.
 
 _SCANNERS = RuleIndex(kinds.EXTERNAL_SCANNER.name, ExternalScanner)
 _EXCEPTIONS = RuleIndex(kinds.EXCEPTION.name, VulnerabilityException)

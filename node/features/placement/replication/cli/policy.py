@@ -106,7 +106,7 @@ def _show_policy(result: PolicyStatus) -> None:
     for limit in result.policy.limits:
         click.echo(_limit_line(limit))
 
-    for durability in result.policy.durability:
+    for durability in (*result.policy.durability, *result.policy.project_durability):
         click.echo(_durability_line(durability))
     if result.policy.pull_only:
         click.echo(f"pull-only: {', '.join(result.policy.pull_only)}")

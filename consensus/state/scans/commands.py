@@ -49,7 +49,7 @@ class _Row(msgspec.Struct, frozen=True, forbid_unknown_fields=True, array_like=T
 
 
 class Job(_Row, frozen=True):
-    """The identity of a job. `scanner` is the name of the external scanner, or ""."""
+    """The identity of a job. `scanner` is an external scanner, the project whose signers to verify against, or ""."""
 
     kind: JobKind
     repository: RepositoryName

@@ -10,10 +10,13 @@ import asyncio
 import math
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import NamedTuple
 
+from consensus.model.projects import NO_PROJECT
 from consensus.state.cluster import get_membership
-from consensus.state.resources import StoredResource
+from consensus.state.resources import StoredResource, changed_projects, mod_index_for
+from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
@@ -49,20 +52,24 @@ class _RunningSender(NamedTuple):
 async def run_mirrors(context: ControllerContext) -> None:
     """Run this member's mirrors until cancelled.
 
-    A change to a mirror, a residency rule or the settings of admission cancels its copies and starts it again.
+    A change to a mirror, a residency rule or the settings of admission cancels its copies and starts it again. A
+    change in one project only makes the mirrors check that project's skipped and running images again.
     """
     senders: dict[_SenderKey, _RunningSender] = {}
+    seen_index = 0
     changes = context.watch(MIRROR, MEMBERSHIP, LEADERSHIP, *SETTINGS_KINDS)
     try:
         async with task_group() as group:
             while True:
                 mirrors = await context.read(read_mirrors)
-                settings_index = await context.read(lambda txn: txn.kind_mod_index(*SETTINGS_KINDS))
+                settings_index, projects, seen_index = await context.read(partial(_settings_changes, seen_index))
                 own_mirrors = await _own_mirrors(context, mirrors)
                 wanted = {_SenderKey(stored, settings_index): spec for stored, spec in own_mirrors}
 
                 for key in senders.keys() - wanted.keys():
                     senders.pop(key).task.cancel()
+                for running in senders.values():
+                    running.sender.check_again(projects)
                 for key in wanted.keys() - senders.keys():
                     sender = MirrorSender(context, key.mirror, wanted[key])
                     senders[key] = _RunningSender(sender, group.create_task(sender.run()))
@@ -74,6 +81,11 @@ async def run_mirrors(context: ControllerContext) -> None:
                 await changes.wait(REPORT_SECONDS if mirrors else math.inf)
     finally:
         _publish_metrics([])
+
+
+def _settings_changes(after: int, txn: ReadTxn) -> tuple[int, set[str], int]:
+    """Return the mod index of the cluster-wide settings, the projects changed after an index, and the index read."""
+    return mod_index_for(txn, SETTINGS_KINDS, NO_PROJECT), changed_projects(txn, SETTINGS_KINDS, after), txn.applied
 
 
 async def _own_mirrors(

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from functools import partial
 from itertools import chain, islice
 from typing import Literal, NamedTuple
 
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.projects import project_of
 from consensus.state import events
 from consensus.state.resources import StoredResource
 from consensus.system import clock
@@ -98,6 +99,15 @@ class MirrorSender:
             failed_images=_listed(self._failed),
             skipped_images=_listed(self._skipped),
         )
+
+    def check_again(self, projects: Set[str]) -> None:
+        """Queue the skipped and running images of the projects, because their verdicts may have changed."""
+        if not projects:
+            return
+        for tag in chain(self._skipped, self._running):
+            if project_of(tag.repository.value) in projects:
+                self._retries[tag] = None
+        self._notify()
 
     async def run(self) -> None:
         """Run until cancelled. An error that is not about one image starts a full comparison after a pause."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Annotated, Any
 
@@ -10,23 +11,33 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
+from consensus.model.projects import project_of, qualified_name
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.config.unit_fields import convert_with_units
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.security.admission import queries
-from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
+from node.features.security.admission.kinds import (
+    ADMISSION_POLICY,
+    AdmissionPolicy,
+    admission_policies,
+    check_project_policy,
+)
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
+from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import read_claims, signer_ids
+from node.features.security.scanning.signatures import SignerSet, read_claims, signer_ids
 from node.management.operation import operation
+from node.management.projects import authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.images.graph import ManifestReader
-from node.schemas.api import ApiRequest, Limit
+from node.resources.validation import validate
+from node.schemas.api import Limit
 from node.schemas.base import Schema
+from node.schemas.resources import ProjectRequest, ResourceDocument
 
 PAGE_SECONDS = 1.0
 MAX_LISTED = 100
@@ -62,10 +73,20 @@ class AdmissionStatus(Schema, frozen=True):
     rejected: tuple[str, ...]
 
 
-class AdmissionPreviewQuery(ApiRequest, frozen=True):
-    """A request for one page of a preview, which checks up to `limit` tags."""
+class AdmissionPreviewQuery(ProjectRequest, frozen=True):
+    """A request for one page of a preview, which checks up to `limit` tags.
 
-    name: Annotated[str, Meta(max_length=63, description="The name of the policy. The default is all policies.")] = ""
+    With `project`, it covers only the project's repositories, and `name` is a policy of that project.
+    """
+
+    name: Annotated[
+        str,
+        Meta(
+            max_length=63,
+            pattern=f"^[^/]*{globs.END}",
+            description="The name of the policy. The default is all policies.",
+        ),
+    ] = ""
     after: Annotated[str, Meta(max_length=400, description="The `next` value of the previous page.")] = ""
     limit: Limit = 500
 
@@ -105,8 +126,12 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
         policies = admission_policies(txn).of(repository.value)
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
 
-        found = read_claims(ManifestReader(txn, repository), digest, settings.trust.fingerprint, now_ms)
-        trusted = [claim for claim in found.claims if settings.trust.ids.intersection(claim.signers)]
+        trusted: list[Claim] = []
+        rejected: list[str] = []
+        for trust in (settings.trust, settings.signers.of(project_of(repository.value))):
+            found = read_claims(ManifestReader(txn, repository), digest, trust, now_ms)
+            trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
+            rejected += found.rejected
         verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
         return AdmissionStatus(
             repository=repository.value,
@@ -115,41 +140,61 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             policies=tuple(policies),
             violations=verdict.violations,
             verified=tuple(verified)[:MAX_LISTED],
-            rejected=tuple(dict.fromkeys(found.rejected))[:MAX_LISTED],
+            rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
         )
 
     return await read_in_background(services, read)
 
 
-@operation("GET", "/admission-preview", Action.INSPECT, NotFound, Conflict)
+@operation("GET", "/admission-preview", Action.INSPECT, NotFound, Conflict, delegated=Action.GRANT)
 async def preview_admission(services: Services, query: AdmissionPreviewQuery) -> AdmissionPreview:
-    """List the tags that break the policies, whatever their mode, in the repositories that the caller may list."""
+    """List the tags that break the policies, whatever their mode, in the repositories that the caller may list.
+
+    The maintainers of a project can preview that project.
+    """
+    authorize_in_project(services.caller, Action.INSPECT, query.project)
     return await read_in_background(services, partial(_preview, services, query, None))
 
 
-@operation("POST", "/admission-preview", Action.MANAGE, Conflict)
+@operation("POST", "/admission-preview", Action.MANAGE, Conflict, delegated=Action.GRANT)
 async def preview_admission_draft(services: Services, request: AdmissionDraft) -> AdmissionPreview:
-    """List the tags that would break a policy. This changes nothing."""
+    """List the tags that would break a policy. This changes nothing. The maintainers of a project can use it there."""
+    authorize_in_project(services.caller, Action.MANAGE, request.project)
+    spec = request.spec
+    if request.project:
+        document = ResourceDocument(kind=ADMISSION_POLICY.name, project=request.project, name="draft", spec=spec)
+        cluster_version = await services.read(lambda txn: txn.cluster_version)
+        spec = validate(document, {ADMISSION_POLICY.name: ADMISSION_POLICY}, cluster_version)
+
     try:
-        draft = convert_with_units(request.spec, AdmissionPolicy)
-    except msgspec.ValidationError as error:
+        draft = convert_with_units(spec, AdmissionPolicy)
+        check_project_policy(_draft_name(request), draft)
+    except (msgspec.ValidationError, ValueError) as error:
         raise InvalidRequest(Problem(str(error), "spec")) from error
     return await read_in_background(services, partial(_preview, services, request, draft))
+
+
+def _draft_name(request: AdmissionPreviewQuery) -> str:
+    return qualified_name(request.project, request.name or "draft")
 
 
 def _preview(
     services: Services, request: AdmissionPreviewQuery, draft: AdmissionPolicy | None, txn: ReadTxn
 ) -> AdmissionPreview:
-    policies = {request.name or "draft": draft} if draft else _stored_policies(txn, request.name)
+    policies = {_draft_name(request): draft} if draft else _stored_policies(txn, request)
     settings = ScanSettings(txn)
-    warnings = _draft_warnings(draft, settings) if draft else ()
+    warnings = _draft_warnings(draft, settings.signers.of(request.project)) if draft else ()
     deadline = clock.monotonic() + PAGE_SECONDS
 
     checked = 0
     images = []
     last_repository, _, last_tag = request.after.partition(":")
-    for repository in queries.tagged_repositories(txn, last_repository):
-        selected = {name: policy for name, policy in policies.items() if globs.matches(policy.repositories, repository)}
+    prefix = f"{request.project}/" if request.project else ""
+    for repository in queries.tagged_repositories(txn, last_repository, prefix):
+        candidates = policies if draft or request.name else admission_policies(txn).of(repository)
+        selected = {
+            name: policy for name, policy in candidates.items() if globs.matches(policy.repositories, repository)
+        }
         if not selected or not services.caller.allows(Action.LIST, repository):
             continue
 
@@ -166,18 +211,19 @@ def _preview(
     return AdmissionPreview(checked, tuple(images), warnings, next=None)
 
 
-def _stored_policies(txn: ReadTxn, name: str) -> dict[str, AdmissionPolicy]:
-    """Return the named policy, or all policies if `name` is empty."""
+def _stored_policies(txn: ReadTxn, request: AdmissionPreviewQuery) -> Mapping[str, AdmissionPolicy]:
+    """Return the policy that the request names, or all policies if it names none."""
     policies = admission_policies(txn).all
-    if not name:
-        return dict(policies)
+    if not request.name:
+        return policies
+    name = qualified_name(request.project, request.name)
     if name not in policies:
         raise NotFound(f"AdmissionPolicy {name} not found")
     return {name: policies[name]}
 
 
-def _draft_warnings(draft: AdmissionPolicy, settings: ScanSettings) -> tuple[str, ...]:
-    if all(signer_ids(signers) <= settings.trust.ids for signers in draft.signer_groups):
+def _draft_warnings(draft: AdmissionPolicy, trust: SignerSet) -> tuple[str, ...]:
+    if all(signer_ids(signers) <= trust.ids for signers in draft.signer_groups):
         return ()
     return (
         "no signature has been verified against some of the draft's signers, so their images appear to be unsigned. "

@@ -7,6 +7,7 @@ together with the manifest, so a cached verdict is used only if computing it aga
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -16,7 +17,9 @@ from weakref import WeakValueDictionary
 
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import project_of
 from consensus.proposer import Proposer
+from consensus.state.resources import mod_index_for
 from consensus.state.scans.commands import Job, JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -36,7 +39,7 @@ from node.metadata.watch import ANY_WRITE, StateWatch
 
 WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
 PROPOSE_SECONDS = 2.0
-MAX_WAITING = 1000
+MAX_WAITING = 2000  # One project can have half of them.
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
 
@@ -45,6 +48,11 @@ class _Key(NamedTuple):
     repository: RepositoryName
     digest: Digest
     target: str = ""  # The repository whose policies apply, if the image is being promoted.
+
+    @property
+    def project(self) -> str:
+        """The project whose policies apply."""
+        return project_of(self.target or self.repository.value)
 
 
 class _CachedVerdict(NamedTuple):
@@ -63,15 +71,16 @@ class AdmissionGate:
         self._verdicts: dict[_Key, _CachedVerdict] = {}
         self._clock = clock.CacheClock(self._verdicts.clear)
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
-        self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
-        self._waiting = 0
+        self._locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._waiting = Counter[str]()  # The requests that wait for jobs, by project.
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
         """See `AdmissionCheck.admitted_until`."""
         policies = admission_policies(txn).of(repository.value)
         if not policies:
             return None
-        verdict = self._cached(_Key(repository, digest), _version(txn, repository, policies))
+        key = _Key(repository, digest)
+        verdict = self._cached(key, _version(txn, key, policies))
         return verdict.expires_ms if verdict and not verdict.violations else 0
 
     async def check(
@@ -81,7 +90,8 @@ class AdmissionGate:
         key = _Key(repository, digest, target)
         deadline = clock.monotonic() + WAIT_SECONDS
         verdict = await self.verdict(*key)
-        may_wait = not is_exempt and self._waiting < MAX_WAITING and not is_stale_request()
+        has_room = self._waiting[key.project] < MAX_WAITING - self._waiting.total()  # Others get as much room.
+        may_wait = has_room and not is_exempt and not is_stale_request()
         if may_wait and _is_pending(verdict):
             verdict = await self._wait_for_jobs(key, deadline)
 
@@ -106,7 +116,7 @@ class AdmissionGate:
             policies = admission_policies(txn).of(target or repository.value)
             if not policies:
                 return 0, None
-            version = _version(txn, repository, policies)
+            version = _version(txn, key, policies)
             return version, Criteria(policies, ScanSettings(txn), clock.cluster_ms(), target)
 
         version, criteria = await self._read(read)
@@ -127,7 +137,7 @@ class AdmissionGate:
     async def _wait_for_jobs(self, key: _Key, deadline: float) -> Verdict:
         """Return the first verdict that is not pending, or the one at `deadline`."""
         changes = self._watch.subscribe(ANY_WRITE)
-        self._waiting += 1
+        self._waiting[key.project] += 1
         try:
             while True:
                 verdict = await self.verdict(*key)
@@ -136,7 +146,7 @@ class AdmissionGate:
                     return verdict
                 await changes.wait(remaining_seconds)
         finally:
-            self._waiting -= 1
+            self._waiting -= Counter([key.project])  # This drops a count of zero.
 
     def _cached(self, key: _Key, version: int) -> Verdict | None:
         now_ms = self._clock.now_ms()  # This comes first, because it can clear the cache.
@@ -146,7 +156,7 @@ class AdmissionGate:
         return None
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
-        async with self._locks.setdefault(key.repository, asyncio.Lock()):  # One repository must not take all threads.
+        async with self._locks.setdefault(key.project, asyncio.Lock()):  # One project must not take all threads.
             verdict = await self._this_member.read(partial(decide, criteria, key.repository, key.digest), _executor())
 
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
@@ -179,10 +189,10 @@ def _is_pending(verdict: Verdict) -> bool:
     return bool(verdict.enforced) and all(violation.pending for violation in verdict.enforced)
 
 
-def _version(txn: ReadTxn, repository: RepositoryName, policies: Mapping[str, AdmissionPolicy]) -> int:
+def _version(txn: ReadTxn, key: _Key, policies: Mapping[str, AdmissionPolicy]) -> int:
     """Return the index of the last change that can affect a verdict in the repository."""
-    changes = queries.last_changes(txn, repository)
-    version = max(changes.repository_index, txn.kind_mod_index(*SETTINGS_KINDS))
+    changes = queries.last_changes(txn, key.repository)
+    version = max(changes.repository_index, mod_index_for(txn, SETTINGS_KINDS, key.project))
     if any(map(needs_scan, policies.values())):
         version = max(version, changes.matches_index)
 

@@ -7,6 +7,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from consensus.model.globs import ends_in_single_star
+from consensus.model.projects import PROJECTS_VERSION, split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ReadTxn
@@ -14,7 +15,7 @@ from node.features.security.admission.expression import compile_expression, unkn
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import ResourceKind, Review, since
 
 _Choice = Literal["deny", "allow"]
 _Globs = Annotated[tuple[Text, ...], Meta(max_length=32)]
@@ -60,10 +61,20 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     blocked_digests: Annotated[
         tuple[DigestText, ...], Meta(max_length=1000, description="The images and indexes to refuse.")
     ] = ()
-    expression: Annotated[str, Meta(max_length=4096, description="A CEL expression that must be true.")] = ""
+    expression: Annotated[
+        str,
+        Meta(
+            max_length=4096, description="A CEL expression that must be true. Only cluster-wide policies can have one."
+        ),
+    ] = ""
     message: Annotated[
         str, Meta(max_length=200, description="A text to add to each refusal, such as whom to contact.")
     ] = ""
+    allow_project_exceptions: Annotated[
+        bool,
+        since(PROJECTS_VERSION),
+        Meta(description="Whether the vulnerability exceptions of projects count against this cluster-wide policy."),
+    ] = False
 
     def __post_init__(self) -> None:
         rules = (self.require_signature, self.require_provenance, self.vulnerabilities)
@@ -93,9 +104,20 @@ def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
     return txn.indexed(_POLICIES)
 
 
+def check_project_policy(name: str, policy: AdmissionPolicy) -> None:
+    """Raise ValueError if a policy, given with its qualified name, belongs to a project and has an expression."""
+    project, _ = split_name(name)
+    if project and policy.expression:
+        raise ValueError(
+            f"{ADMISSION_KIND} {name} belongs to a project, so it cannot have an expression, whose cost has no limit; "
+            "use the other rules, or ask an administrator for a cluster-wide policy"
+        )
+
+
 async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
     for name, policy in _POLICIES.filled(changed).all.items():
+        check_project_policy(name, policy)
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"

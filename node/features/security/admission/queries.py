@@ -29,9 +29,10 @@ def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:
     return LastChanges(*rows[0]) if rows else LastChanges()
 
 
-def tagged_repositories(txn: ReadTxn, first: str) -> list[str]:
-    """Return the sorted names of the repositories that have tags, from the name `first` on."""
-    rows = txn.query("SELECT name FROM repositories WHERE name >= ? AND tags > 0 ORDER BY name", first)
+def tagged_repositories(txn: ReadTxn, first: str, prefix: str) -> list[str]:
+    """Return the sorted names of the repositories that have tags and start with a prefix, from the name `first` on."""
+    query = "SELECT name FROM repositories WHERE name >= max(?1, ?2) AND name < ?2 || '~' AND tags > 0 ORDER BY name"
+    rows = txn.query(query, first, prefix)
     return [name for (name,) in rows]
 
 

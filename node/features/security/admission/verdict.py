@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cache, cached_property
+from functools import cache, cached_property, partial
 from typing import Literal, NamedTuple
 
 import msgspec
 
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import NO_PROJECT, split_name
 from consensus.state.scans.commands import Job
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -24,7 +25,7 @@ from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import content_problem, verification_job
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.signatures import ImageClaims, read_claims
+from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
 from node.features.security.scanning.vulnerability_exceptions import parse_package
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
@@ -61,7 +62,7 @@ class Verdict(NamedTuple):
 
 
 class Criteria(NamedTuple):
-    """The policies to check by name, and the other settings. `target` is set for a promotion into that repository."""
+    """The policies to check by qualified name, and the other settings. `target` is the target of a promotion."""
 
     policies: Mapping[str, AdmissionPolicy]
     settings: ScanSettings
@@ -79,7 +80,7 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
     violations = []
     for name, policy in criteria.policies.items():
         try:
-            broken = list(decision.check(policy))
+            broken = list(decision.check(name, policy))
         except TooLarge as error:
             broken = [_BrokenRule("error", str(error))]
 
@@ -112,6 +113,13 @@ class _Dependencies:
     expires_ms: int = NEVER_MS
 
 
+class _Scope(NamedTuple):
+    """The project whose signers a policy uses, and whether any exception of a project counts against the policy."""
+
+    project: str
+    has_project_exceptions: bool
+
+
 class _Decision:
     """The decision on a manifest, which includes that on each manifest that a copy of it would take along."""
 
@@ -120,10 +128,13 @@ class _Decision:
         self._digest = digest
         self._criteria = criteria
         self.dependencies = _Dependencies()
-        self._facts_of = cache(self._new_facts)
+        self._cached_facts = cache(self._new_facts)
+        self._builder_of = cache(self._new_builder)
+        self._scope = _Scope(NO_PROJECT, has_project_exceptions=False)  # That of the policy that is being checked.
 
-    def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
+    def check(self, name: str, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
         """Yield the rules that the manifest breaks, or else those that one of its entries breaks."""
+        self._scope = self._scope_of(name, policy)
         reader = self._reader
         parts = reader.with_referenced(self._digest)
         if not parts:
@@ -181,18 +192,46 @@ class _Decision:
                 self.dependencies.missing[verification_job(self._reader, attachment)] = None
         return [_BrokenRule(broken[0].rule, "its layers are still being checked", pending=True)]
 
-    def _new_facts(self, digest: Digest) -> _Facts:
-        return _Facts(self._reader, digest, self._criteria, self.dependencies)
+    def _scope_of(self, name: str, policy: AdmissionPolicy) -> _Scope:
+        project, _ = split_name(name)
+        if not (project or policy.allow_project_exceptions):
+            return _Scope(project, has_project_exceptions=False)
+        exceptions = self._criteria.settings.exceptions_of(self._criteria.target or self._reader.repository.value)
+        return _Scope(project, has_project_exceptions=any("/" in exception for exception in exceptions))
+
+    def _facts_of(self, digest: Digest) -> _Facts:
+        return self._cached_facts(digest, self._scope)
+
+    def _new_facts(self, digest: Digest, scope: _Scope) -> _Facts:
+        trust = self._criteria.settings.signers.of(scope.project)
+        get_builder = partial(self._builder_of, digest, scope.has_project_exceptions)
+        return _Facts(self._reader, digest, self._criteria, self.dependencies, trust=trust, get_builder=get_builder)
+
+    def _new_builder(self, digest: Digest, has_project_exceptions: bool) -> ReportBuilder:
+        criteria = self._criteria
+        settings = criteria.settings if has_project_exceptions else criteria.settings.without_project_exceptions()
+        return ReportBuilder(self._reader, digest, settings, criteria.now_ms, criteria.target)
 
 
 class _Facts:
     """The facts about one manifest. Each fact is read when the first rule needs it."""
 
-    def __init__(self, reader: ManifestReader, digest: Digest, criteria: Criteria, dependencies: _Dependencies) -> None:
+    def __init__(
+        self,
+        reader: ManifestReader,
+        digest: Digest,
+        criteria: Criteria,
+        dependencies: _Dependencies,
+        *,
+        trust: SignerSet,
+        get_builder: Callable[[], ReportBuilder],
+    ) -> None:
         self._reader = reader
         self._digest = digest
         self._criteria = criteria
         self._dependencies = dependencies
+        self._trust = trust
+        self._get_builder = get_builder
         self._claims_of = cache(self._read_claims)
 
     def check(self, policy: AdmissionPolicy) -> Iterator[_BrokenRule]:
@@ -218,8 +257,7 @@ class _Facts:
 
     @cached_property
     def _builder(self) -> ReportBuilder:
-        criteria = self._criteria
-        builder = ReportBuilder(self._reader, self._digest, criteria.settings, criteria.now_ms, criteria.target)
+        builder = self._get_builder()
         self._dependencies.missing |= builder.missing
         self._expire_at(builder.expires_ms)
         return builder
@@ -233,7 +271,7 @@ class _Facts:
         return self._report.status == "pending" or self._builder.awaits_statements
 
     def _read_claims(self, digest: Digest) -> ImageClaims:
-        found = read_claims(self._reader, digest, self._criteria.settings.trust.fingerprint, self._criteria.now_ms)
+        found = read_claims(self._reader, digest, self._trust, self._criteria.now_ms)
         self._dependencies.missing |= dict.fromkeys(found.pending)
         for claim in found.claims:
             self._expire_at(claim.expires_ms)

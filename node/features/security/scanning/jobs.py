@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidCommand, InvalidName
 from consensus.model.names import Digest
+from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state.commands import DeleteManifest
 from consensus.state.scans import commands
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
@@ -37,6 +38,7 @@ from node.features.security.scanning.results import (
     stored_result,
 )
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.signatures import SignerSet
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
@@ -138,8 +140,10 @@ class JobRun:
             return
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
-        resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.scanner else ""
+        resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.kind is JobKind.EXTERNAL else ""
         notices = (Notice(outcome.event, detail, job.repository, job.digest, resource),) if outcome.event else ()
+        if job.kind is JobKind.SIGNATURE and job.scanner not in (NO_PROJECT, project_of(job.repository.value)):
+            notices = ()  # The target of a promotion must not create events in the source's project.
         await self._context.propose(FinishJob(job, msgspec.msgpack.encode(outcome.result), outcome.packages, notices))
 
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
@@ -150,7 +154,7 @@ class JobRun:
             # Earlier claims are still true. Without a fingerprint, the job is queued again.
             earlier = await self._context.read(self._earlier_verification)
             verification = Verification(earlier.verification.claims, rejected=(reason,))
-            signers = "" if is_temporary else self._settings.trust.fingerprint
+            signers = "" if is_temporary else self._trust.fingerprint
             result = replace(earlier, signers=signers, verification=verification)
             outcome = _Outcome(result, "signature.rejected", reason)
         elif self._job.kind is JobKind.SCAN:
@@ -277,16 +281,21 @@ class JobRun:
         sboms = txn.referrers(repository, image, CYCLONEDX_TYPE, None, 100)
         return [sbom.digest for sbom in sboms if sbom.digest != current and OWN_SBOM_ANNOTATION in sbom.annotations]
 
+    @property
+    def _trust(self) -> SignerSet:
+        """The signers of a verification, whose `scanner` names their project."""
+        return self._settings.signers.of(self._job.scanner)
+
     async def _verify(self, manifest: ManifestInfo) -> _Outcome | None:
         """Check an attachment's content and verify its signatures, as far as its earlier result lacks either."""
         if manifest.kind != "attachment":  # It was pushed again with another type, but repositories share the result.
             return None
 
         result = await self._context.read(self._earlier_verification)
-        if result.content_problem != "":
+        if result.content_problem != "" and self._trust.project == NO_PROJECT:
             result = replace(result, content_problem=await self._check_content(manifest))
 
-        fingerprint = self._settings.trust.fingerprint
+        fingerprint = self._trust.fingerprint
         is_verified = result.is_current(fingerprint, clock.cluster_ms()) and bool(result.verification.claims)
         if is_verified or not fingerprint or not manifest.has_signatures:
             return _Outcome(result)
@@ -341,7 +350,7 @@ class JobRun:
             content = await self._this_member.read_blob(grant, layer.size)
             evidence.append(model.Evidence(layer.media_type or "", annotations, content))
 
-        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), self._settings.trust.signers)
+        request = model.VerifyRequest(tuple(evidence), str(manifest.subject or ""), self._trust.signers)
         return await model.VERIFY.run(request, self._scratch, VERIFY_LIMITS)
 
     async def _ask_scanner(self, manifest: ManifestInfo) -> _Outcome | None:

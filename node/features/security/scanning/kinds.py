@@ -83,7 +83,10 @@ class ExternalScanner(ScopedSpec, frozen=True):
 
 
 class VulnerabilityException(ScopedSpec, frozen=True):
-    """An accepted risk. Until it expires, admission policies ignore the findings that it selects."""
+    """An accepted risk. Until it expires, admission policies ignore the findings that it selects.
+
+    A project's exception counts against a cluster-wide policy only if that policy sets `allow_project_exceptions`.
+    """
 
     vulnerabilities: Annotated[
         tuple[Text, ...], Meta(min_length=1, max_length=256, description="Ids or aliases, such as CVE-2021-44228.")

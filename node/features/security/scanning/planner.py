@@ -12,9 +12,11 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state import events
 from consensus.state.cluster import get_membership
 from consensus.state.commands import DeleteManifest
+from consensus.state.resources import changed_projects, mod_index_for
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.scans.queries import has_jobs, has_results
 from consensus.state.view import ReadTxn
@@ -39,9 +41,10 @@ from node.features.security.scanning.results import (
     SignatureResult,
     content_problem,
     stored_result,
+    verification_job,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.signatures import SIGNER_KINDS
+from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -49,6 +52,7 @@ from node.metadata.background_reads import throttle
 from node.metadata.watch import CLUSTER_VERSION, writes_while
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
+from replication.placement.queries import ProjectPosition, project_manifests
 
 SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
@@ -98,6 +102,24 @@ class _Planner:
                 due_at = clock.monotonic() + SWEEP_SECONDS
                 await self._sweep()
 
+    async def sweep_projects(self, seen_index: int) -> None:
+        """Examine the manifests of each project whose policies change after a log index. The projects take turns."""
+        positions: dict[str, ProjectPosition] = {}
+        changes = self._context.watch(ADMISSION_KIND)
+        while True:
+            changed, seen_index = await self._context.read(partial(_projects_to_sweep, seen_index))
+            positions |= {project: ProjectPosition(project) for project in sorted(changed)}
+            if not positions:
+                await changes.wait()
+                continue
+
+            project = next(iter(positions))
+            start = positions.pop(project)
+            page = await self._context.read(partial(project_manifests, after=start, limit=BATCH_SIZE))
+            await self._sweep_page([(RepositoryName(position.repository), digest) for position, digest in page])
+            if len(page) == BATCH_SIZE:
+                positions[project], _ = page[-1]
+
     async def replace_members(self) -> None:
         while True:
             queues = await self._context.read(queries.job_queues)
@@ -117,14 +139,16 @@ class _Planner:
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()
         while page := await self._context.read(partial(queries.manifests_before, cursor=cursor, limit=BATCH_SIZE)):
-            started = clock.monotonic()
-            manifests = [(manifest.repository, manifest.digest) for manifest in page]
-            work = await self._context.read(partial(self._plan, manifests, JobPriority.BACKLOG))
-            await self._carry_out(work, JobPriority.BACKLOG)
+            await self._sweep_page([(manifest.repository, manifest.digest) for manifest in page])
             cursor = page[-1].cursor
 
-            await throttle(started)
-            await self._context.until(lambda txn: not queries.has_more_jobs_than(txn, MAX_BACKLOG))
+    async def _sweep_page(self, manifests: list[_Manifest]) -> None:
+        started = clock.monotonic()
+        work = await self._context.read(partial(self._plan, manifests, JobPriority.BACKLOG))
+        await self._carry_out(work, JobPriority.BACKLOG)
+
+        await throttle(started)
+        await self._context.until(lambda txn: not queries.has_more_jobs_than(txn, MAX_BACKLOG))
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
@@ -198,14 +222,24 @@ def _is_in_use(txn: ReadTxn) -> bool:
     return ScanSettings(txn).is_active or has_results(txn)
 
 
-def _needs_verification(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
-    may_be_in_report = settings.is_active and not attachment.is_own_sbom
-    if (settings.has_admission_policies or may_be_in_report) and content_problem(reader, attachment) is None:
-        return True
-    if not (attachment.has_signatures and settings.trust.fingerprint):
+def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
+    repository = reader.repository.value
+    checks_content = settings.checks_content(repository, is_own_sbom=attachment.is_own_sbom)
+    lacks_content_check = checks_content and content_problem(reader, attachment) is None
+
+    jobs = []
+    if lacks_content_check or _lacks_verification(reader, attachment, settings.trust):
+        jobs.append(verification_job(reader, attachment))
+    if _lacks_verification(reader, attachment, settings.signers.of(project_of(repository))):
+        jobs.append(verification_job(reader, attachment, project_of(repository)))
+    return jobs
+
+
+def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust: SignerSet) -> bool:
+    if not (attachment.has_signatures and trust.fingerprint):
         return False
-    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-    return stored is None or stored.result.signers != settings.trust.fingerprint
+    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
+    return stored is None or stored.result.signers != trust.fingerprint
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:
@@ -231,14 +265,17 @@ def _needs_external_scan(reader: ManifestReader, image: ManifestInfo, scanner: s
 
 
 def _sweep_version(txn: ReadTxn) -> int:
-    """Return a number that grows whenever existing manifests may need new jobs."""
-    return txn.kind_mod_index(*_SWEEP_KINDS) + txn.cluster_version
+    """Return a number that grows whenever the manifests of all projects may need new jobs."""
+    return mod_index_for(txn, _SWEEP_KINDS, NO_PROJECT) + txn.cluster_version
+
+
+def _projects_to_sweep(after: int, txn: ReadTxn) -> tuple[set[str], int]:
+    """Return the projects whose admission policies have changed after a log index, and the index that was read."""
+    return changed_projects(txn, [ADMISSION_KIND], after) - {NO_PROJECT}, txn.applied
 
 
 def _needed_jobs(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> list[Job]:
-    jobs = []
-    if manifest.kind == "attachment" and _needs_verification(reader, manifest, settings):
-        jobs.append(Job(JobKind.SIGNATURE, reader.repository, manifest.digest))
+    jobs = _needed_verifications(reader, manifest, settings) if manifest.kind == "attachment" else []
     if _needs_scan(reader, manifest, settings, is_push=is_push):
         jobs.append(Job(JobKind.SCAN, reader.repository, manifest.digest))
     if manifest.kind == "image":
@@ -252,7 +289,15 @@ async def plan_scans(context: ControllerContext) -> None:
     """Keep the queue filled and assigned, until cancelled."""
     planner = _Planner(context)
     cursor = await context.read(events.latest_cursor)
-    await run_all([planner.follow_events(cursor), planner.sweep_repeatedly(), planner.replace_members()])
+    index = await context.read(lambda txn: txn.applied)
+    await run_all(
+        [
+            planner.follow_events(cursor),
+            planner.sweep_repeatedly(),
+            planner.sweep_projects(index),
+            planner.replace_members(),
+        ]
+    )
 
 
 CONTROLLER = Controller("scan-planner", plan_scans)

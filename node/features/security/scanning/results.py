@@ -111,6 +111,9 @@ def content_problem(reader: ManifestReader, manifest: ManifestInfo) -> str | Non
     return stored.result.content_problem if stored else None
 
 
-def verification_job(reader: ManifestReader, attachment: ManifestInfo) -> Job:
-    """Return the job that checks the content of an attachment and verifies its signatures."""
-    return Job(JobKind.SIGNATURE, reader.repository, attachment.digest)
+def verification_job(reader: ManifestReader, attachment: ManifestInfo, project: str = "") -> Job:
+    """Return the job that checks the content of an attachment and verifies its signatures.
+
+    With a project, the job only verifies the signatures, and uses that project's signers.
+    """
+    return Job(JobKind.SIGNATURE, reader.repository, attachment.digest, project)

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from copy import copy
 from functools import cache
 
 import msgspec
 
 from consensus.model import globs
 from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import RuleIndex
 from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
-from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, cluster_trust
+from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, signers_by_project
 from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
@@ -38,22 +41,48 @@ class ScanSettings:
 
     def __init__(self, txn: ReadTxn) -> None:
         self.policy = txn.compiled((kinds.SCAN_POLICY.name,), _decode_policy)
-        self.exceptions = txn.indexed(_EXCEPTIONS)
+        self._exceptions = txn.indexed(_EXCEPTIONS)
+        self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)
         statements = txn.indexed(_VEX_STATEMENTS).all
         self.statements = lambda name: statements[name]()
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
-        self.trust = cluster_trust(txn)
+        self.signers = signers_by_project(txn)
+        self.trust = self.signers.of(NO_PROJECT)
         self._scanners = txn.indexed(_SCANNERS)
         self._replication = txn.policy().policy
         self._has_feeds = queries.has_resources(txn, FEED_KIND)
-        self.has_admission_policies = queries.has_resources(txn, ADMISSION_KIND)
+        self._has_any_policy = queries.has_resources(txn, ADMISSION_KIND)
 
     @property
     def is_active(self) -> bool:
         """Whether any push can lead to a job."""
+        return self._has_scans or self._has_any_policy or bool(self.trust.fingerprint)
+
+    @property
+    def _has_scans(self) -> bool:
         scans = self._has_feeds if self.policy.repositories is None else self.policy.repositories
-        return bool(scans or self._scanners.all or self.trust.fingerprint or self.has_admission_policies)
+        return bool(scans or self._scanners.all)
+
+    def checks_content(self, repository: str, *, is_own_sbom: bool) -> bool:
+        """Return whether a policy or a report may need the content of the repository's attachments to be checked."""
+        has_cluster_policy = self._has_any_policy and self.signers.has_resources(NO_PROJECT)
+        if has_cluster_policy or self.signers.has_resources(project_of(repository)):
+            return True
+        return not is_own_sbom and (self._has_scans or bool(self.trust.fingerprint))
+
+    def exceptions_of(self, repository: str) -> Mapping[str, VulnerabilityException]:
+        """Return the vulnerability exceptions that count in a repository, by qualified name."""
+        exceptions = self._exceptions.of(repository)
+        if not self._omits_project_exceptions:
+            return exceptions
+        return {name: exception for name, exception in exceptions.items() if "/" not in name}
+
+    def without_project_exceptions(self) -> ScanSettings:
+        """Return the settings in which only cluster-wide vulnerability exceptions count."""
+        settings = copy(self)
+        settings._omits_project_exceptions = True
+        return settings
 
     def scans_on_push(self, repository: str) -> bool:
         """Return whether the built-in scanner scans the repository's images without being asked."""

@@ -1,11 +1,13 @@
-"""The trusted signers of the cluster, and the verified claims about an image.
+"""The trusted signers of the cluster and of each project, and the verified claims about an image.
 
-Each attachment is verified once against the signers of all policies together, and its result names those that accept
-it. Removing a signer therefore takes effect at once, and a signature stays verified when its image is promoted.
+Each attachment is verified once against the signers of all cluster-wide policies together, and its result names those
+that accept it. Removing a signer therefore takes effect at once, and a signature stays verified when its image is
+promoted. The signers of a project have a job and a result of their own, which only that project's policies use.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
@@ -14,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.names import Digest
+from consensus.model.projects import NO_PROJECT, split_name
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.inspection.model import Claim, TrustedSigners
@@ -25,12 +28,39 @@ ADMISSION_KIND = "AdmissionPolicy"
 SIGNER_KINDS = (ADMISSION_KIND, VEX_SOURCE.name)
 
 
-class ClusterTrust(NamedTuple):
-    """All signers that any resource names, their ids, and a fingerprint of those. It is "" if there are none."""
+class SignerSet(NamedTuple):
+    """The signers that the resources of a project or the cluster-wide ones name, and their ids.
 
+    `fingerprint` identifies the ids, and is "" if there are none.
+    """
+
+    project: str
     signers: TrustedSigners
     ids: frozenset[str]
     fingerprint: str
+
+
+class SignersByProject:
+    """The signers of some resources. Those of a project are collected when they are first needed."""
+
+    def __init__(self, rows: ResourceRows) -> None:
+        self._specs = defaultdict[str, list[bytes]](list)
+        for _, name, spec in rows:
+            project, _ = split_name(name)
+            self._specs[project].append(spec)
+        self._collected: dict[str, SignerSet] = {}
+
+    def has_resources(self, project: str) -> bool:
+        """Return whether any of the resources belongs to the project."""
+        return project in self._specs
+
+    def of(self, project: str) -> SignerSet:
+        """Return a project's own signers, or the cluster-wide ones for NO_PROJECT."""
+        if project not in self._specs:
+            return _collect(project, [])
+        if project not in self._collected:
+            self._collected[project] = _collect(project, self._specs[project])
+        return self._collected[project]
 
 
 class ImageClaims(NamedTuple):
@@ -56,23 +86,28 @@ def signer_ids(signers: Signers) -> frozenset[str]:
     return frozenset(map(_id_of, (*signers.public_keys, *signers.keyless, *signers.notation)))
 
 
-def cluster_trust(txn: ReadTxn) -> ClusterTrust:
+def cluster_trust(txn: ReadTxn) -> SignerSet:
+    """Return the signers of the cluster-wide resources."""
+    return signers_by_project(txn).of(NO_PROJECT)
+
+
+def signers_by_project(txn: ReadTxn) -> SignersByProject:
     """Return the signers of all resources."""
-    return txn.compiled(SIGNER_KINDS, _collect)
+    return txn.compiled(SIGNER_KINDS, SignersByProject)
 
 
-def read_claims(reader: ManifestReader, digest: Digest, fingerprint: str, now_ms: int) -> ImageClaims:
-    """Return the claims about a manifest and about the indexes that contain it."""
+def read_claims(reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms: int) -> ImageClaims:
+    """Return the claims that some signers make about a manifest and about the indexes that contain it."""
     found = ImageClaims(claims=[], rejected=[], pending=[], starts_ms=[])
     for subject in reader.with_ancestors(digest):
         for attachment in reader.attachments(subject):
             if not attachment.has_signatures:
                 continue
 
-            stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-            is_current = stored and stored.result.is_current(fingerprint, now_ms)
-            if fingerprint and not is_current:
-                found.pending.append(verification_job(reader, attachment))
+            stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
+            is_current = stored and stored.result.is_current(trust.fingerprint, now_ms)
+            if trust.fingerprint and not is_current:
+                found.pending.append(verification_job(reader, attachment, trust.project))
             if stored is None:
                 continue
 
@@ -110,19 +145,19 @@ def _id_of(signer: object) -> str:
     return sha256(msgspec.json.encode(normalized)).hexdigest()[:32]
 
 
-def _collect(rows: ResourceRows) -> ClusterTrust:
+def _collect(project: str, specs: list[bytes]) -> SignerSet:
     signers = TrustedSigners(keys={}, keyless={}, notation={})
-    for group in _signers_in(rows):
+    for group in _signers_in(specs):
         signers.keys.update({_id_of(key): key for key in group.public_keys})
         signers.keyless.update({_id_of(identity): identity for identity in group.keyless})
         signers.notation.update({_id_of(authority): authority for authority in group.notation})
 
     ids = sorted((*signers.keys, *signers.keyless, *signers.notation))
-    return ClusterTrust(signers, frozenset(ids), _id_of(ids) if ids else "")
+    return SignerSet(project, signers, frozenset(ids), _id_of(ids) if ids else "")
 
 
-def _signers_in(rows: ResourceRows) -> Iterable[Signers]:
-    for _, _, encoded_spec in rows:
+def _signers_in(specs: list[bytes]) -> Iterable[Signers]:
+    for encoded_spec in specs:
         spec = msgspec.json.decode(encoded_spec)
         for field in ("require_signature", "require_provenance", "signers"):
             if rule := spec.get(field):

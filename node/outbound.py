@@ -2,6 +2,7 @@
 
 A resource must not make the node reach services that trust its network position. Only public addresses and those in
 `outbound.allowed_networks` are allowed. The check applies to the address of each socket, so DNS cannot get around it.
+A resource of a project is limited to `outbound.allowed_networks_for_projects` instead.
 
 The HTTP client library is imported on first use, because many nodes and commands never need it.
 """
@@ -13,12 +14,14 @@ import errno
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urljoin, urlsplit
+from weakref import WeakValueDictionary
 
 from consensus.system.tls import verifying_context
 from node.config.schema import Config
@@ -38,6 +41,12 @@ MAX_SILENCE_SECONDS = 60.0  # Of a download.
 _CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
+
+# A project learns neither whether an internal name exists, nor its address.
+_PROJECT_REFUSAL = (
+    "the host has no public address. An administrator can add a private one to outbound.allowed_networks_for_projects"
+)
+_lookup_threads = WeakValueDictionary[str, ThreadPoolExecutor]()  # By project.
 
 
 class OutboundError(Exception):
@@ -67,10 +76,12 @@ def is_valid_url(text: str) -> bool:
 
 
 class Outbound:
-    """The guard for outbound connections, with an HTTP client that uses it."""
+    """The guard for outbound connections, with an HTTP client that uses it. `project` is that of the resource."""
 
-    def __init__(self, config: Config) -> None:
-        self._allowed = [ip_network(network) for network in config.outbound.allowed_networks]
+    def __init__(self, config: Config, project: str = "") -> None:
+        networks = config.outbound.allowed_networks_for_projects if project else config.outbound.allowed_networks
+        self._allowed = [ip_network(network) for network in networks]
+        self._project = project
 
     def check(self, text: str) -> None:
         """Raise PermissionError unless the node may connect to the IP address."""
@@ -80,7 +91,7 @@ class Outbound:
             return
         if not any(address in network for network in self._allowed):
             reason = f"{address} is not a public address. To allow it, add it to outbound.allowed_networks"
-            raise PermissionError(errno.EACCES, reason)
+            raise PermissionError(errno.EACCES, _PROJECT_REFUSAL if self._project else reason)
 
     async def request(
         self,
@@ -163,7 +174,10 @@ class Outbound:
     def _open_client(self, ca_certificate: str, body_bytes: int | None) -> aiohttp.ClientSession:
         import aiohttp
 
-        connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=client_context(ca_certificate))
+        resolver = _project_resolver()(self._project) if self._project else None
+        connector = aiohttp.TCPConnector(
+            socket_factory=self._open_socket, ssl=client_context(ca_certificate), resolver=resolver
+        )
         connector._factory = partial(_limited_protocol(body_bytes), asyncio.get_running_loop())
         return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
 
@@ -204,6 +218,39 @@ class OutboundSession:
         self._client = None
         if client:
             await client.close()
+
+
+@cache
+def _project_resolver() -> Any:
+    """Return a resolver class that gives each project one thread of its own.
+
+    A lookup cannot be cancelled, so a name server that never responds would otherwise occupy the shared threads.
+    """
+    from aiohttp.abc import AbstractResolver, ResolveResult
+
+    class ProjectResolver(AbstractResolver):
+        def __init__(self, project: str) -> None:
+            self._thread = _lookup_threads.setdefault(project, ThreadPoolExecutor(1, thread_name_prefix="lookup"))
+
+        async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
+            return await asyncio.get_running_loop().run_in_executor(self._thread, self._look_up, host, port, family)
+
+        def _look_up(self, host: str, port: int, family: int) -> list[ResolveResult]:
+            try:
+                found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM)
+            except socket.gaierror:
+                raise PermissionError(errno.EACCES, _PROJECT_REFUSAL) from None
+
+            flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
+            return [
+                ResolveResult(hostname=host, host=str(address[0]), port=port, family=kind, proto=protocol, flags=flags)
+                for kind, _, protocol, _, address in found
+            ]
+
+        async def close(self) -> None:
+            """Do nothing. The thread ends when no client and no lookup of the project is left."""
+
+    return ProjectResolver
 
 
 @lru_cache(maxsize=16)

@@ -54,6 +54,16 @@ _PURGE_EVENTS = (
     "CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged'",
 )
 
+# The project of an event's repository or resource, or "". A query must repeat this text to use the index.
+_RESOURCE_NAME = "substr(resource, instr(resource, '/') + 1)"
+EVENT_PROJECT = (
+    "CASE WHEN repository <> '' THEN substr(repository, 1, instr(repository, '/') - 1)"
+    " WHEN type NOT IN ('resource.applied', 'resource.deleted') THEN ''"
+    f" WHEN instr(resource, 'Project/') = 1 THEN {_RESOURCE_NAME}"
+    f" ELSE substr({_RESOURCE_NAME}, 1, instr({_RESOURCE_NAME}, '/') - 1) END"
+)
+_EVENTS_BY_PROJECT = f"CREATE INDEX events_by_project ON events ({EVENT_PROJECT})"
+
 # The indexes of the last change to each `consensus.state.resources.Section`, and of the last deletion from it.
 _RESOURCE_SECTIONS = (
     "CREATE TABLE resource_sections (kind TEXT NOT NULL, project TEXT NOT NULL, mod_index INTEGER NOT NULL,"
@@ -75,6 +85,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
         *_PENDING_LINKS,
         *_TAG_ORDER,
+        _EVENTS_BY_PROJECT,
         *_PURGE_EVENTS,
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from consensus.db.upgrades import EVENT_PROJECT
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
@@ -236,6 +237,22 @@ def recent_events(
         return found, selected[limit - 1]
     next_before = upto + 1 if upto > oldest else None
     return found, next_before
+
+
+def project_events(txn: ReadTxn, project: str, after: int, limit: int) -> list[Event]:
+    """Return up to `limit` events of a project's repositories and resources that follow the cursor `after`.
+
+    From cluster version 11 on, the time taken does not depend on the events of other projects.
+    """
+    query = f"{_SELECT} WHERE {EVENT_PROJECT} = ? AND cursor > ? ORDER BY cursor LIMIT ?"
+    return [_event(row) for row in txn.query(query, project, max(after, anchor(txn).cursor), limit)]
+
+
+def projects_with_events(txn: ReadTxn, after: int) -> tuple[set[str], int]:
+    """Return the projects of up to MAX_SCANNED events that follow the cursor `after`, and the last cursor examined."""
+    upto = min(latest_cursor(txn), max(after, anchor(txn).cursor) + MAX_SCANNED)
+    query = f"SELECT DISTINCT {EVENT_PROJECT} FROM events NOT INDEXED WHERE cursor > ? AND cursor <= ?"  # noqa: S608
+    return {project for (project,) in txn.rows(query, after, upto)}, upto
 
 
 def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:

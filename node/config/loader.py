@@ -279,6 +279,7 @@ def check(config: Config) -> None:
 
     check_http(config)
     _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
+    _check_networks("[outbound] allowed_networks_for_projects", config.outbound.allowed_networks_for_projects)
     check_cluster(config)
     check_etcd(config)
     check_exposure(config)

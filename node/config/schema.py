@@ -237,7 +237,15 @@ class OutboundConfig(Section, frozen=True):
         Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
         Meta(
             description="The loopback, private and link-local addresses to which such connections are allowed. Public "
-            "addresses are always allowed."
+            "addresses are always allowed. This does not apply to the webhooks of projects."
+        ),
+    ] = ()
+    allowed_networks_for_projects: Annotated[
+        tuple[str, ...],
+        Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
+        Meta(
+            description="The loopback, private and link-local addresses that the webhooks of projects may reach. Every "
+            "maintainer of a project can then post to any port of them."
         ),
     ] = ()
 

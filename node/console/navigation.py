@@ -19,7 +19,7 @@ SECTIONS = {  # The key is the first segment of a path below /ui.
     "projects": NavigationSection("Projects"),
     "repositories": NavigationSection("Repositories"),
     "activity": NavigationSection("Activity"),
-    "policies": NavigationSection("Policies", ("inspect",)),
+    "policies": NavigationSection("Policies", ("inspect", "grant")),
     "security": NavigationSection("Security"),
     "access": NavigationSection("Access"),
     "settings": NavigationSection("Settings", ("inspect", "grant")),

@@ -216,6 +216,7 @@ mode = "rbac"
 
 [outbound]
 allowed_networks = ["127.0.0.0/8", "::1/128"]
+allowed_networks_for_projects = ["127.0.0.0/8", "::1/128"]
 
 [supervisor]
 drain_seconds = 10

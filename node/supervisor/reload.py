@@ -55,7 +55,7 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "initial_admin_password_file": NO_EXTRA,
     },
     "audit": {"enabled": NO_EXTRA, "max_bytes": NO_EXTRA, "max_age_seconds": NO_EXTRA, "otlp_endpoint": NO_EXTRA},
-    "outbound": {"allowed_networks": NO_EXTRA},
+    "outbound": {"allowed_networks": NO_EXTRA, "allowed_networks_for_projects": NO_EXTRA},
     "limits": {
         "manifest_bytes": NO_EXTRA,
         "blob_bytes": NO_EXTRA,

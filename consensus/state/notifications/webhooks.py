@@ -81,3 +81,9 @@ def delivery_log(txn: ReadTxn, name: str) -> list[DeliveryAttempt]:
     """Return the last LOG_SIZE attempts of a webhook that exists, newest first."""
     rows = txn.query("SELECT * FROM webhook_attempts WHERE webhook = ? ORDER BY number DESC", name)
     return [DeliveryAttempt(*row[2:]) for row in rows]
+
+
+def progress_of_webhook(txn: ReadTxn, name: str) -> WebhookProgress:
+    """Return the row of a webhook that exists."""
+    (row,) = txn.query("SELECT cursor, generation, failing_since_ms, error FROM webhooks WHERE name = ?", name)
+    return WebhookProgress(*row)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Literal
 from urllib.parse import urlsplit
@@ -9,11 +10,12 @@ from urllib.parse import urlsplit
 from msgspec import Meta
 
 from consensus.model.globs import END
+from consensus.model.projects import qualified_name, split_name
 from consensus.model.spec import ResourceName
 from consensus.state import events
 from consensus.state.commands import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries
-from consensus.state.notifications.webhooks import WebhookProgress, delivery_log, webhook_progress
-from consensus.state.resources import StoredResource, get_resource, list_resources
+from consensus.state.notifications.webhooks import WebhookProgress, delivery_log, progress_of_webhook
+from consensus.state.resources import Section, StoredResource, get_resource, list_section
 from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
@@ -24,22 +26,30 @@ from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_sp
 from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
 from node.features.lifecycle.webhooks.payload import build_body
 from node.management.operation import operation
+from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.registry.purposes import Purpose
-from node.schemas.api import ApiRequest, Page, Time
+from node.schemas.api import Page, Time
 from node.schemas.base import Schema
+from node.schemas.resources import ProjectRequest
 from node.telemetry.logs import timestamp
 
 TEST_EVENT = "webhook.test"
 MAX_COUNTED_EVENTS = 2000
+MAX_COUNTED_IN_PROJECT = 200
 
 
-class WebhookRequest(ApiRequest, frozen=True):
+class WebhookRequest(ProjectRequest, frozen=True):
     """A request about one webhook."""
 
     name: ResourceName
+
+    @property
+    def qualified_name(self) -> str:
+        """The name under which the webhook is stored."""
+        return qualified_name(self.project, self.name)
 
 
 class ReplayRequest(WebhookRequest, frozen=True):
@@ -58,7 +68,7 @@ class WebhookStatus(Schema, frozen=True):
     Attributes:
         host: The host and port in the URL.
         cursor: All events up to this one have been delivered or filtered out.
-        pending: The number of matching events among the next 2,000.
+        pending: The number of matching events among the next 2,000, or among the next 200 of its project.
         more_pending: Whether there are further events that were not examined.
         failing_since: The time of the first failed attempt to send the next event, or null.
         error: The reason why the last attempt to send the next event failed.
@@ -72,6 +82,7 @@ class WebhookStatus(Schema, frozen=True):
     more_pending: bool
     failing_since: Time | None
     error: str
+    project: str = ""
 
 
 class WebhookDelivery(Schema, frozen=True):
@@ -95,36 +106,45 @@ class WebhookDelivery(Schema, frozen=True):
     member: str
 
 
-@operation("GET", "/webhooks", Action.INSPECT)
-async def list_webhooks(services: Services, _: ApiRequest) -> Page[WebhookStatus]:
-    """List the state of all webhooks."""
+@operation("GET", "/webhooks", Action.INSPECT, delegated=Action.GRANT)
+async def list_webhooks(services: Services, request: ProjectRequest) -> Page[WebhookStatus]:
+    """List the state of all webhooks, or of those of one project. A maintainer sees those of their projects."""
+    caller = services.caller
+    if request.project:
+        authorize_in_project(caller, Action.INSPECT, request.project)
 
     def read(txn: ReadTxn) -> tuple[WebhookStatus, ...]:
-        progress = webhook_progress(txn)
-        return tuple(_status(txn, stored, progress[stored.name]) for stored in list_resources(txn, WEBHOOK.name))
+        statuses = []
+        for stored in list_section(txn, Section(WEBHOOK.name, request.project or None)):
+            project, _ = split_name(stored.name)
+            if allows_in_project(caller, Action.INSPECT, project):
+                statuses.append(_status(txn, stored, progress_of_webhook(txn, stored.name)))
+        return tuple(statuses)
 
     return Page(items=await read_in_background(services, read), next=None)
 
 
-@operation("GET", "/webhooks/{name}/deliveries", Action.INSPECT, NotFound)
+@operation("GET", "/webhooks/{name}/deliveries", Action.INSPECT, NotFound, delegated=Action.GRANT)
 async def list_webhook_deliveries(services: Services, request: WebhookRequest) -> Page[WebhookDelivery]:
     """List the last 100 attempts of a webhook, newest first."""
+    authorize_in_project(services.caller, Action.INSPECT, request.project)
 
     def read(txn: ReadTxn) -> list[DeliveryAttempt]:
-        stored, _ = _find(request.name, txn)
+        stored, _ = _find(request.qualified_name, txn)
         return delivery_log(txn, stored.name)
 
     attempts = await services.read(read)
     return Page(items=tuple(_to_delivery(services, attempt) for attempt in attempts), next=None)
 
 
-@operation("POST", "/webhooks/{name}/test", Action.MANAGE, NotFound)
+@operation("POST", "/webhooks/{name}/test", Action.MANAGE, NotFound, delegated=Action.GRANT)
 async def send_webhook_test(services: Services, request: WebhookRequest) -> WebhookDelivery:
     """Send a `webhook.test` event from this member now, whatever the filters, and even if the webhook is paused.
 
     The status is 200 even if the attempt fails. The attempt is added to the delivery log, and is not repeated.
     """
-    stored, progress = await services.read(partial(_find, request.name))
+    authorize_in_project(services.caller, Action.MANAGE, request.project)
+    stored, progress = await services.read(partial(_find, request.qualified_name))
     event = _test_event(services, stored.name)
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
@@ -137,12 +157,13 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     return _to_delivery(services, attempt)
 
 
-@operation("POST", "/webhooks/{name}/replay", Action.MANAGE, NotFound, Gone)
+@operation("POST", "/webhooks/{name}/replay", Action.MANAGE, NotFound, Gone, delegated=Action.GRANT)
 async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookStatus:
     """Make a webhook continue after a cursor. An earlier cursor repeats events, and a later one skips events."""
+    authorize_in_project(services.caller, Action.MANAGE, request.project)
 
     def check(txn: ReadTxn) -> int:
-        _find(request.name, txn)
+        _find(request.qualified_name, txn)
         oldest = events.anchor(txn).cursor
         latest = events.latest_cursor(txn)
         cursor = latest if request.after == LATEST else int(request.after)
@@ -153,13 +174,13 @@ async def replay_webhook(services: Services, request: ReplayRequest) -> WebhookS
         return cursor
 
     cursor = await services.read(check)
-    await propose(services.proposer, MoveWebhookCursor(request.name, cursor))
-    return await read_in_background(services, lambda txn: _status(txn, *_find(request.name, txn)))
+    await propose(services.proposer, MoveWebhookCursor(request.qualified_name, cursor))
+    return await read_in_background(services, lambda txn: _status(txn, *_find(request.qualified_name, txn)))
 
 
 def _find(name: str, txn: ReadTxn) -> tuple[StoredResource, WebhookProgress]:
     if stored := get_resource(txn, WEBHOOK.name, name):
-        return stored, webhook_progress(txn)[name]
+        return stored, progress_of_webhook(txn, name)
     raise NotFound(f"webhook {name} not found. List the webhooks with `meridian webhook list`.")
 
 
@@ -184,15 +205,22 @@ def _test_event(services: Services, webhook: str) -> events.Event:
 
 def _status(txn: ReadTxn, stored: StoredResource, progress: WebhookProgress) -> WebhookStatus:
     spec = public_spec(stored)
-    cursor = max(progress.cursor, events.anchor(txn).cursor)
-    unsent = queries.events_after(txn, cursor, MAX_COUNTED_EVENTS + 1)
+    project, name = split_name(stored.name)
+    limit = MAX_COUNTED_IN_PROJECT if project else MAX_COUNTED_EVENTS
+    unsent: Sequence[events.Event | queries.FilteredFields]
+    if project:
+        unsent = events.project_events(txn, project, progress.cursor, limit + 1)
+    else:
+        unsent = queries.events_after(txn, max(progress.cursor, events.anchor(txn).cursor), limit + 1)
+
     return WebhookStatus(
-        name=stored.name,
+        name=name,
+        project=project,
         host=urlsplit(spec.url).netloc,
         state=_state(spec, progress),
         cursor=str(progress.cursor),
-        pending=sum(spec.selects(event.type, event.repository, event.tag) for event in unsent[:MAX_COUNTED_EVENTS]),
-        more_pending=len(unsent) > MAX_COUNTED_EVENTS,
+        pending=sum(spec.selects(event.type, event.repository, event.tag, project) for event in unsent[:limit]),
+        more_pending=len(unsent) > limit,
         failing_since=timestamp(progress.failing_since_ms) if progress.error else None,
         error=progress.error,
     )

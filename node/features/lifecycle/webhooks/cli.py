@@ -6,13 +6,17 @@ from collections.abc import Sequence
 
 import click
 
+from consensus.model.projects import qualified_name
 from node.client.api import ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
+from node.features.content.resources.options import project_option, resolve_name
 from node.features.lifecycle.webhooks import api
-from node.schemas.api import ApiRequest
+from node.schemas.resources import ProjectRequest
 
 TEST_TIMEOUT_SECONDS = 90.0  # Longer than any webhook's `timeout_seconds`.
+
+_project_option = project_option("The project to which the webhook belongs.")
 
 
 @click.group("webhook")
@@ -24,16 +28,17 @@ def webhook() -> None:
 
 
 @webhook.command("list")
+@project_option("Show only the webhooks of this project.")
 @pass_client
 @json_option
-def list_webhooks(client: ApiClient, as_json: bool) -> None:
+def list_webhooks(client: ApiClient, project: str, as_json: bool) -> None:
     """Show each webhook's state, pending events and last error.
 
     \b
     Examples:
       meridian webhook list
     """
-    page = client.call(api.list_webhooks, ApiRequest())
+    page = client.call(api.list_webhooks, ProjectRequest(project=project))
     if as_json:
         show_json(page.items)
     else:
@@ -42,16 +47,17 @@ def list_webhooks(client: ApiClient, as_json: bool) -> None:
 
 @webhook.command("deliveries")
 @click.argument("name")
+@_project_option
 @pass_client
 @json_option
-def deliveries(client: ApiClient, name: str, as_json: bool) -> None:
+def deliveries(client: ApiClient, name: str, project: str, as_json: bool) -> None:
     """Show the last 100 attempts of a webhook, newest first.
 
     \b
     Examples:
       meridian webhook deliveries deploy
     """
-    attempts = client.call(api.list_webhook_deliveries, api.WebhookRequest(name)).items
+    attempts = client.call(api.list_webhook_deliveries, _request(name, project)).items
     if as_json:
         show_json(attempts)
         return
@@ -64,9 +70,10 @@ def deliveries(client: ApiClient, name: str, as_json: bool) -> None:
 
 @webhook.command("test")
 @click.argument("name")
+@_project_option
 @pass_client
 @json_option
-def send_test(client: ApiClient, name: str, as_json: bool) -> None:
+def send_test(client: ApiClient, name: str, project: str, as_json: bool) -> None:
     """Send a webhook.test event now.
 
     The command fails unless the receiver returns a 2xx status.
@@ -74,9 +81,10 @@ def send_test(client: ApiClient, name: str, as_json: bool) -> None:
     \b
     Examples:
       meridian webhook test deploy
+      meridian webhook test deploy --project payments
     """
     client.timeout = TEST_TIMEOUT_SECONDS
-    result = client.call(api.send_webhook_test, api.WebhookRequest(name))
+    result = client.call(api.send_webhook_test, _request(name, project))
     if as_json:
         show_json(result)
     if result.error:
@@ -87,10 +95,11 @@ def send_test(client: ApiClient, name: str, as_json: bool) -> None:
 
 @webhook.command("replay")
 @click.argument("name")
+@_project_option
 @click.option("--after", metavar="CURSOR", required=True, help='The last event that is not sent, or "latest".')
 @pass_client
 @json_option
-def replay(client: ApiClient, name: str, after: str, as_json: bool) -> None:
+def replay(client: ApiClient, name: str, project: str, after: str, as_json: bool) -> None:
     """Send past events again, or skip pending ones.
 
     The webhook continues with the first matching event after the cursor. `meridian events` lists the cursors.
@@ -100,15 +109,22 @@ def replay(client: ApiClient, name: str, after: str, as_json: bool) -> None:
       meridian webhook replay deploy --after 4711
       meridian webhook replay deploy --after latest
     """
-    status = client.call(api.replay_webhook, api.ReplayRequest(name, after))
+    project, name = resolve_name(name, project)
+    status = client.call(api.replay_webhook, api.ReplayRequest(name, after, project=project))
     if as_json:
         show_json(status)
     else:
         _show_statuses([status])
 
 
+def _request(name: str, project: str) -> api.WebhookRequest:
+    project, name = resolve_name(name, project)
+    return api.WebhookRequest(name, project=project)
+
+
 def _show_statuses(statuses: Sequence[api.WebhookStatus]) -> None:
-    rows = [
-        row_of(status, pending=f"{status.pending}+" if status.more_pending else status.pending) for status in statuses
-    ]
+    rows = []
+    for status in statuses:
+        pending = f"{status.pending}+" if status.more_pending else status.pending
+        rows.append(row_of(status, name=qualified_name(status.project, status.name), pending=pending))
     show_table(["name", "host", "state", "cursor", "pending", "failing since", "error"], rows)

@@ -5,6 +5,9 @@ cursor, so a receiver may get the last few events again, but never misses one or
 
 A generation starts when a webhook is created or a replay moves its cursor. Each generation gets a new sender, and the
 progress of an older one is ignored. A change to the spec keeps the generation, and runs the same sender again.
+
+The sender of a project's webhook reads only that project's events, and sleeps until one task for all projects reports
+a new one. Its cursor stays at the project's last event, so an idle webhook writes nothing. Trimming does not wait for it.
 """
 
 from __future__ import annotations
@@ -12,30 +15,37 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 
 from consensus.errors import ConsensusError, LogUnavailable
+from consensus.model.projects import PROJECT_KIND, split_name
 from consensus.state import events
 from consensus.state.commands import DeliveryAttempt, RecordDeliveries
-from consensus.state.notifications.webhooks import WebhookProgress, webhook_progress
+from consensus.state.notifications.webhooks import WebhookProgress, progress_of_webhook, webhook_progress
 from consensus.state.resources import StoredResource, get_resource
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import Backoff, with_jitter
 from consensus.system.tasks import run_all, task_group
 from node.errors import RegistryError
+from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.metrics import WEBHOOK_ATTEMPTS, WEBHOOK_FAILING, WEBHOOK_LAG
-from node.features.lifecycle.webhooks.payload import build_body, wait_for_parent
+from node.features.lifecycle.webhooks.payload import as_seen_by, build_body, wait_for_parent
 from node.management.controllers import Controller, ControllerContext
+from node.management.events import NewEvents
 from node.registry.purposes import Purpose
 from node.telemetry import metrics
 
 METRICS_SECONDS = 1.0  # The interval between updates of the gauges, which hold ages.
 MIN_BACKOFF_SECONDS = 0.5
+PROJECT_BACKOFF_SECONDS = 5.0  # The lowest `max_backoff_seconds` in a project, because attempts are written to the log.
 BATCH_SIZE = 200
+PROJECTS_LABEL = "*/*"  # The metrics count the webhooks of all projects under this name.
 
 # These limit the events that are sent again after a change of leader.
 SAVE_SECONDS = 1.0
@@ -54,46 +64,88 @@ class _Sender:
     def __init__(self, context: ControllerContext, name: str, saved: WebhookProgress) -> None:
         self.generation = saved.generation
         self.lag_since_ms = 0  # The time of the event that is being sent, or 0.
+        self.project, _ = split_name(name)
+        self.is_running = False
+        self.is_outdated = asyncio.Event()  # Set when a later generation exists.
+        self.has_events = asyncio.Event()  # Set when the project has new events.
         self._context = context
         self._name = name
+        self._label = PROJECTS_LABEL if self.project else name
+        self._is_behind = bool(saved.error)  # Whether the project may have had events that are still unsent.
+        self._passed = 0  # The number of events that the cursor has passed since it was saved.
+        self._has_progress = asyncio.Event()
         self._cursor = saved.cursor
         self._saved_cursor = saved.cursor
         self._unsaved_attempts: list[DeliveryAttempt] = []
         self._must_save = asyncio.Event()
         self._has_saved = asyncio.Event()
         for result in ("delivered", "failed"):
-            WEBHOOK_ATTEMPTS.labels(name, result)  # The series starts at 0.
+            WEBHOOK_ATTEMPTS.labels(self._label, result)  # The series starts at 0.
 
     async def run(self, stored: StoredResource) -> None:
         """Send the events as `stored` specifies, until a replay or a deletion ends this generation."""
         self.lag_since_ms = 0
-        async with task_group() as group:
-            delivering = group.create_task(self._deliver_all(stored))
-            saving = group.create_task(self._save_progress())
-            # The second argument is the topic: the condition is checked whenever its result changes.
-            await self._context.until(lambda txn: _generations(txn).get(self._name) != self.generation, _generations)
-            delivering.cancel()
-            saving.cancel()
+        self.is_running = True
+        try:
+            if not await self._is_current(stored):  # Later changes are reported through `is_outdated`.
+                return
+            async with task_group() as group:
+                delivering = group.create_task(self._deliver_all(stored))
+                saving = group.create_task(self._save_progress())
+                await self.is_outdated.wait()
+                delivering.cancel()
+                saving.cancel()
+        finally:
+            self.is_running = False
 
     async def _deliver_all(self, stored: StoredResource) -> None:
         endpoint = WebhookEndpoint(self._context.config, self._context.keyring, stored)
         if endpoint.spec.paused:
+            self._is_behind = True
             return
 
+        batches = (
+            self._project_events() if self.project else self._context.events(cursor=self._cursor, limit=BATCH_SIZE)
+        )
         try:
-            async for batch in self._context.events(cursor=self._cursor, limit=BATCH_SIZE):
+            async for batch in batches:
                 if batch.events and not await self._is_current(stored):
                     return
                 if batch.missed:
                     self._skip_missed(batch.missed)
                 for event in batch.events:
-                    if endpoint.spec.selects(event.type, event.repository, event.tag):
-                        await self._deliver(endpoint, event)
+                    if self._may_send(event) and endpoint.spec.selects(
+                        event.type, event.repository, event.tag, self.project
+                    ):
+                        await self._deliver(endpoint, as_seen_by(self.project, event))
                     self._cursor = event.cursor
+                    self._passed += 1
+                    self._has_progress.set()
                 if not batch.more:
                     await endpoint.close()  # The next delivery opens a new connection.
         finally:
             await endpoint.close()
+
+    async def _project_events(self) -> AsyncIterator[NewEvents]:
+        """Yield batches of the project's events. Trimmed events count as missed only if some of them were waiting."""
+        while True:
+            self.has_events.clear()
+            batch = await self._context.read(partial(_read_project_events, self.project, self._cursor))
+            if not self._is_behind:
+                batch = batch._replace(missed=range(0))
+            self._is_behind = bool(batch.events)
+            yield batch
+
+            if not batch.events:
+                await self.has_events.wait()
+
+    def _may_send(self, event: events.Event) -> bool:
+        """Return false for a resource whose name has a slash although its kind cannot belong to a project."""
+        if event.repository or not self.project:
+            return True
+        name, _, _ = event.resource.partition("/")
+        kinds = self._context.kinds.public
+        return name == PROJECT_KIND or any(kind.name == name and kind.max_per_project for kind in kinds)
 
     async def _is_current(self, stored: StoredResource) -> bool:
         """Return whether the spec and the generation are unchanged. Events after a change must not use the old spec."""
@@ -102,7 +154,8 @@ class _Sender:
 
     def _skip_missed(self, missed: range) -> None:
         log.error("webhook_missed_events", extra={"webhook": self._name, "events": len(missed)})
-        metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(len(missed))
+        if not self.project:
+            metrics.metrics().controller_missed_events.labels(CONTROLLER.name).inc(len(missed))
 
         self._cursor = missed[-1]
         attempt = DeliveryAttempt(
@@ -116,6 +169,7 @@ class _Sender:
             member=self._context.config.node.name,
         )
         self._unsaved_attempts.append(attempt)
+        self._has_progress.set()
 
     async def _deliver(self, endpoint: WebhookEndpoint, event: events.Event) -> None:
         """Send an event until the receiver accepts it."""
@@ -123,12 +177,15 @@ class _Sender:
         await self._wait_for_all_regions(event)
         await wait_for_parent(self._context, event)
 
-        backoff = Backoff(MIN_BACKOFF_SECONDS, endpoint.spec.max_backoff_seconds)
+        max_seconds = max(endpoint.spec.max_backoff_seconds, PROJECT_BACKOFF_SECONDS if self.project else 0)
+        backoff = Backoff(MIN_BACKOFF_SECONDS, max_seconds)
         last_error = ""
-        while error := await self._attempt(endpoint, event):
-            if error != last_error:
-                log.warning("webhook_failed", extra={"webhook": self._name, "reason": error})
-            last_error = error
+        is_brief = False
+        while (attempt := await self._attempt(endpoint, event, is_brief=is_brief)).error:
+            if attempt.error != last_error:
+                log.warning("webhook_failed", extra={"webhook": self._name, "reason": attempt.error})
+            last_error = attempt.error
+            is_brief = is_brief or attempt.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE
             await asyncio.sleep(with_jitter(backoff.next_delay()))
         self.lag_since_ms = 0
 
@@ -140,38 +197,46 @@ class _Sender:
             except LogUnavailable:  # The lease of a member that is cut off can outlast the call.
                 await asyncio.sleep(MIN_BACKOFF_SECONDS)
 
-    async def _attempt(self, endpoint: WebhookEndpoint, event: events.Event) -> str:
-        """Send an event once, and return the error or ""."""
+    async def _attempt(self, endpoint: WebhookEndpoint, event: events.Event, *, is_brief: bool) -> DeliveryAttempt:
+        """Send an event once, and return the outcome."""
         while len(self._unsaved_attempts) >= SAVE_ATTEMPTS:  # This also stops a leader that has lost its quorum.
             self._has_saved.clear()
             self._must_save.set()
             await self._has_saved.wait()
 
         requester = self._context.requester(Purpose.WEBHOOK)
-        body = await build_body(self._context.read, self._context.cluster.this_member, requester, event)
+        body = await build_body(
+            self._context.read, self._context.cluster.this_member, requester, event, is_brief=is_brief
+        )
         attempt = await endpoint.send(event, body)
 
         self._unsaved_attempts.append(attempt)
-        WEBHOOK_ATTEMPTS.labels(self._name, "failed" if attempt.error else "delivered").inc()
-        return attempt.error
+        self._has_progress.set()
+        WEBHOOK_ATTEMPTS.labels(self._label, "failed" if attempt.error else "delivered").inc()
+        return attempt
 
     async def _save_progress(self) -> None:
         """Save the cursor and the attempts periodically, or at once when `_attempt` sets `_must_save`."""
         saved_at = clock.monotonic()
         while True:
+            if self.project and not self._unsaved_attempts:
+                await self._has_progress.wait()
             with suppress(TimeoutError):
                 async with asyncio.timeout(SAVE_SECONDS):
                     await self._must_save.wait()
             self._must_save.clear()
+            self._has_progress.clear()
 
             cursor = self._cursor
             attempts = tuple(self._unsaved_attempts)
+            passed = self._passed if self.project else cursor - self._saved_cursor
             max_unsaved = 0 if clock.monotonic() - saved_at > IDLE_SAVE_SECONDS else IDLE_SAVE_EVENTS
-            if attempts or cursor - self._saved_cursor > max_unsaved:
+            if attempts or passed > max_unsaved:
                 with suppress(ConsensusError, RegistryError):  # The next round tries again.
                     await self._context.propose(RecordDeliveries(self._name, self.generation, cursor, attempts))
                     del self._unsaved_attempts[: len(attempts)]
                     self._saved_cursor = cursor
+                    self._passed = 0
                     saved_at = clock.monotonic()
                     self._has_saved.set()
 
@@ -187,8 +252,15 @@ async def deliver_webhooks(context: ControllerContext) -> None:
                 senders[stored.name] = _Sender(context, stored.name, saved)
             await senders[stored.name].run(stored)
 
+    cursor = await context.read(events.latest_cursor)
     try:
-        await run_all([context.for_each(WEBHOOK, deliver), _report_senders(context, senders)])
+        await run_all(
+            [
+                context.for_each(WEBHOOK, deliver),
+                _supervise_senders(context, senders),
+                _wake_senders(context, senders, cursor),
+            ]
+        )
     finally:
         _publish_metrics({}, {})
 
@@ -196,23 +268,51 @@ async def deliver_webhooks(context: ControllerContext) -> None:
 def _progress_of(stored: StoredResource, txn: ReadTxn) -> WebhookProgress | None:
     """Return a webhook's progress, or None if the webhook has been changed or deleted."""
     is_current = get_resource(txn, WEBHOOK.name, stored.name) == stored
-    return webhook_progress(txn)[stored.name] if is_current else None
+    return progress_of_webhook(txn, stored.name) if is_current else None
 
 
-def _generations(txn: ReadTxn) -> dict[str, int]:
-    return {name: progress.generation for name, progress in webhook_progress(txn).items()}
+def _read_project_events(project: str, after: int, txn: ReadTxn) -> NewEvents:
+    found = events.project_events(txn, project, after, BATCH_SIZE)
+    missed = range(after + 1, events.anchor(txn).cursor + 1)
+    return NewEvents(found, found[-1].cursor if found else after, more=bool(found), missed=missed)
 
 
-async def _report_senders(context: ControllerContext, senders: dict[str, _Sender]) -> None:
-    """Keep the gauges up to date, and forget the senders of deleted webhooks."""
-    changes = context.watch(WEBHOOK)
+def _last_event_for_projects(txn: ReadTxn) -> int:
+    return events.latest_cursor(txn) if queries.has_project_webhooks(txn) else 0
+
+
+async def _wake_senders(context: ControllerContext, senders: dict[str, _Sender], cursor: int) -> None:
+    """Wake the senders of each project that gets an event after `cursor`."""
+    changes = context.watch(_last_event_for_projects)
+    while True:
+        projects, examined = await context.read(partial(events.projects_with_events, after=cursor))
+        for sender in senders.values():
+            if sender.project in projects:
+                sender.has_events.set()
+
+        if examined - cursor < events.MAX_SCANNED:
+            await changes.wait()
+        cursor = examined
+
+
+async def _supervise_senders(context: ControllerContext, senders: dict[str, _Sender]) -> None:
+    """End the senders of replayed webhooks, forget those of deleted ones, and keep the gauges up to date."""
+    changes = context.watch(WEBHOOK, queries.latest_generation)
     while True:
         progress = await context.read(webhook_progress)
-        for name in senders.keys() - progress.keys():
-            del senders[name]
+        for name, sender in list(senders.items()):
+            if name in progress and progress[name].generation > sender.generation:
+                sender.is_outdated.set()
+            elif name not in progress and not sender.is_running:
+                del senders[name]
 
-        _publish_metrics(senders, progress)
-        await changes.wait(METRICS_SECONDS if progress else math.inf)
+        cluster_wide = _cluster_wide(progress)
+        _publish_metrics({name: senders[name] for name in cluster_wide if name in senders}, cluster_wide)
+        await changes.wait(METRICS_SECONDS if cluster_wide else math.inf)
+
+
+def _cluster_wide(progress: dict[str, WebhookProgress]) -> dict[str, WebhookProgress]:
+    return {name: row for name, row in progress.items() if "/" not in name}
 
 
 def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookProgress]) -> None:
@@ -230,7 +330,7 @@ def _publish_metrics(senders: dict[str, _Sender], progress: dict[str, WebhookPro
 
 
 def _cursors(txn: ReadTxn) -> list[int]:
-    return [progress.cursor for progress in webhook_progress(txn).values()]
+    return [progress.cursor for progress in _cluster_wide(webhook_progress(txn)).values()]
 
 
 CONTROLLER = Controller("webhooks", deliver_webhooks, own_cursors=_cursors)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from consensus.model.projects import split_name
 from consensus.state.commands import DeliveryAttempt
 from consensus.state.events import Event
 from consensus.state.resources import StoredResource
@@ -31,7 +32,8 @@ class WebhookEndpoint:
         self._keyring = keyring
         self._stored = stored
         self._decrypted: Webhook | None = None
-        self._session = Outbound(config).session(self.spec.ca_certificate)
+        self.project, _ = split_name(stored.name)
+        self._session = Outbound(config, self.project).session(self.spec.ca_certificate)
 
     async def close(self) -> None:
         """Close the connection. The next attempt opens another."""

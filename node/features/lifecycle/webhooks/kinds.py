@@ -13,6 +13,7 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.projects import repositories_of
 from consensus.model.spec import ResourceSpec
 from consensus.state.events import EventType
 from consensus.state.notifications.webhooks import WEBHOOK_KIND
@@ -24,12 +25,16 @@ MIN_DECODED_KEY_BYTES = 6
 
 
 class Webhook(ResourceSpec, frozen=True):
-    """A URL that receives events as signed CloudEvents, in order and at least once."""
+    """A URL that receives events as signed CloudEvents, in order and at least once.
+
+    A project's webhook gets the events of the project's repositories. If it selects all of them, it also gets those of
+    the project's resources.
+    """
 
     url: Annotated[
         str,
         Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://ci.example.com/hook"]),
-        Meta(description="The URL to which each event is posted. Anyone with the permission inspect can read it."),
+        Meta(description="The URL to which each event is posted. Anyone who can read the resource can read it."),
     ]
     events: Annotated[
         tuple[Glob, ...], Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all.")
@@ -46,7 +51,8 @@ class Webhook(ResourceSpec, frozen=True):
     paused: Annotated[bool, Meta(description="Whether to hold back events until this is cleared.")] = False
     timeout_seconds: Annotated[float, Meta(ge=0.1, le=60, description="How long an attempt waits for a response.")] = 10
     max_backoff_seconds: Annotated[
-        float, Meta(ge=0.05, le=3600, description="The longest pause between two attempts to send an event.")
+        float,
+        Meta(ge=0.05, le=3600, description="The longest pause between two attempts. In a project it is at least 5 s."),
     ] = 60
 
     def __post_init__(self) -> None:
@@ -62,9 +68,14 @@ class Webhook(ResourceSpec, frozen=True):
             except (ssl.SSLError, TypeError, ValueError):
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 
-    def selects(self, event_type: str, repository: str, tag: str) -> bool:
-        """Return whether an event passes all filters. An event without a repository or tag fails a filter on it."""
-        filters = ((self.events, event_type), (self.repositories, repository), (self.tags, tag))
+    def selects(self, event_type: str, repository: str, tag: str, project: str = "") -> bool:
+        """Return whether an event passes all filters. An event without a repository or tag fails a filter on it.
+
+        With `project`, the event must be one of that project, and selecting the whole project is no filter.
+        """
+        selects_whole_project = bool(project) and repositories_of(project) in self.repositories
+        repositories = () if selects_whole_project else self.repositories
+        filters = ((self.events, event_type), (repositories, repository), (self.tags, tag))
         return all(value and globs.matches(patterns, value) for patterns, value in filters if patterns)
 
     def signature(self, message_id: str, timestamp: int, body: bytes) -> str:

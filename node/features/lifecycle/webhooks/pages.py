@@ -2,58 +2,70 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlencode
+
 from starlette.responses import Response
 
+from consensus.model.projects import qualified_name
 from node.console.client import Refusal
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.history.events import LATEST
 from node.features.lifecycle.webhooks import api
-from node.schemas.api import ApiRequest
+from node.schemas.resources import ProjectRequest
 
 _PATH = "/policies/webhooks"
 
-PAGES = PageGroup(__file__, Tab("Webhooks", "/policies/webhooks", position=40, actions=("inspect",)))
+PAGES = PageGroup(__file__, Tab("Webhooks", "/policies/webhooks", position=40, actions=("inspect", "grant")))
 
 
 @PAGES.get(_PATH)
 async def show_webhooks(view: View) -> Response:
     """List the webhooks."""
-    listing = await view.api.call(api.list_webhooks, ApiRequest())
+    listing = await view.api.call(api.list_webhooks, ProjectRequest(project=view["project"]))
     return view.render("webhooks", webhooks=listing.items, attempts=None)
 
 
 @PAGES.get(_PATH + "/{webhook}")
 async def show_webhook(view: View) -> Response:
     """Show one webhook with its delivery log."""
-    attempts = (await view.api.call(api.list_webhook_deliveries, api.WebhookRequest(view["webhook"]))).items
-    statuses = (await view.api.call(api.list_webhooks, ApiRequest())).items
-    webhooks = [status for status in statuses if status.name == view["webhook"]]
+    attempts = (await view.api.call(api.list_webhook_deliveries, _request(view))).items
+    statuses = (await view.api.call(api.list_webhooks, ProjectRequest(project=view["project"]))).items
+    webhooks = [status for status in statuses if (status.project, status.name) == (view["project"], view["webhook"])]
     return view.render("webhooks", webhooks=webhooks, attempts=attempts)
 
 
 @PAGES.post(_PATH + "/{webhook}/test")
 async def send_test(view: View) -> Response:
     """Send a test event."""
-    result = await view.api.call(api.send_webhook_test, api.WebhookRequest(view["webhook"]))
+    result = await view.api.call(api.send_webhook_test, _request(view))
     if result.error:
         raise Refusal(409, f"the test event failed: {result.error}")
-    return view.redirect(f"{_PATH}/{view['webhook']}", f"The test event was delivered with status {result.status}.")
+    return view.redirect(_page_of(view), f"The test event was delivered with status {result.status}.")
 
 
 @PAGES.post(_PATH + "/{webhook}/replay")
 async def replay(view: View) -> Response:
     """Move the cursor of a webhook."""
-    name = view["webhook"]
+    name = qualified_name(view["project"], view["webhook"])
     after = view["cursor"].strip()
     position = "the newest event" if after == LATEST else f"event {after}"
     effects = [
         "Matching events after it are sent, even if they were sent before.",
         "Pending events up to it are skipped.",
     ]
-    if question := view.confirm(f"Continue {name} after {position}?", "Continue", f"{_PATH}/{name}", effects):
+    if question := view.confirm(f"Continue {name} after {position}?", "Continue", _page_of(view), effects):
         return question
 
-    await view.api.call(api.replay_webhook, api.ReplayRequest(name, after))
-    return view.redirect(f"{_PATH}/{name}", f"The webhook {name} continues after {position}.")
+    await view.api.call(api.replay_webhook, api.ReplayRequest(view["webhook"], after, project=view["project"]))
+    return view.redirect(_page_of(view), f"The webhook {name} continues after {position}.")
+
+
+def _request(view: View) -> api.WebhookRequest:
+    return api.WebhookRequest(view["webhook"], project=view["project"])
+
+
+def _page_of(view: View) -> str:
+    query = "?" + urlencode({"project": view["project"]}) if view["project"] else ""
+    return f"{_PATH}/{view['webhook']}{query}"

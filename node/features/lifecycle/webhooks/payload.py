@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import project_of
 from consensus.state.events import Event, EventType
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -31,6 +34,11 @@ from replication.stores import StoreError
 CONTENT_TYPE = "application/cloudevents+json"
 PARENT_WAIT_SECONDS = 2.0  # Clients push an index after its children.
 MAX_PARENTS = 10
+MAX_CHILDREN = 64  # This keeps a body below 32 KiB.
+
+_DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
+_PLATFORM = re.compile(r"[A-Za-z0-9._/-]+")
+_PROMOTED = "promoted from "
 
 _FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
 
@@ -70,12 +78,24 @@ async def wait_for_parent(context: ControllerContext, event: Event) -> None:
             await context.until(is_settled, EVENTS)
 
 
-async def build_body(read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event) -> bytes:
-    """Return the body for an event."""
+def as_seen_by(project: str, event: Event) -> Event:
+    """Return an event without the name of another project's repository, or unchanged for a cluster-wide webhook."""
+    source = event.detail.removeprefix(_PROMOTED)
+    if project and source != event.detail and project_of(source) != project:
+        return event._replace(detail="promoted")
+    return event
+
+
+async def build_body(
+    read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event, *, is_brief: bool = False
+) -> bytes:
+    """Return the body for an event. If it `is_brief`, it has no `image`, and its `detail` is empty."""
     data: dict[str, Any] = {"cursor": str(event.cursor)}
     data |= {name: getattr(event, name) for name in _FIELDS}
+    if is_brief:
+        data["detail"] = ""
 
-    image = await read(partial(_describe, event))
+    image = None if is_brief else await read(partial(_describe, event))
     if image:
         checks = ContentChecks(this_member.region, read)
         repository = RepositoryName(event.repository)
@@ -88,7 +108,7 @@ async def build_body(read: BackgroundReader, this_member: ThisMember, requester:
                 of_config = requester.exempt(Exemption.RECORDED_BY_REQUEST)
                 grant = await checks.authorize_read(of_config, repository, blob=Digest.parse(image.config))
                 config = await this_member.read_blob(grant, MAX_DOCUMENT_BYTES)
-                image.fields["platform"] = platform_of(_parse(config))
+                image.fields["platform"] = _valid_platform(_parse(config))
 
     cluster_id = await read(queries.cluster_id)
     attributes = {
@@ -133,14 +153,22 @@ def _platform_in(index: JsonValue, digest: str) -> str:
     """Return the platform that an index states for one of its entries, or ""."""
     for entry in index["manifests"]:
         if entry["digest"].text == digest:
-            return platform_of(entry["platform"])
+            return _valid_platform(entry["platform"])
     return ""
 
 
 def _children(index: JsonValue) -> list[dict[str, str]]:
+    """Return the first entries that have a valid digest. A manifest of an unknown type can contain any text there."""
+    entries = (entry for entry in index["manifests"] if _DIGEST.fullmatch(entry["digest"].text))
     return [
-        {"digest": entry["digest"].text, "platform": platform_of(entry["platform"])} for entry in index["manifests"]
+        {"digest": entry["digest"].text, "platform": _valid_platform(entry["platform"])}
+        for entry in islice(entries, MAX_CHILDREN)
     ]
+
+
+def _valid_platform(value: JsonValue) -> str:
+    platform = platform_of(value)
+    return platform if _PLATFORM.fullmatch(platform) else ""
 
 
 def _parse(content: bytes) -> JsonValue:

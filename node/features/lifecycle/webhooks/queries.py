@@ -33,6 +33,17 @@ def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
     return [FilteredFields(*row) for row in txn.query(query, cursor, limit)]
 
 
+def latest_generation(txn: ReadTxn) -> int:
+    """Return the log index at which a webhook was last created or replayed, among those that exist."""
+    ((generation,),) = txn.rows("SELECT max(generation) FROM webhooks")
+    return generation or 0
+
+
+def has_project_webhooks(txn: ReadTxn) -> bool:
+    """Return whether any webhook belongs to a project."""
+    return bool(txn.rows("SELECT 1 FROM webhooks WHERE instr(name, '/') LIMIT 1"))
+
+
 def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> EventManifest | None:
     """Return a manifest, or None if the repository with this id does not have it. Raises ManifestDamaged."""
     query = (

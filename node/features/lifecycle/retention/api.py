@@ -12,6 +12,7 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import events
 from consensus.state.commands import RemovalStep, RestoreImages
+from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound
@@ -25,6 +26,7 @@ from node.features.lifecycle.retention.planner import (
 )
 from node.features.lifecycle.retention.pulls import ClusterPulls, collect_pulls
 from node.management.operation import operation
+from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.background_reads import throttle
@@ -34,6 +36,7 @@ from node.registry.purposes import Purpose
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page
 from node.schemas.base import Schema
+from node.schemas.resources import ProjectRequest
 
 MAX_ROWS = 250_000
 
@@ -143,13 +146,31 @@ async def run_retention(services: Services, request: RetentionRequest) -> runs.R
     for removals in plan.repositories:
         if removals.unusual and not request.confirm:
             raise Conflict(f"in {removals.repository}, {removals.unusual}. Nothing was removed. {_CONFIRM}")
-    return await runs.execute(services.proposer, services.this_member.read, inputs, plan, is_confirmed=True)
+
+    is_delegated = "/" in globs.literal_prefix(request.repositories) or not services.caller.allows(Action.MANAGE)
+    read = services.this_member.read
+    return await runs.execute(services.proposer, read, inputs, plan, is_confirmed=True, is_delegated=is_delegated)
 
 
-@operation("GET", "/retention/runs", Action.INSPECT)
-async def list_retention_runs(services: Services, _: ApiRequest) -> Page[runs.RetentionRun]:
-    """List the last 100 runs that removed something or needed confirmation, newest first, in one page."""
-    return Page(items=tuple(await services.read(runs.recorded_runs)), next=None)
+@operation("GET", "/retention/runs", Action.INSPECT, delegated=Action.GRANT)
+async def list_retention_runs(services: Services, request: ProjectRequest) -> Page[runs.RetentionRun]:
+    """List the last runs that removed something or needed confirmation, newest first, in one page.
+
+    It has up to 100 cluster-wide runs, and up to 100 that were limited to a project, which keeps its last 20. A
+    maintainer sees only the runs of their projects.
+    """
+    caller = services.caller
+    if request.project:
+        authorize_in_project(caller, Action.INSPECT, request.project)
+        return Page(items=tuple(await services.read(partial(runs.runs_of_project, request.project))), next=None)
+
+    def read(txn: ReadTxn) -> list[runs.RetentionRun]:
+        return [run for run in runs.recorded_runs(txn) if allows_in_project(caller, Action.INSPECT, run.project)]
+
+    visible = await read_in_background(services, read)
+    of_projects = [run for run in visible if run.project][: runs.MAX_RUNS]
+    shown = of_projects + [run for run in visible if not run.project]
+    return Page(items=tuple(sorted(shown, key=lambda run: run.id or 0, reverse=True)), next=None)
 
 
 @operation("POST", "/retention/undo", Action.DELETE, NotFound, Conflict, delegated=Action.DELETE)
@@ -212,7 +233,7 @@ async def _plan(
 ) -> tuple[PlanInputs, RetentionPlan]:
     """Make a plan for the present, or for the log index and the time of an earlier preview."""
     is_wanted = partial(_is_wanted, services, glob, (Action.PULL, Action.DELETE))
-    selection = await read_in_background(services, partial(runs.select, is_wanted))
+    selection = await read_in_background(services, partial(runs.select, is_wanted, globs.literal_prefix(glob)))
     if selection.uses_time:
         reported = await collect_pulls(services.cluster)
     else:

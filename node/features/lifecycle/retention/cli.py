@@ -9,15 +9,17 @@ from typing import Literal
 
 import click
 
+from consensus.model.projects import is_within, repositories_of
 from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import Duration, parse_image, yes_option
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
+from node.features.content.resources.options import project_option
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.planner import RepositoryRemovals
 from node.features.lifecycle.retention.purge import PurgeRequest, PurgeResult, purge_digest
-from node.schemas.api import ApiRequest
+from node.schemas.resources import ProjectRequest
 from node.units import format_count, format_size
 
 RUN_TIMEOUT_SECONDS = 3600.0
@@ -26,6 +28,18 @@ MAX_IMAGES_PER_REQUEST = 200
 _repository_option = click.option(
     "--repository", "repositories", metavar="GLOB", default=ALL_REPOSITORIES, help="Include only these repositories."
 )
+_project_option = project_option("Include only the repositories of this project.")
+
+
+def _limit_to(project: str, repositories: str) -> str:
+    """Return the glob that the options --project and --repository select together."""
+    if not project:
+        return repositories
+    if repositories == ALL_REPOSITORIES:
+        return repositories_of(project)
+    if not is_within(repositories, project):
+        raise click.UsageError(f"--repository {repositories} is not in the project {project}")
+    return repositories
 
 
 @click.group("retention")
@@ -38,11 +52,14 @@ def retention() -> None:
 
 @retention.command("preview")
 @_repository_option
+@_project_option
 @click.option("--removed-only", is_flag=True, help="Leave out the tags and manifests that stay.")
 @click.option("--limit", type=click.IntRange(0, api.MAX_ROWS), default=api.MAX_ROWS, help="The maximum number of rows.")
 @pass_client
 @json_option
-def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int, as_json: bool) -> None:
+def preview(
+    client: ApiClient, *, repositories: str, project: str, removed_only: bool, limit: int, as_json: bool
+) -> None:
     """Show what a run would remove and keep, and why.
 
     A row without a tag is a manifest: an untagged image, a child of an index, or a signature. --json has
@@ -51,8 +68,10 @@ def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int
     \b
     Examples:
       meridian retention preview
+      meridian retention preview --project payments
       meridian retention preview --repository 'team/**' --removed-only --json
     """
+    repositories = _limit_to(project, repositories)
     result = _preview(client, repositories, "remove" if removed_only else "all", limit)
     if as_json:
         show_json(result)
@@ -74,11 +93,12 @@ def preview(client: ApiClient, repositories: str, removed_only: bool, limit: int
 
 @retention.command("run")
 @_repository_option
+@_project_option
 @click.option("--plan", metavar="TOKEN", default="", help="Remove no more than the preview that printed this token.")
 @yes_option
 @pass_client
 @json_option
-def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: bool) -> None:
+def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: bool, as_json: bool) -> None:
     """Run all retention policies now.
 
     If a repository would lose an unusual share of its tags and images, the command asks first. Without a terminal it
@@ -89,6 +109,7 @@ def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: boo
       meridian retention run
       meridian retention run --repository team/app --yes
     """
+    repositories = _limit_to(project, repositories)
     if not yes and sys.stdin.isatty():
         shown = _preview(client, repositories, "remove", 0)
         if any(removals.unusual for removals in shown.repositories):
@@ -113,10 +134,11 @@ def run(client: ApiClient, repositories: str, plan: str, yes: bool, as_json: boo
 
 
 @retention.command("history")
+@project_option("Show only the runs that were limited to this project.")
 @pass_client
 @json_option
-def history(client: ApiClient, as_json: bool) -> None:
-    """List the last 100 runs that removed something or needed confirmation, newest first.
+def history(client: ApiClient, project: str, as_json: bool) -> None:
+    """List the last runs that removed something or needed confirmation, newest first.
 
     HELD lists the repositories that a scheduled run left alone because of an unusual share. Confirm their removals
     with `meridian retention run`.
@@ -125,7 +147,7 @@ def history(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian retention history
     """
-    runs = client.call(api.list_retention_runs, ApiRequest()).items
+    runs = client.call(api.list_retention_runs, ProjectRequest(project=project)).items
     if as_json:
         show_json({"items": runs})
         return
@@ -140,9 +162,10 @@ def history(client: ApiClient, as_json: bool) -> None:
 @retention.command("undo")
 @click.argument("run_id", metavar="ID", type=click.IntRange(1))
 @_repository_option
+@_project_option
 @pass_client
 @json_option
-def undo(client: ApiClient, run_id: int, repositories: str, as_json: bool) -> None:
+def undo(client: ApiClient, run_id: int, repositories: str, project: str, as_json: bool) -> None:
     """Restore the tags, images and signatures that a run removed.
 
     This works within the rollback window of the HistoryPolicy, which is 14 days by default. Restored tags keep their
@@ -154,7 +177,7 @@ def undo(client: ApiClient, run_id: int, repositories: str, as_json: bool) -> No
     """
     client.timeout = RUN_TIMEOUT_SECONDS
     with spinner("Restoring images"):
-        result = client.call(api.undo_retention_run, api.UndoRequest(run_id, repositories))
+        result = client.call(api.undo_retention_run, api.UndoRequest(run_id, _limit_to(project, repositories)))
     if as_json:
         show_json(result)
     else:
@@ -216,16 +239,17 @@ def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reas
 
 @pin.command("list")
 @_repository_option
+@_project_option
 @pass_client
 @json_option
-def list_pins(client: ApiClient, repositories: str, as_json: bool) -> None:
+def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bool) -> None:
     """List pins.
 
     \b
     Example:
       meridian retention pin list --repository 'team/**'
     """
-    _show_pins(client.call(pins.list_pins, pins.PinQuery(repositories)).items, as_json=as_json)
+    _show_pins(client.call(pins.list_pins, pins.PinQuery(_limit_to(project, repositories))).items, as_json=as_json)
 
 
 @pin.command("delete")

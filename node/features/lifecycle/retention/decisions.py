@@ -14,7 +14,7 @@ from consensus.model.names import Digest
 from consensus.model.rules import Version, parse_version
 from consensus.model.tag_order import Rank, TagAge, natural_key, rank_tags
 from node.features.lifecycle.retention.graph import ImageGraph, Item
-from node.features.lifecycle.retention.kinds import RetentionPolicy
+from node.features.lifecycle.retention.kinds import RetentionPolicy, cluster_wide
 from node.features.lifecycle.retention.queries import StoredManifest, StoredTag
 from node.features.lifecycle.retention.timeline import Timeline
 from node.units import format_duration
@@ -223,11 +223,22 @@ class Decisions:
             keep = "no policy selects this tag"
         elif not has_active_limit:
             keep = f"{state}, and no policy sets remove_untagged_after_seconds"
+        elif keeping := self._cluster_policy_that_keeps(item):
+            keep = f"{state}, and the cluster-wide policy {keeping} keeps it"
         elif self._is_within(used_ms, limits[longest]):
             keep = f"{removal}, which is less than {format_duration(limits[longest])}"
         else:
             keep = self._protection(self._graph.digest_of(item), pull_seconds)
         self._settle(item, keep, removal, pull_seconds)
+
+    def _cluster_policy_that_keeps(self, item: Item) -> str:
+        """Return a cluster-wide policy under which an unreferenced item would stay at any age, or ""."""
+        policies = cluster_wide(self._given.policies)
+        if not policies:
+            return ""
+        longest = max(policies, key=lambda name: policies[name].remove_untagged_after_seconds or 0)
+        is_selected = not isinstance(item, str) or globs.matches(policies[longest].tags, item)
+        return "" if policies[longest].remove_untagged_after_seconds and is_selected else longest
 
     def _decide_dependent(self, item: Item) -> bool:
         """Decide about an item to which only removed items refer, and return whether it is removed."""
@@ -285,8 +296,10 @@ class Decisions:
 
     def _reason_to_confirm(self, roots: list[Item]) -> str:
         """Return why the removal of these ordinary tags and untagged images needs confirmation, or ""."""
-        active = [policy for name, policy in self._given.policies.items() if name in self._given.active]
-        percent = min(policy.max_removed_percent for policy in active)
+        limiting = {name: policy for name, policy in self._given.policies.items() if name in self._given.active}
+        if limiting != cluster_wide(limiting):  # The run of a project's policy is subject to the cluster-wide limits.
+            limiting |= cluster_wide(self._given.policies)
+        percent = min(policy.max_removed_percent for policy in limiting.values())
 
         tags = [name for name in self._graph.tags if name not in self._graph.subjects]
         if tags and percent < 100 and all(name in self.removed for name in tags):

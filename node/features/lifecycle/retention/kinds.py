@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -23,6 +24,9 @@ class RetentionPolicy(ScopedSpec, frozen=True):
 
     A selected tag stays if any rule of any policy that selects it keeps it. An image is removed with its last tag,
     together with its children and signatures. Preview the effect with `meridian retention preview`.
+
+    A project's policy never removes what a cluster-wide policy keeps, including the untagged images that it keeps by
+    default.
     """
 
     tags: Annotated[TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.")] = ("*",)
@@ -102,6 +106,22 @@ RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000,
 PIN = ResourceKind(PIN_KIND, Pin)
 
 _POLICIES = RuleIndex(RETENTION_KIND, RetentionPolicy)
+
+
+def cluster_wide(policies: Mapping[str, RetentionPolicy]) -> dict[str, RetentionPolicy]:
+    """Return the policies, given by qualified name, that belong to no project."""
+    return {name: policy for name, policy in policies.items() if "/" not in name}
+
+
+def ignored_principals(policies: Mapping[str, RetentionPolicy]) -> set[str]:
+    """Return the principals whose pulls do not count in a repository that has these policies.
+
+    A project cannot hide pulls from a cluster-wide policy that keeps what was pulled.
+    """
+    of_cluster = cluster_wide(policies)
+    if any(policy.keep_pulled_within_seconds for policy in of_cluster.values()):
+        policies = of_cluster
+    return {principal for policy in policies.values() for principal in policy.ignore_pulls_by}
 
 
 def retention_policies(txn: ReadTxn) -> RuleIndex[RetentionPolicy]:

@@ -9,8 +9,8 @@ RETENTION_REMOVED = Counter(
 )
 RETENTION_HELD = Gauge(
     "meridian_retention_held",
-    "1 if the policy's last run left a repository alone because it would have removed an unusual share, otherwise 0. "
-    "Only the leader reports it.",
+    "1 if a cluster-wide policy's last run left a repository alone because it would have removed an unusual share, "
+    "otherwise 0. Only the leader reports it.",
     "policy",
 )
 PURGED_MANIFESTS = Counter("meridian_purged_manifests_total", "Manifests that administrators purged.")

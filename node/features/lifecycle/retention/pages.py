@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from consensus.model.history import DAY_SECONDS
+from consensus.model.projects import repositories_of
 from consensus.model.rules import RETENTION_KIND
 from node.access import ALL_REPOSITORIES
 from node.console.navigation import Tab
@@ -14,24 +15,27 @@ from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.purge import PurgeRequest, purge_digest
-from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
+from node.schemas.api import MAX_PAGE_SIZE
+from node.schemas.resources import ProjectRequest
 from node.units import format_count
 
 PREVIEW_ROWS = 500
 MAX_LISTED = 10
 
-PAGES = PageGroup(__file__, Tab("Retention", "/policies", position=10, actions=("inspect",)))
+PAGES = PageGroup(__file__, Tab("Retention", "/policies", position=10, actions=("inspect", "grant")))
 
 
 @PAGES.get("/policies")
 async def show_retention(view: View) -> Response:
     """List the retention policies, the last runs and the pins."""
-    query = ResourcesQuery(kind=RETENTION_KIND, limit=MAX_PAGE_SIZE)
+    project = view["project"]
+    query = ResourcesQuery(kind=RETENTION_KIND, limit=MAX_PAGE_SIZE, project=project, cluster_rules=bool(project))
+    repositories = repositories_of(project) if project else ALL_REPOSITORIES
     return view.render(
         "retention",
         policies=(await view.api.call(list_resources, query)).items,
-        runs=(await view.api.call(api.list_retention_runs, ApiRequest())).items[:MAX_LISTED],
-        pins=(await view.api.call(pins.list_pins, pins.PinQuery())).items,
+        runs=(await view.api.call(api.list_retention_runs, ProjectRequest(project=project))).items[:MAX_LISTED],
+        pins=(await view.api.call(pins.list_pins, pins.PinQuery(repositories))).items,
     )
 
 
@@ -114,4 +118,4 @@ async def purge(view: View) -> Response:
 
 
 def _back(view: View, message: str) -> Response:
-    return view.redirect("/policies" if view.can("inspect") else "/policies/preview", message)
+    return view.redirect("/policies" if view.can("inspect", "grant") else "/policies/preview", message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -14,6 +15,7 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
+from consensus.model.projects import project_of
 from consensus.model.rules import PIN_KIND, Pin
 from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
 from consensus.state.resources import get_resource
@@ -31,6 +33,7 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
+GUARANTEED_PER_PROJECT = 200  # A project can have this many pins, however many the others have.
 MAX_DELETIONS = 1000
 _PREFIX = "auto-"  # Of the names of the pins that these operations create. Only those are deleted when they expire.
 
@@ -160,16 +163,32 @@ def _pin_name(principal: str, repository: str, digest: Digest) -> str:
 
 
 async def _check_limits(services: Services, new_pins: dict[str, Pin]) -> None:
-    """Raise Conflict if the cluster or the caller would have too many pins."""
-    caller = services.caller
-    actors = await read_in_background(services, queries.pin_actors)
-    actors |= dict.fromkeys(new_pins, caller.name)
-    if len(actors) > PIN.max_count:
-        raise Conflict(
-            f"a cluster can have at most {PIN.max_count} pins; remove some with `meridian retention pin delete`"
-        )
+    """Raise Conflict if a project or the caller would have too many pins. Renewing a pin is always allowed.
 
-    own_count = sum(actor == caller.name for actor in actors.values())
+    Beyond its guaranteed pins, a project can have as many as remain free in the cluster.
+    """
+    caller = services.caller
+    holders = await read_in_background(services, queries.pin_holders)
+    added = {
+        name: queries.PinHolder(caller.name, project_of(pin.repository))
+        for name, pin in new_pins.items()
+        if name not in holders
+    }
+    if not added:
+        return
+
+    holders |= added
+    counts = Counter(holder.project for holder in holders.values())
+    free = PIN.max_count - len(holders)
+    for project in sorted({holder.project for holder in added.values()}):
+        has_room = free >= 0 if caller.allows(Action.MANAGE) else counts[project] <= free
+        if counts[project] > GUARANTEED_PER_PROJECT and not has_room:
+            raise Conflict(
+                f"the project {project} has used its share of the cluster's {PIN.max_count} pins; "
+                "remove some with `meridian retention pin delete`"
+            )
+
+    own_count = sum(holder.actor == caller.name for holder in holders.values())
     if own_count > MAX_PINS_PER_PRINCIPAL and not caller.allows(Action.MANAGE):
         raise Conflict(f"{caller.name} can have at most {MAX_PINS_PER_PRINCIPAL} pins; remove some or let them expire")
 

@@ -27,7 +27,7 @@ from consensus.system import clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.features.lifecycle.retention import queries
-from node.features.lifecycle.retention.kinds import retention_policies
+from node.features.lifecycle.retention.kinds import ignored_principals, retention_policies
 from node.features.lifecycle.retention.queries import PendingPull
 from node.management.controllers import Controller, ControllerContext
 from node.management.hooks import GatewayHooks, HookContext
@@ -89,12 +89,11 @@ class PullRecorder:
         if not any(policy.ignore_pulls_by for policy in policies.all.values()):
             return buffer
 
-        counted = {}
-        for (repository, digest, principal), time_ms in buffer.items():
-            is_ignored = any(principal in policy.ignore_pulls_by for policy in policies.of(repository).values())
-            if not is_ignored:
-                counted[repository, digest, principal] = time_ms
-        return counted
+        return {
+            (repository, digest, principal): time_ms
+            for (repository, digest, principal), time_ms in buffer.items()
+            if principal not in ignored_principals(policies.of(repository))
+        }
 
     def _write(self, buffer: _Buffer) -> None:
         for (repository, digest, _), time_ms in buffer.items():

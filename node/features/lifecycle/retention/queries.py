@@ -13,6 +13,7 @@ import msgpack
 import msgspec
 
 from consensus.model.names import Digest
+from consensus.model.projects import project_of
 from consensus.model.rules import PIN_KIND, Pin
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.catalog import with_tag_order
@@ -84,6 +85,13 @@ class StoredPin(NamedTuple):
     pin: Pin
 
 
+class PinHolder(NamedTuple):
+    """The principal that last changed a pin, and the project of its image."""
+
+    actor: str
+    project: str
+
+
 class RemovalEvent(NamedTuple):
     """The removal of a tag or, if `tag` is empty, of a manifest."""
 
@@ -118,10 +126,13 @@ class PendingPull(NamedTuple):
 # The content of repositories
 
 
-def repository_sizes(txn: ReadTxn, *, excluded: str) -> dict[str, int]:
-    """Return the number of tags and manifests of each repository that has manifests, sorted by name."""
-    query = "SELECT name, tags + manifests FROM repositories WHERE manifests > 0 AND name <> ? ORDER BY name"
-    return dict(txn.query(query, excluded))
+def repository_sizes(txn: ReadTxn, prefix: str, *, excluded: str) -> dict[str, int]:
+    """Return the number of tags and manifests of each repository that has manifests and a prefix, sorted by name."""
+    query = (
+        "SELECT name, tags + manifests FROM repositories"
+        " WHERE name >= ?1 AND name < ?1 || '~' AND manifests > 0 AND name <> ?2 ORDER BY name"
+    )
+    return dict(txn.query(query, prefix, excluded))
 
 
 def tags(txn: ReadTxn, repository: int) -> list[StoredTag]:
@@ -237,9 +248,10 @@ def blob_exclusivity(txn: ReadTxn, repository: int, contents: list[int]) -> dict
 # Pins
 
 
-def pin_actors(txn: ReadTxn) -> dict[str, str]:
-    """Map the name of each pin to the principal that last changed it."""
-    return dict(txn.query("SELECT name, actor FROM resources WHERE kind = ?", PIN_KIND))
+def pin_holders(txn: ReadTxn) -> dict[str, PinHolder]:
+    """Map the name of each pin to its holder."""
+    query = "SELECT name, actor, json_extract(CAST(spec AS TEXT), '$.repository') FROM resources WHERE kind = ?"
+    return {name: PinHolder(actor, project_of(repository)) for name, actor, repository in txn.query(query, PIN_KIND)}
 
 
 def pins(txn: ReadTxn, prefix: str = "") -> list[StoredPin]:
@@ -247,6 +259,14 @@ def pins(txn: ReadTxn, prefix: str = "") -> list[StoredPin]:
     query = "SELECT kind, name, spec, version, owner, time_ms, actor FROM resources WHERE kind = ? AND instr(spec, ?)"
     resources = [StoredResource(*row) for row in txn.query(query, PIN_KIND, b'"' + prefix.encode())]
     return [StoredPin(resource, msgspec.json.decode(resource.spec, type=Pin)) for resource in resources]
+
+
+# The records of runs
+
+
+def owned_specs(txn: ReadTxn, kind: str, owner: str) -> dict[str, bytes]:
+    """Map the name of each resource that has a kind and an owner to its spec, sorted by name."""
+    return dict(txn.query("SELECT name, spec FROM resources WHERE kind = ? AND owner = ? ORDER BY name", kind, owner))
 
 
 # Events and their times

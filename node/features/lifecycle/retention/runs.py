@@ -10,15 +10,17 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import NO_PROJECT, project_of
 from consensus.proposer import Proposer, current_actor
 from consensus.state import events
 from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import list_resources
+from consensus.state.resources import get_resource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention import queries
@@ -32,12 +34,15 @@ from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 RUN_KIND = "RetentionRun"  # An internal kind. The name of a resource is the run's id, padded with zeros.
+# The owner of a record is the project against whose limit it counts.
 MAX_RUNS = 100
+MAX_RUNS_PER_PROJECT = 20
 MAX_HELD = 20
 MAX_IN_THREAD = 500  # Tags and manifests. A larger plan is made in a process of its own.
 PLAN_TIMEOUT_SECONDS = 600.0
 
 _PLANNER = "from node.features.lifecycle.retention.planner import main; main()"
+_planning = WeakValueDictionary[str, asyncio.Lock]()  # By project.
 
 
 class RetentionRun(Schema, frozen=True):
@@ -52,6 +57,7 @@ class RetentionRun(Schema, frozen=True):
         unknown_regions: The regions that had not reported their pulls, so that last-pull rules removed nothing.
         finished: Whether the run has ended. It stays false if the run was interrupted.
         undone: Whether the run has been undone in all of its repositories.
+        project: The project to which the run was limited, or "".
     """
 
     id: int | None
@@ -66,6 +72,7 @@ class RetentionRun(Schema, frozen=True):
     unknown_regions: tuple[str, ...] = ()
     finished: bool = False
     undone: bool = False
+    project: str = NO_PROJECT
 
 
 class Selection(NamedTuple):
@@ -76,11 +83,11 @@ class Selection(NamedTuple):
     uses_time: bool
 
 
-def select(is_wanted: Callable[[str], bool], txn: ReadTxn) -> Selection:
-    """Return the wanted repositories to which a policy applies. This examines all repositories."""
+def select(is_wanted: Callable[[str], bool], prefix: str, txn: ReadTxn) -> Selection:
+    """Return the wanted repositories to which a policy applies. This examines all that start with `prefix`."""
     policies = retention_policies(txn)
     # The content of the advisory repository is in use for as long as its feeds exist.
-    sizes = queries.repository_sizes(txn, excluded=ADVISORY_REPOSITORY.value)
+    sizes = queries.repository_sizes(txn, prefix, excluded=ADVISORY_REPOSITORY.value)
     if not policies.all:
         return Selection(repositories=[], size=0, uses_time=False)
 
@@ -94,12 +101,15 @@ def select(is_wanted: Callable[[str], bool], txn: ReadTxn) -> Selection:
 async def compute_plan(state_dir: Path, read: BackgroundReader, request: PlanInputs, size: int) -> RetentionPlan:
     """Make a plan for repositories that have `size` tags and manifests. A process makes one large plan at a time.
 
+    The projects take turns, because each has at most one plan in the queue.
+
     Raises:
         OSError: the planning process failed.
     """
     if size <= MAX_IN_THREAD:
         return await read(partial(make_plan, request))
-    return await asyncio.get_running_loop().run_in_executor(_executor(), _plan_in_process, state_dir, request)
+    async with _planning.setdefault(project_of(request.repositories[0]), asyncio.Lock()):
+        return await asyncio.get_running_loop().run_in_executor(_executor(), _plan_in_process, state_dir, request)
 
 
 def _plan_in_process(state_dir: Path, request: PlanInputs) -> RetentionPlan:
@@ -123,11 +133,18 @@ def _executor() -> ThreadPoolExecutor:
 
 
 async def execute(
-    proposer: Proposer, read: BackgroundReader, request: PlanInputs, plan: RetentionPlan, *, is_confirmed: bool
+    proposer: Proposer,
+    read: BackgroundReader,
+    request: PlanInputs,
+    plan: RetentionPlan,
+    *,
+    is_confirmed: bool,
+    is_delegated: bool = False,
 ) -> RetentionRun:
     """Apply a plan and record the run. Unless it `is_confirmed`, repositories with unusual removals are left alone.
 
-    The run ends early if a retention policy changes.
+    The run ends early in a project if one of the retention policies that apply there changes. If it `is_delegated`,
+    its record displaces only those of a project that it changes.
     """
     held = {removals.repository: removals for removals in plan.repositories if removals.unusual and not is_confirmed}
     applied = [removals for removals in plan.repositories if removals.repository not in held]
@@ -143,13 +160,18 @@ async def execute(
     if not plan.batches:
         return replace(run, finished=True)
 
+    projects = sorted({project_of(removals.repository) for removals in plan.repositories})
+    owner = projects[0] if is_delegated else NO_PROJECT
+    if is_delegated and len(projects) == 1:
+        run = replace(run, project=owner)
+
     run_id = 0
     is_recorded = False
     while not is_recorded:  # Another run may take the id first.
         latest_cursor = await read(events.latest_cursor)
         run_id = max(latest_cursor, run_id) + 1
         run = replace(run, id=run_id)
-        is_recorded = await _record(proposer, read, run, expected=0)
+        is_recorded = await _record(proposer, read, run, owner, expected=0)
 
     reason = reason_of(run_id)
     await _apply_batches(proposer, request, plan, held, reason)
@@ -162,16 +184,17 @@ async def execute(
     RETENTION_REMOVED.labels("manifest").inc(manifests)
 
     run = replace(run, tags=tags, manifests=manifests, skipped=skipped, finished=True)
-    await _record(proposer, read, run, expected=None)
+    await _record(proposer, read, run, owner, expected=None)
     return run
 
 
 async def _apply_batches(
     proposer: Proposer, request: PlanInputs, plan: RetentionPlan, held: Container[str], reason: str
 ) -> None:
-    """Propose the removals from the repositories that are not held, until a batch is rejected."""
+    """Propose the removals from the repositories that are not held, until a batch of their project is rejected."""
+    stopped_projects = set()
     for repository, batch in plan.batches:
-        if repository in held:
+        if repository in held or project_of(repository) in stopped_projects:
             continue
 
         started = clock.monotonic()
@@ -185,7 +208,7 @@ async def _apply_batches(
         )
         result = await proposer.propose(command)
         if result.status is not ResultStatus.DONE:
-            return
+            stopped_projects.add(project_of(repository))
         await throttle(started)
 
 
@@ -199,22 +222,35 @@ def recorded_runs(txn: ReadTxn) -> list[RetentionRun]:
     return [msgspec.json.decode(stored.spec, type=RetentionRun) for stored in reversed(list_resources(txn, RUN_KIND))]
 
 
+def runs_of_project(project: str, txn: ReadTxn) -> list[RetentionRun]:
+    """Return the records of the last runs that were limited to a project, newest first."""
+    specs = queries.owned_specs(txn, RUN_KIND, project).values()
+    recorded = [msgspec.json.decode(spec, type=RetentionRun) for spec in reversed(specs)]
+    return [run for run in recorded if run.project == project]
+
+
 async def mark_undone(proposer: Proposer, read: BackgroundReader, run_id: int) -> None:
     """Update the record of a run, if it is still kept."""
-    for run in await read(recorded_runs):
-        if run.id == run_id:
-            await _record(proposer, read, replace(run, undone=True), expected=None)
+    if stored := await read(lambda txn: get_resource(txn, RUN_KIND, _record_name(run_id))):
+        run = msgspec.json.decode(stored.spec, type=RetentionRun)
+        await _record(proposer, read, replace(run, undone=True), stored.owner, expected=None)
 
 
-async def _record(proposer: Proposer, read: BackgroundReader, run: RetentionRun, expected: int | None) -> bool:
-    """Store a run's record if it has the expected version, and delete the oldest records. Return whether it had."""
-    name = f"{run.id:018d}"
-    records = await read(lambda txn: list_resources(txn, RUN_KIND))
-    others = [record.name for record in records if record.name != name]
-    kept_others = MAX_RUNS - 1
+def _record_name(run_id: int | None) -> str:
+    return f"{run_id:018d}"
+
+
+async def _record(
+    proposer: Proposer, read: BackgroundReader, run: RetentionRun, owner: str, expected: int | None
+) -> bool:
+    """Store a run's record if it has the expected version, and delete its owner's oldest. Return whether it had."""
+    name = _record_name(run.id)
+    records = await read(lambda txn: queries.owned_specs(txn, RUN_KIND, owner))
+    others = [record for record in records if record != name]
+    kept_others = (MAX_RUNS_PER_PROJECT if owner else MAX_RUNS) - 1
     deletions = [ResourceWrite(RUN_KIND, oldest, spec=None) for oldest in others[:-kept_others]]
 
-    write = ResourceWrite(RUN_KIND, name, msgspec.json.encode(run), expected)
+    write = ResourceWrite(RUN_KIND, name, msgspec.json.encode(run), expected, owner)
     result = await proposer.propose(WriteResources((write, *deletions)))
     return result.status is ResultStatus.DONE
 

@@ -1,17 +1,27 @@
-"""The controller that runs each retention policy at its interval, and deletes expired pins."""
+"""The controller that runs each retention policy at its interval, and deletes expired pins.
+
+The cluster-wide policies and those of each project run apart from each other. Several projects run at once, and the one
+that has waited longest is next, so neither a large project nor a short interval delays the others.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
+from collections import defaultdict
 from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
+from consensus.errors import ConsensusError
+from consensus.model.projects import NO_PROJECT, split_name
 from consensus.model.rules import RETENTION_KIND
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.tasks import task_group
+from node.errors import RegistryError
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_HELD
@@ -19,9 +29,12 @@ from node.features.lifecycle.retention.pins import expired_pins
 from node.features.lifecycle.retention.planner import PlanInputs
 from node.features.lifecycle.retention.pulls import collect_pulls
 from node.management.controllers import Controller, ControllerContext
+from node.metadata.background_reads import throttle
 
 MIN_PAUSE_SECONDS = 2.0  # Limits the attempts to run an overdue policy while the clock is not confirmed.
 PIN_CLEANUP_SECONDS = 3600.0
+MAX_RUNNING_PROJECTS = 4
+RETRY_SECONDS = 30.0  # After a project's run has failed.
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +60,14 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
     recorded = runs.recorded_runs(txn) if specs else []
     past_runs = [run for run in recorded if not clock.is_future(_started_ms(run), clock.cluster_ms())]
 
+    runs_by_policy = defaultdict[str, list[runs.RetentionRun]](list)
+    for run in past_runs:
+        for name in run.policies:
+            runs_by_policy[name].append(run)
+
     states = {}
     for policy in list_resources(txn, RETENTION_KIND):
-        since_change = [run for run in past_runs if policy.name in run.policies and _started_ms(run) >= policy.time_ms]
+        since_change = [run for run in runs_by_policy[policy.name] if _started_ms(run) >= policy.time_ms]
         scheduled = [run for run in since_change if run.actor == f"system:{CONTROLLER.name}" and run.finished]
         states[policy.name] = PolicyState(
             interval_seconds=specs[policy.name].interval_seconds,
@@ -59,37 +77,77 @@ def policy_states(txn: ReadTxn) -> dict[str, PolicyState]:
     return states
 
 
+class _Scheduler:
+    """One leader's runs. The project of the cluster-wide policies is NO_PROJECT."""
+
+    def __init__(self, context: ControllerContext, group: asyncio.TaskGroup) -> None:
+        self._context = context
+        self._group = group
+        self._changes = context.watch(RETENTION_KIND, runs.RUN_KIND)
+        self._own_runs: dict[str, _OwnRun] = {}
+        self._noticed: dict[int, int] = {}
+        self._running: set[str] = set()
+        self._cleaned_at = clock.monotonic()
+
+    async def run(self) -> None:
+        while True:
+            started = clock.monotonic()
+            was_running = set(self._running)  # The states may lack the record of a run that ends meanwhile.
+            states = await self._context.read(policy_states)
+            now_ms = clock.cluster_ms()
+            states = _without_future_times(states, self._noticed, now_ms)
+            self._own_runs = {
+                name: run for name, run in self._own_runs.items() if _is_current(run, states.get(name), now_ms)
+            }
+
+            released = {name for name, run in self._own_runs.items() if run.found_nothing}
+            held = {name for name, state in states.items() if state.is_held} - released
+            RETENTION_HELD.replace_series({name: name in held for name in states if "/" not in name})
+
+            due_ms = _due_times(states, self._own_runs)
+            due = _due_by_project(due_ms, now_ms, was_running)
+            if due and await self._context.is_clock_in_sync():
+                self._start(due, held, now_ms)
+            await self._delete_expired_pins(now_ms)
+
+            await throttle(started)
+            idle_ms = min(due_ms.values(), default=math.inf) - clock.cluster_ms()
+            await self._changes.wait(max(idle_ms / 1000, MIN_PAUSE_SECONDS))
+
+    def _start(self, due: dict[str, set[str]], held: set[str], now_ms: int) -> None:
+        for project, names in due.items():
+            has_room = len(self._running - {NO_PROJECT}) < MAX_RUNNING_PROJECTS
+            if has_room or project == NO_PROJECT:
+                self._running.add(project)
+                self._group.create_task(self._run_project(project, frozenset(names), held, now_ms))
+
+    async def _run_project(self, project: str, due: frozenset[str], held: set[str], now_ms: int) -> None:
+        try:
+            affected = await _run(self._context, project, due, held)
+        except (ConsensusError, RegistryError, OSError) as error:
+            if project == NO_PROJECT:
+                raise
+            log.warning("retention_failed", extra={"project": project, "reason": str(error)})
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            self._own_runs |= {name: _OwnRun(now_ms, found_nothing=name not in affected) for name in due}
+
+        self._running.remove(project)
+        self._changes.wake()
+
+    async def _delete_expired_pins(self, now_ms: int) -> None:
+        if clock.monotonic() - self._cleaned_at > PIN_CLEANUP_SECONDS:
+            self._cleaned_at = clock.monotonic()
+            command = await self._context.read(partial(expired_pins, now_ms))
+            if command and await self._context.is_clock_in_sync():
+                await self._context.proposer.propose(command)
+
+
 async def run_policies(context: ControllerContext) -> None:
     """Run the policies that are due, until cancelled. A new leader may repeat a run that had nothing to remove."""
-    cleaned_at = clock.monotonic()
-    own_runs: dict[str, _OwnRun] = {}
-    noticed: dict[int, int] = {}
-    changes = context.watch(RETENTION_KIND, runs.RUN_KIND)
     try:
-        while True:
-            states = await context.read(policy_states)
-            now_ms = clock.cluster_ms()
-            states = _without_future_times(states, noticed, now_ms)
-            own_runs = {name: run for name, run in own_runs.items() if _is_current(run, states.get(name), now_ms)}
-
-            released = {name for name, run in own_runs.items() if run.found_nothing}
-            held = {name for name, state in states.items() if state.is_held} - released
-            RETENTION_HELD.replace_series({name: name in held for name in states})
-
-            due_ms = _due_times(states, own_runs)
-            due = frozenset(name for name, time_ms in due_ms.items() if time_ms <= now_ms)
-            if due and await context.is_clock_in_sync():
-                affected = await _run(context, due, held)
-                own_runs |= {name: _OwnRun(now_ms, found_nothing=name not in affected) for name in due}
-
-            if clock.monotonic() - cleaned_at > PIN_CLEANUP_SECONDS:
-                cleaned_at = clock.monotonic()
-                command = await context.read(partial(expired_pins, now_ms))
-                if command and await context.is_clock_in_sync():
-                    await context.proposer.propose(command)
-
-            idle_ms = min(due_ms.values(), default=math.inf) - clock.cluster_ms()
-            await changes.wait(max(idle_ms / 1000, MIN_PAUSE_SECONDS))
+        async with task_group() as group:
+            await _Scheduler(context, group).run()
     finally:
         RETENTION_HELD.replace_series({})  # The next leader reports the policies.
 
@@ -109,6 +167,16 @@ def _due_times(states: dict[str, PolicyState], own_runs: dict[str, _OwnRun]) -> 
     }
 
 
+def _due_by_project(due_ms: dict[str, int], now_ms: int, running: set[str]) -> dict[str, set[str]]:
+    """Return the due policies of the projects that are not running, starting with the longest overdue."""
+    due = defaultdict[str, set[str]](set)
+    for name in sorted(due_ms, key=due_ms.__getitem__):
+        project, _ = split_name(name)
+        if due_ms[name] <= now_ms and project not in running:
+            due[project].add(name)
+    return due
+
+
 def _without_future_times(
     states: dict[str, PolicyState], noticed: dict[int, int], now_ms: int
 ) -> dict[str, PolicyState]:
@@ -120,12 +188,13 @@ def _without_future_times(
     return corrected
 
 
-async def _run(context: ControllerContext, due: frozenset[str], held: set[str]) -> set[str]:
-    """Run the policies that are due, and return those of the repositories that had something to remove."""
+async def _run(context: ControllerContext, project: str, due: frozenset[str], held: set[str]) -> set[str]:
+    """Run a project's due policies, and return those of the repositories that had something to remove."""
     reported = await collect_pulls(context.cluster)
     await context.metadata.sync()
     policies = await context.read(retention_policies)
-    selection = await context.read(partial(runs.select, lambda name: not due.isdisjoint(policies.of(name))))
+    prefix = f"{project}/" if project else ""
+    selection = await context.read(partial(runs.select, lambda name: not due.isdisjoint(policies.of(name)), prefix))
 
     index = await context.read(lambda txn: txn.applied)
     request = PlanInputs(
@@ -141,7 +210,9 @@ async def _run(context: ControllerContext, due: frozenset[str], held: set[str]) 
     affected = {name for removals in plan.repositories for name in removals.policies} & due
     is_last_record_current = affected <= held and all(removals.unusual for removals in plan.repositories)
     if not is_last_record_current:
-        run = await runs.execute(context.proposer, context.read, request, plan, is_confirmed=False)
+        run = await runs.execute(
+            context.proposer, context.read, request, plan, is_confirmed=False, is_delegated=bool(project)
+        )
         fields = {"run": run.id, "tags": run.tags, "manifests": run.manifests, "held": len(run.held)}
         log.log(logging.WARNING if run.held else logging.INFO, "retention_completed", extra=fields)
     return affected

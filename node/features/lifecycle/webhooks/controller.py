@@ -7,7 +7,8 @@ A generation starts when a webhook is created or a replay moves its cursor. Each
 progress of an older one is ignored. A change to the spec keeps the generation, and runs the same sender again.
 
 The sender of a project's webhook reads only that project's events, and sleeps until one task for all projects reports
-a new one. Its cursor stays at the project's last event, so an idle webhook writes nothing. Trimming does not wait for it.
+a new one. Its cursor stays at the project's last event, so an idle webhook writes nothing. Trimming does not wait for
+such a webhook.
 """
 
 from __future__ import annotations

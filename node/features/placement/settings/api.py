@@ -39,10 +39,9 @@ class MemberSettings(Schema, frozen=True):
         leader_keys = {
             "audit.otlp_endpoint": config.audit.otlp_endpoint,
             "outbound.allowed_networks": sorted(config.outbound.allowed_networks),
+            "outbound.allowed_networks_for_projects": sorted(config.outbound.allowed_networks_for_projects),
             "storage.backup_destinations": sorted(config.storage.backup_destinations),
         }
-        if project_networks := config.outbound.allowed_networks_for_projects:  # Release 0.10 lacks this key.
-            leader_keys["outbound.allowed_networks_for_projects"] = sorted(project_networks)
         hashes = {key: hashlib.sha256(msgspec.json.encode(value)).hexdigest() for key, value in leader_keys.items()}
         return cls(config.node.name, config.node.region, SettingValues.from_config(config), hashes)
 

@@ -30,7 +30,7 @@ from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet, read_claims, signer_ids
 from node.management.operation import operation
-from node.management.projects import authorize_in_project
+from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.images.graph import ManifestReader
@@ -150,9 +150,10 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
 async def preview_admission(services: Services, query: AdmissionPreviewQuery) -> AdmissionPreview:
     """List the tags that break the policies, whatever their mode, in the repositories that the caller may list.
 
-    The maintainers of a project can preview that project.
+    A maintainer gets those of their projects.
     """
-    authorize_in_project(services.caller, Action.INSPECT, query.project)
+    if query.project or query.name:
+        authorize_in_project(services.caller, Action.INSPECT, query.project)
     return await read_in_background(services, partial(_preview, services, query, None))
 
 
@@ -195,7 +196,10 @@ def _preview(
         selected = {
             name: policy for name, policy in candidates.items() if globs.matches(policy.repositories, repository)
         }
-        if not selected or not services.caller.allows(Action.LIST, repository):
+        may_preview = allows_in_project(
+            services.caller, Action.MANAGE if draft else Action.INSPECT, project_of(repository)
+        )
+        if not (selected and may_preview and services.caller.allows(Action.LIST, repository)):
             continue
 
         criteria = Criteria(selected, settings, clock.cluster_ms())

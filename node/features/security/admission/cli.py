@@ -11,6 +11,7 @@ from node.client.connection import pass_client
 from node.client.options import parse_image
 from node.client.output import json_option, printable, row_of, show_json, show_table, warn
 from node.features.content.resources.documents import InvalidDocuments, read_documents
+from node.features.content.resources.options import project_option, resolve_name
 from node.features.security.admission import api
 from node.features.security.admission.kinds import ADMISSION_POLICY
 from node.features.security.scanning.api import ImageSelector
@@ -77,25 +78,28 @@ def _describe(status: api.AdmissionStatus) -> Iterator[tuple[str, str]]:
     "-f",
     "file",
     type=click.Path(exists=True, allow_dash=True, path_type=Path),
-    help="Check the policies in this file instead of the stored ones. This needs the permission manage.",
+    help="Check the policies in this file instead of the stored ones. This needs the permission to apply them.",
 )
+@project_option("Check only this project's repositories. POLICY is then one of the project.")
 @pass_client
 @json_option
-def preview(client: ApiClient, policy: str, file: Path | None, as_json: bool) -> None:
+def preview(client: ApiClient, policy: str, file: Path | None, project: str, as_json: bool) -> None:
     """List the tags that one policy, or all, would block if enforced.
 
     \b
     Examples:
       meridian admission preview
+      meridian admission preview --project payments
       meridian admission preview -f policy.yaml
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
+    project, policy = resolve_name(policy, project)
     pages: list[api.AdmissionPreview] = []
     if file:
-        for draft in _drafts(file, policy):
+        for draft in _drafts(file, policy, project):
             pages += client.pages(api.preview_admission_draft, draft)
     else:
-        pages += client.pages(api.preview_admission, api.AdmissionPreviewQuery(policy))
+        pages += client.pages(api.preview_admission, api.AdmissionPreviewQuery(policy, project=project))
 
     result = _merge(pages)
     for warning in result.warnings:
@@ -126,7 +130,7 @@ def _show_preview(result: api.AdmissionPreview) -> None:
     click.echo(f"{format_count(len(blocked), 'tag')} would be blocked, after {format_count(result.checked, 'check')}")
 
 
-def _drafts(path: Path, name: str) -> list[api.AdmissionDraft]:
+def _drafts(path: Path, name: str, project: str) -> list[api.AdmissionDraft]:
     try:
         resources = [document.resource for document in read_documents([path])]
     except InvalidDocuments as error:
@@ -138,4 +142,4 @@ def _drafts(path: Path, name: str) -> list[api.AdmissionDraft]:
     if not policies:
         wanted = f"AdmissionPolicy named {name}" if name else "AdmissionPolicy"
         raise click.ClickException(f"{path} has no {wanted}")
-    return [api.AdmissionDraft(policy.name, spec=policy.spec) for policy in policies]
+    return [api.AdmissionDraft(policy.name, spec=policy.spec, project=policy.project or project) for policy in policies]

@@ -40,6 +40,7 @@ from node.metadata.watch import ANY_WRITE, StateWatch
 WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that could admit its image.
 PROPOSE_SECONDS = 2.0
 MAX_WAITING = 2000  # One project can have half of them.
+THREADS = 3
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
 
@@ -71,7 +72,8 @@ class AdmissionGate:
         self._verdicts: dict[_Key, _CachedVerdict] = {}
         self._clock = clock.CacheClock(self._verdicts.clear)
         self._computing: dict[tuple[_Key, int], asyncio.Task[Verdict]] = {}
-        self._locks = WeakValueDictionary[str, asyncio.Lock]()
+        self._locks = WeakValueDictionary[RepositoryName, asyncio.Lock]()
+        self._threads = WeakValueDictionary[str, asyncio.Semaphore]()
         self._waiting = Counter[str]()  # The requests that wait for jobs, by project.
 
     def admitted_until(self, txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int | None:
@@ -156,7 +158,10 @@ class AdmissionGate:
         return None
 
     async def _compute(self, key: _Key, version: int, criteria: Criteria) -> Verdict:
-        async with self._locks.setdefault(key.project, asyncio.Lock()):  # One project must not take all threads.
+        # One repository must not take all threads of its project, nor one project all threads.
+        repository_lock = self._locks.setdefault(key.repository, asyncio.Lock())
+        project_threads = self._threads.setdefault(key.project, asyncio.Semaphore(THREADS - 1))
+        async with repository_lock, project_threads:
             verdict = await self._this_member.read(partial(decide, criteria, key.repository, key.digest), _executor())
 
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
@@ -211,7 +216,7 @@ def _describe(violations: Sequence[PolicyViolation]) -> str:
 
 @cache
 def _executor() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(2, thread_name_prefix="admission")
+    return ThreadPoolExecutor(THREADS, thread_name_prefix="admission")
 
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from starlette.responses import Response
 
 from node.console.navigation import Tab
@@ -12,14 +14,16 @@ from node.features.security.admission import api as admission
 
 PAGE_SIZE = 200
 
-PAGES = PageGroup(__file__, Tab("Admission", "/security/admission", position=20, actions=("inspect",)))
+PAGES = PageGroup(__file__, Tab("Admission", "/security/admission", position=20, actions=("inspect", "grant")))
 
 
 @PAGES.get("/security/admission")
 async def show_admission(view: View) -> Response:
     """List the policies and the exceptions, and on request one page of the tags that break the policies."""
-    request = admission.AdmissionPreviewQuery(after=view["after"])
-    policies = await view.api.call(list_resources, ResourcesQuery(kind="AdmissionPolicy", limit=PAGE_SIZE))
-    exceptions = await view.api.call(list_resources, ResourcesQuery(kind="VulnerabilityException", limit=PAGE_SIZE))
+    project = view["project"]
+    request = admission.AdmissionPreviewQuery(after=view["after"], project=project)
+    query_of = partial(ResourcesQuery, limit=PAGE_SIZE, project=project, cluster_rules=bool(project))
+    policies = await view.api.call(list_resources, query_of(kind="AdmissionPolicy"))
+    exceptions = await view.api.call(list_resources, query_of(kind="VulnerabilityException"))
     preview = await view.api.call(admission.preview_admission, request) if view["preview"] else None
     return view.render("admission", policies=policies, exceptions=exceptions, preview=preview)

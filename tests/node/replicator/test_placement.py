@@ -17,6 +17,8 @@ import pytest
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
+from consensus.model.projects import project_of
+from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.metadata.progress import LeaderStatus, Progress
@@ -29,7 +31,7 @@ from node.storage.filesystem import FilesystemStore
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.placement import scan
 from replication.placement.backlog import Backlog
-from tests.support.consensus.manifests import apply_image, apply_manifest
+from tests.support.consensus.manifests import APP, apply_image, apply_manifest
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
@@ -318,3 +320,23 @@ async def test_load_limits_applies_policy_before_first_fetch(us: RegionNode) -> 
     )
     await us.controller.load_limits()
     assert us.limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, us.store.store_id) < MIN_BYTES_PER_SECOND
+
+
+async def test_rule_of_a_project_scans_only_that_project(us: RegionNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scan, "BATCH_SIZE", 2)
+    contents = [b"%d" % number for number in range(5)]
+    for content in contents:
+        apply_image(us.node, content)
+    assert await us.fetch_planned() == []
+    backlog = us.controller._backlog
+
+    project = project_of(APP.value)
+    spec = b'{"repositories":["%b/**"],"regions":["us"]}' % project.encode()
+    us.node.apply(WriteResources((ResourceWrite("ReplicationRule", f"{project}/own", spec),)))
+    monkeypatch.setattr(PlacementController, "_adopt_policy", None)
+    await us.plan()
+    assert not us.controller.report.complete
+    assert {*await us.fetch_planned(*contents, b"layer")} == {*map(typed_digest, (*contents, b"layer"))}
+    assert us.controller._backlog is backlog
+    assert us.controller.report.complete
+    assert us.controller.report.policy == us.node.views.read(ReadTxn.policy).version

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from standardwebhooks import Webhook, WebhookVerificationError
 
@@ -110,3 +112,28 @@ async def test_apply_warns_about_unknown_types_and_a_missing_secret(api: Managed
     assert ["push matches no event type" in each for each in result["warnings"]] == [True, False]
     assert "has no secret" in result["warnings"][1]
     assert not (await api.apply(webhook("https://example.com")))["warnings"]
+
+
+async def test_text_in_a_manifest_cannot_enlarge_an_event(api: ManagedNode, receiver: WebhookReceiver) -> None:
+    junk = [{"digest": "x" * 2000}] * 100
+    platforms = [{"os": "\0"}, *[{"os": "o" * 99, "architecture": "a" * 99, "variant": "v" * 99}] * 200]
+    entries = [{"digest": f"sha512:{number:0128x}", "platform": platform} for number, platform in enumerate(platforms)]
+    await api.apply(webhook(receiver.url))
+    await put_manifest(api, json.dumps({"manifests": junk + entries}).encode(), "v1", "application/x-note")
+    async with delivering(api):
+        await until(lambda: receiver.requests)
+
+    children = receiver.requests[0].event["data"]["image"]["children"]
+    assert children[0] == {"digest": entries[0]["digest"], "platform": ""}
+    assert len(children) == payload.MAX_CHILDREN
+    assert len(receiver.requests[0].body) < 20_000
+
+
+async def test_event_that_is_too_large_is_repeated_without_details(api: ManagedNode, receiver: WebhookReceiver) -> None:
+    receiver.status = 413
+    receiver.observe = lambda _: setattr(receiver, "status", 204)
+    await api.apply(webhook(receiver.url))
+    await set_tags(api, "v1", "v2")
+    async with delivering(api):
+        await until(lambda: len(receiver.requests) == 3)
+    assert ["image" in request.event["data"] for request in receiver.requests] == [True, False, True]

@@ -81,7 +81,7 @@ async def test_retention_policies_skip_the_repository(node: ManagedNode) -> None
     await import_records(node, FIRST)
     await node.node.push_image("team/app", "v1")
     await node.apply(document("RetentionPolicy", "all", {"repositories": ["**"], "keep_last": 1}))
-    assert (await node.services.read(lambda txn: runs.select(lambda _: True, txn))).repositories == ["team/app"]
+    assert (await node.services.read(lambda txn: runs.select(lambda _: True, "", txn))).repositories == ["team/app"]
 
 
 async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:

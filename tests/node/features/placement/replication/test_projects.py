@@ -1,0 +1,118 @@
+"""A project's replication and durability rules neither override the cluster-wide rules nor outrank other projects."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from consensus.model.names import RepositoryName
+from consensus.model.policy import ReplicationPolicy, build_policy
+from consensus.model.projects import split_name
+from consensus.state.view import ReadTxn
+from node.features.placement.residency.enforcer import _required_copies
+from node.registry.policy import durability_policy
+from replication.placement.backlog import PlannedFetch, plan
+from replication.placement.rules import durability_of, place
+from tests.support.access import SecuredNode, secured_node
+from tests.support.content import typed_digest
+from tests.support.management import document, problems
+from tests.support.project_resources import in_project, maintainer_of, projects
+
+
+def row(kind: str, name: str, **spec: Any) -> tuple[str, str, bytes]:
+    project, _ = split_name(name)
+    return kind, name, msgspec.json.encode({"repositories": [f"{project}/**" if project else "**"], **spec})
+
+
+@pytest.fixture
+async def node(data_dir: Path) -> AsyncIterator[SecuredNode]:
+    async with secured_node(data_dir) as node:
+        await node.admin.apply(*projects("team", "other"))
+        yield node
+
+
+def test_rule_gains_no_priority_no_deadline_and_no_denied_region() -> None:
+    policy = build_policy(
+        [
+            row("ReplicationRule", "archive", regions=["us"], priority=-10),
+            row("ResidencyRule", "no-sa", regions=["sa"]),
+            row("ReplicationRule", "team/own", regions=["us", "ap", "sa"], priority=100, deadline_seconds=1),
+        ]
+    )
+    requirements = place(policy, "team/app", []).requirements
+    assert {region: (found.priority, found.deadline_seconds) for region, found in requirements.items()} == {
+        "us": (-10, None),
+        "ap": (-10, None),
+    }
+
+
+def test_many_repositories_gain_no_larger_share() -> None:
+    fetches = [PlannedFetch(typed_digest(b"%d" % at), 10, pushed_ms=9, repository=f"big/{at}") for at in range(20)]
+    fetches.append(PlannedFetch(typed_digest(b"small"), 10, pushed_ms=1, repository="small/app"))
+    assert fetches[-1] in plan(fetches, (), now_ms=10, limit=2)
+
+
+@pytest.mark.parametrize(("copies", "seconds", "expected"), [(3, 600, (3, 30)), (2, 1, (3, 30)), (4, 1, (4, 30))])
+def test_durability_can_only_gain_copies(copies: int, seconds: int, expected: tuple[int, int]) -> None:
+    own = row("DurabilityRule", "team/own", copies=copies, deadline_seconds=seconds)
+    policy = build_policy([row("DurabilityRule", "all", copies=3, deadline_seconds=30), own])
+    rule = durability_of(policy, "team/app")
+    assert rule
+    assert (rule.copies, rule.deadline_seconds) == expected
+    assert _required_copies(policy, "team/app") == 3
+
+
+def test_thousand_projects_fit_in_a_policy() -> None:
+    rows = [row("ReplicationRule", f"p{number}/own", regions=["us"]) for number in range(1000)]
+    rows += [row("DurabilityRule", f"p{number}/own", copies=2) for number in range(1000)]
+    policy = msgspec.json.decode(msgspec.json.encode(build_policy(rows)), type=ReplicationPolicy)
+    assert place(policy, "p999/app", []).requirements["us"].rules == ("p999/own",)
+    assert durability_of(policy, "p999/app")
+    assert not durability_of(policy, "p1000/app")
+
+
+async def test_rule_neither_blocks_nor_overrides_a_pull_only_region(node: SecuredNode) -> None:
+    await node.admin.apply(
+        in_project("team", "ReplicationRule", regions=["eu", "us"], copies=2),
+        in_project("other", "ReplicationRule", regions=["us"]),
+    )
+    result = await node.admin.apply(document("PullOnlyRule", "edge", {"regions": ["us"]}))
+    assert "these rules of projects no longer replicate to us: other/own, team/own" in result["warnings"]
+    (rule,) = (await node.services.read(ReadTxn.policy)).policy.rules
+    assert (rule.regions, rule.copies) == (("eu",), 1)
+
+    refused = await node.admin.try_apply(in_project("team", "ReplicationRule", "new", regions=["us"]))
+    assert "which is pull-only" in problems(refused)["resources[0].spec"]
+
+
+async def test_review_for_a_maintainer_describes_only_the_project(node: SecuredNode) -> None:
+    await node.admin.apply(document("ReplicationRule", "hidden", {"repositories": ["hidden/**"], "regions": ["eu"]}))
+    lead = await maintainer_of(node, "team")
+    rule = in_project("team", "ReplicationRule", regions=["eu"], priority=100)
+    result = (await node.call(lead, "POST", "/apply", resources=[rule], dry_run=True)).json()
+    (warning,) = result["warnings"]
+    assert "priority, deadline_seconds and slo have no effect" in warning
+    assert not result["notes"]
+
+    rules = [in_project("team", "ReplicationRule", name, regions=["eu"], tags=["t" * 255] * 32) for name in "ab"]
+    assert (
+        "rules of team would have"
+        in problems(await node.call(lead, "POST", "/apply", resources=rules))["resources[0].spec"]
+    )
+
+
+async def test_change_in_another_project_does_not_make_a_push_wait_again(node: SecuredNode) -> None:
+    def read(txn: ReadTxn) -> ReplicationPolicy | None:
+        return durability_policy(txn, RepositoryName("team/app"))
+
+    await node.admin.apply(in_project("team", "DurabilityRule", copies=2))
+    before = await node.services.read(read)
+    assert before
+    await node.admin.apply(
+        in_project("other", "DurabilityRule", copies=2), in_project("other", "ReplicationRule", regions=["eu"])
+    )
+    assert await node.services.read(read) == before

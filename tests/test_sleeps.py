@@ -23,7 +23,11 @@ TIMERS = {
         "the age of a disabled export's cursor",
         "the age of files",
     ],
-    "lifecycle/retention": ["gateways to flush their pulls", "the age of pulls in a file"],
+    "lifecycle/retention": [
+        "gateways to flush their pulls",
+        "the age of pulls in a file",
+        "the retry of a project's run",
+    ],
     "lifecycle/rules": ["the rate limit of the report"],
     "lifecycle/webhooks": ["the retry of a delivery", "the retry of a call to the metadata server"],
     "operations/backup": ["the renewal of the destination's lock", "the release of that lock"],

@@ -14,14 +14,12 @@ from datetime import datetime
 from functools import partial
 from typing import NamedTuple
 
-from consensus.errors import ConsensusError
 from consensus.model.projects import NO_PROJECT, split_name
 from consensus.model.rules import RETENTION_KIND
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
-from node.errors import RegistryError
 from node.features.lifecycle.retention import runs
 from node.features.lifecycle.retention.kinds import retention_policies
 from node.features.lifecycle.retention.metrics import RETENTION_HELD
@@ -124,7 +122,7 @@ class _Scheduler:
     async def _run_project(self, project: str, due: frozenset[str], held: set[str], now_ms: int) -> None:
         try:
             affected = await _run(self._context, project, due, held)
-        except (ConsensusError, RegistryError, OSError) as error:
+        except Exception as error:  # The failure of one project must not end the runs of the others.
             if project == NO_PROJECT:
                 raise
             log.warning("retention_failed", extra={"project": project, "reason": str(error)})

@@ -20,6 +20,8 @@ from consensus.errors import InvalidManifest, StateRejected
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
+from consensus.model.projects import project_of
+from consensus.model.shares import project_share
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -43,7 +45,7 @@ from node.schemas.replication import (
 )
 from node.telemetry import metrics
 from replication.durability.quorum import MIN_BACKOFF_SECONDS, UNRESPONSIVE_SECONDS, QuorumCandidate, WriteQuorum
-from replication.placement.rules import durability_of
+from replication.placement.rules import cluster_durability_of, durability_of
 from replication.stores import StoreError
 
 MAX_WAITING = 256  # Waiting pushes per gateway.
@@ -105,6 +107,7 @@ class DurabilityGate:
         self._copy_holder = copy_holder
         pushes_per_client = MAX_WAITING * limits.connections_per_client // limits.connections
         self._pushes = _Capacity(MAX_WAITING, max(1, pushes_per_client))
+        self._project_pushes = _Capacity(MAX_WAITING, MAX_WAITING // 2)
         self._bytes = _Capacity(MAX_WAITING_BYTES, MAX_WAITING_BYTES // 4)
         self._blobs = _Capacity(MAX_WAITING_BLOBS, MAX_WAITING_BLOBS // 2)
 
@@ -115,11 +118,16 @@ class DurabilityGate:
         rule = durability_of(policy, repository.value)
         if rule is None:
             return []
+
+        # A project decides how long its own rule makes pushes wait, so all of its clients count as one.
+        is_own_rule = rule != cluster_durability_of(policy, repository.value)
+        holder = project_share(project_of(repository.value)) if is_own_rule else push.client
         with (
             self._pushes.reserve(push.client, 1, "pushes"),
-            self._bytes.reserve(push.client, len(push.content), "manifest bytes"),
+            self._project_pushes.reserve(holder, 1, "pushes") if is_own_rule else nullcontext(),
+            self._bytes.reserve(holder, len(push.content), "manifest bytes"),
         ):
-            return await self._ensure_copies(repository, facts, policy, rule, push.client)
+            return await self._ensure_copies(repository, facts, policy, rule, holder)
 
     async def _ensure_copies(
         self,

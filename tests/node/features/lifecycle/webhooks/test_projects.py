@@ -17,10 +17,13 @@ from consensus.state.commands import ResourceWrite, TrimEvents, WriteResources
 from consensus.state.notifications.webhooks import webhook_progress
 from node.features.lifecycle.webhooks import controller
 from tests.support.access import SecuredNode, secured_node
+from tests.support.console.client import Browser
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import delivering, set_tags
 from tests.support.management import Json, document, managed_node, problems
 from tests.support.project_resources import in_project, maintainer_of, projects
+from tests.support.terminal import Terminal
+from tests.support.terminal import terminal as terminal  # noqa: PLC0414
 from tests.support.waiting import until
 
 
@@ -172,3 +175,33 @@ async def test_stuck_webhook_holds_back_neither_trimming_nor_others(
             await until(has_reported_loss)
             await until(lambda: errors("team"))
         assert await errors("team") == [""]
+
+
+async def test_maintainer_uses_the_console(node: SecuredNode, receiver: WebhookReceiver) -> None:
+    await node.admin.apply(hook("team", receiver.url), hook("team-b", receiver.url))
+    browser = await Browser(node).log_in(await maintainer_of(node, "team"))
+    assert "team-b" not in (await browser.get("/ui/policies/webhooks")).text
+
+    sent = await browser.submit("/ui/policies/webhooks", "Send test")
+    assert "webhook.test" in (await browser.get(sent.headers["location"])).text
+    question = await browser.submit(sent.headers["location"], "Replay", cursor="latest")
+    assert (await browser.submit(question, "Continue")).status_code == 303
+    for path in ("/ui/policies", "/ui/policies?project=team", "/ui/security/admission?project=team&preview=1"):
+        assert (await browser.get(path)).status_code == 200, path
+
+
+async def test_maintainer_uses_the_commands(terminal: Terminal) -> None:
+    retention = in_project("team", "RetentionPolicy", keep_last=1)
+    await terminal.node.admin.apply(*projects("team"), hook("team", "http://127.0.0.1:1/"), retention)
+    await set_tags(terminal.node.admin, "v1", "v2")
+    await terminal.log_in(await maintainer_of(terminal.node, "team"))
+
+    assert "team/deploy" in await terminal.run("webhook list --project team")
+    assert "allowed_networks_for_projects" in await terminal.run("webhook test deploy --project team", code=1)
+    assert "webhook.test" in await terminal.run("webhook deliveries team/deploy")
+    assert (await terminal.json("webhook replay deploy --project team --after latest"))["pending"] == 0
+    assert "would remove 1 tag" in await terminal.run("retention preview --project team")
+    run = await terminal.json("retention run --project team")
+    assert (await terminal.json("retention history --project team"))["items"] == [run]
+    assert "restored 1 tag" in await terminal.run(f"retention undo {run['id']} --project team")
+    assert "No tag was checked" in await terminal.run("admission preview --project team")

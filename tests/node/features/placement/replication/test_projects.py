@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -13,14 +15,19 @@ from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy, build_policy
 from consensus.model.projects import split_name
 from consensus.state.view import ReadTxn
+from node.config.schema import LimitsConfig
 from node.features.placement.residency.enforcer import _required_copies
+from node.http.errors import ClientLimitExceeded
+from node.registry.durability import gate
 from node.registry.policy import durability_policy
 from replication.placement.backlog import PlannedFetch, plan
 from replication.placement.rules import durability_of, place
 from tests.support.access import SecuredNode, secured_node
 from tests.support.content import typed_digest
+from tests.support.gateway.controllers import in_background
 from tests.support.management import document, problems
 from tests.support.project_resources import in_project, maintainer_of, projects
+from tests.support.waiting import until
 
 
 def row(kind: str, name: str, **spec: Any) -> tuple[str, str, bytes]:
@@ -116,3 +123,20 @@ async def test_change_in_another_project_does_not_make_a_push_wait_again(node: S
         in_project("other", "DurabilityRule", copies=2), in_project("other", "ReplicationRule", regions=["eu"])
     )
     assert await node.services.read(read) == before
+
+
+async def test_own_durability_rule_cannot_fill_the_waiting_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gate, "MAX_WAITING", 2)
+    monkeypatch.setattr(gate.DurabilityGate, "_ensure_copies", lambda *_: asyncio.Event().wait())
+    waiter = gate.DurabilityGate(Mock(), Mock(), Mock(), LimitsConfig())
+    policy = build_policy([row("DurabilityRule", f"{project}/own", copies=2) for project in ("team", "other")])
+
+    def push(repository: str, address: str) -> Awaitable[object]:
+        return waiter.ensure_copies(RepositoryName(repository), Mock(client=address, content=b"{}"), Mock(), policy)
+
+    async with in_background(cast(Awaitable[None], push("team/app", "192.0.2.1"))):
+        await until(lambda: waiter._pushes.used == 1)
+        with pytest.raises(ClientLimitExceeded):
+            await push("team/web", "192.0.2.2")
+        async with in_background(cast(Awaitable[None], push("other/app", "192.0.2.3"))):
+            await until(lambda: waiter._pushes.used == 2)

@@ -343,6 +343,21 @@ async def test_blocked_image_and_blocked_referrer_wait_for_the_policy_to_change(
         await site.arrives(runnable)
 
 
+async def test_policy_of_a_project_takes_effect_without_a_new_comparison(site: Site) -> None:
+    await site.push(ONE, "v1")
+    await site.push(TWO, "v1", "other")
+    policy = {"blocked_digests": [ONE.digest]}
+    await site.api.apply(document("Project", "team"), document("AdmissionPolicy", "own", policy, project="team"))
+    await site.mirror()
+    async with site.running():
+        await site.status(state="ok", skipped=1)
+        before = len(site.proxy.requests)
+        await site.api.apply(document("AdmissionPolicy", "own", policy | {"mode": "warn"}, project="team"))
+        await site.arrives(ONE, "v1")
+        await site.status(state="ok", skipped=0)
+    assert not [path for _, path, _ in site.proxy.requests[before:] if "/other/" in path]
+
+
 async def test_platform_that_an_expression_blocks_is_not_copied(site: Site) -> None:
     debug = image_of(b"debug", annotations={"debug": "true"})
     await site.push(index_of(ONE, debug), "index")

@@ -229,24 +229,17 @@ class AuditConfig(Section, frozen=True):
     ] = ""
 
 
+_Networks = Annotated[tuple[str, ...], Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8")]
+
+
 class OutboundConfig(Section, frozen=True):
-    """Connections to the hosts that resources name, such as identity providers."""
+    """Connections to the hosts that resources name, such as identity providers. Public addresses are always allowed."""
 
     allowed_networks: Annotated[
-        tuple[str, ...],
-        Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
-        Meta(
-            description="The loopback, private and link-local addresses to which such connections are allowed. Public "
-            "addresses are always allowed. This does not apply to the webhooks of projects."
-        ),
+        _Networks, Meta(description="The loopback, private and link-local addresses that such connections may reach.")
     ] = ()
     allowed_networks_for_projects: Annotated[
-        tuple[str, ...],
-        Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8"),
-        Meta(
-            description="The loopback, private and link-local addresses that the webhooks of projects may reach. Every "
-            "maintainer of a project can then post to any port of them."
-        ),
+        _Networks, Meta(description="The list that applies instead to the webhooks of projects, on all ports.")
     ] = ()
 
 

@@ -13,9 +13,9 @@ from node.features.lifecycle.retention import pins, runs, schedule
 from node.features.lifecycle.retention.kinds import PIN, RetentionPolicy, ignored_principals
 from tests.support.access import advance_wall_clock, secured_node
 from tests.support.gateway.controllers import controller_context, in_background
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import Json, problems
-from tests.support.project_resources import in_project, maintainer_of, projects
 from tests.support.waiting import until
 
 

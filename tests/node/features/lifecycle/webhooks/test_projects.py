@@ -18,10 +18,10 @@ from consensus.state.notifications.webhooks import webhook_progress
 from node.features.lifecycle.webhooks import controller
 from tests.support.access import SecuredNode, secured_node
 from tests.support.console.client import Browser
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.lifecycle.receiver import WebhookReceiver, running_receiver
 from tests.support.lifecycle.webhooks import delivering, set_tags
 from tests.support.management import Json, document, managed_node, problems
-from tests.support.project_resources import in_project, maintainer_of, projects
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal  # noqa: PLC0414
 from tests.support.waiting import until

@@ -25,8 +25,8 @@ from replication.placement.rules import durability_of, place
 from tests.support.access import SecuredNode, secured_node
 from tests.support.content import typed_digest
 from tests.support.gateway.controllers import in_background
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.management import document, problems
-from tests.support.project_resources import in_project, maintainer_of, projects
 from tests.support.waiting import until
 
 

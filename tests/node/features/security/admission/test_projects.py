@@ -10,8 +10,8 @@ from consensus.state.commands import Command, CommandResult, PromoteImages
 from node.features.security.admission import gate
 from node.features.security.scanning import planner
 from tests.support.access import secured_node
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
 from tests.support.management import Json, document, problems
-from tests.support.project_resources import in_project, maintainer_of, projects
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import python_image, referrer
 from tests.support.security.node import ScanningNode, scanning_node

@@ -17,7 +17,7 @@ from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
-from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, signers_by_project
+from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject
 from node.registry.checks import is_region_allowed
 
 _OWN_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, kinds.EXCEPTION.name, kinds.VEX_SOURCE.name)
@@ -47,7 +47,7 @@ class ScanSettings:
         statements = txn.indexed(_VEX_STATEMENTS).all
         self.statements = lambda name: statements[name]()
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
-        self.signers = signers_by_project(txn)
+        self.signers = SignersByProject(txn)
         self.trust = self.signers.of(NO_PROJECT)
         self._scanners = txn.indexed(_SCANNERS)
         self._replication = txn.policy().policy

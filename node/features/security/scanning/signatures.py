@@ -7,18 +7,18 @@ promoted. The signers of a project have a job and a result of their own, which o
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import sha256
+from itertools import chain
 from typing import NamedTuple
 
 import msgspec
 
 from consensus.model.names import Digest
-from consensus.model.projects import NO_PROJECT, split_name
+from consensus.model.projects import NO_PROJECT
+from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.scans.commands import Job, JobKind
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.view import ReadTxn
 from node.features.security.inspection.model import Claim, TrustedSigners
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
 from node.features.security.scanning.results import SignatureResult, stored_result, verification_job
@@ -41,26 +41,19 @@ class SignerSet(NamedTuple):
 
 
 class SignersByProject:
-    """The signers of some resources. Those of a project are collected when they are first needed."""
+    """The signers of all resources as of one transaction. The object can be used after it."""
 
-    def __init__(self, rows: ResourceRows) -> None:
-        self._specs = defaultdict[str, list[bytes]](list)
-        for _, name, spec in rows:
-            project, _ = split_name(name)
-            self._specs[project].append(spec)
-        self._collected: dict[str, SignerSet] = {}
+    def __init__(self, txn: ReadTxn) -> None:
+        self._indexes = [txn.indexed(index) for index in _SIGNER_INDEXES]
 
     def has_resources(self, project: str) -> bool:
-        """Return whether any of the resources belongs to the project."""
-        return project in self._specs
+        """Return whether a project has any resource of the SIGNER_KINDS."""
+        return any(index.in_project(project) for index in self._indexes)
 
     def of(self, project: str) -> SignerSet:
         """Return a project's own signers, or the cluster-wide ones for NO_PROJECT."""
-        if project not in self._specs:
-            return _collect(project, [])
-        if project not in self._collected:
-            self._collected[project] = _collect(project, self._specs[project])
-        return self._collected[project]
+        groups = chain.from_iterable(index.in_project(project).values() for index in self._indexes)
+        return _collect(project, tuple(chain.from_iterable(groups)))
 
 
 class ImageClaims(NamedTuple):
@@ -88,12 +81,7 @@ def signer_ids(signers: Signers) -> frozenset[str]:
 
 def cluster_trust(txn: ReadTxn) -> SignerSet:
     """Return the signers of the cluster-wide resources."""
-    return signers_by_project(txn).of(NO_PROJECT)
-
-
-def signers_by_project(txn: ReadTxn) -> SignersByProject:
-    """Return the signers of all resources."""
-    return txn.compiled(SIGNER_KINDS, SignersByProject)
+    return SignersByProject(txn).of(NO_PROJECT)
 
 
 def read_claims(reader: ManifestReader, digest: Digest, trust: SignerSet, now_ms: int) -> ImageClaims:
@@ -145,9 +133,10 @@ def _id_of(signer: object) -> str:
     return sha256(msgspec.json.encode(normalized)).hexdigest()[:32]
 
 
-def _collect(project: str, specs: list[bytes]) -> SignerSet:
+@lru_cache(maxsize=2048)
+def _collect(project: str, groups: tuple[Signers, ...]) -> SignerSet:
     signers = TrustedSigners(keys={}, keyless={}, notation={})
-    for group in _signers_in(specs):
+    for group in groups:
         signers.keys.update({_id_of(key): key for key in group.public_keys})
         signers.keyless.update({_id_of(identity): identity for identity in group.keyless})
         signers.notation.update({_id_of(authority): authority for authority in group.notation})
@@ -156,10 +145,14 @@ def _collect(project: str, specs: list[bytes]) -> SignerSet:
     return SignerSet(project, signers, frozenset(ids), _id_of(ids) if ids else "")
 
 
-def _signers_in(specs: list[bytes]) -> Iterable[Signers]:
-    for encoded_spec in specs:
-        spec = msgspec.json.decode(encoded_spec)
-        for field in ("require_signature", "require_provenance", "signers"):
-            if rule := spec.get(field):
-                signer_fields = {name: rule[name] for name in Signers.__struct_fields__ if name in rule}
-                yield msgspec.convert(signer_fields, Signers)
+def _signers_in(stored: StoredResource) -> list[Signers]:
+    spec = msgspec.json.decode(stored.spec)
+    groups = []
+    for field in ("require_signature", "require_provenance", "signers"):
+        if rule := spec.get(field):
+            signer_fields = {name: rule[name] for name in Signers.__struct_fields__ if name in rule}
+            groups.append(msgspec.convert(signer_fields, Signers))
+    return groups
+
+
+_SIGNER_INDEXES = [ResourceIndex(kind, _signers_in) for kind in SIGNER_KINDS]

@@ -251,7 +251,7 @@ def project_events(txn: ReadTxn, project: str, after: int, limit: int) -> list[E
 def projects_with_events(txn: ReadTxn, after: int) -> tuple[set[str], int]:
     """Return the projects of up to MAX_SCANNED events that follow the cursor `after`, and the last cursor examined."""
     upto = min(latest_cursor(txn), max(after, anchor(txn).cursor) + MAX_SCANNED)
-    query = f"SELECT DISTINCT {EVENT_PROJECT} FROM events NOT INDEXED WHERE cursor > ? AND cursor <= ?"  # noqa: S608
+    query = f"SELECT {EVENT_PROJECT} FROM events NOT INDEXED WHERE cursor > ? AND cursor <= ?"  # noqa: S608
     return {project for (project,) in txn.rows(query, after, upto)}, upto
 
 

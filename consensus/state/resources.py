@@ -157,9 +157,8 @@ def mod_index_for(txn: ReadTxn, kinds: Collection[str], project: str) -> int:
     of_kinds = txn.kind_mod_index(*kinds)
     if txn.cluster_version < PROJECTS_VERSION:
         return of_kinds
-    query = "SELECT mod_index FROM resource_sections WHERE project IN ('', ?) AND kind IN ({})"
-    rows = txn.rows(query.format(", ".join("?" * len(kinds))), project, *kinds)
-    return max((mod_index for (mod_index,) in rows), default=0)
+    query = "SELECT mod_index FROM resource_sections WHERE kind = ? AND project IN ('', ?)"
+    return max((mod_index for kind in kinds for (mod_index,) in txn.rows(query, kind, project)), default=0)
 
 
 def changed_projects(txn: ReadTxn, kinds: Collection[str], after: int) -> set[str]:

@@ -40,6 +40,8 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.project_limits import is_creator_quota, is_project_quota
+from consensus.model.projects import project_of
 from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
 from node.units import format_size
 from replication.durability.quorum import MissingCopies
@@ -256,8 +258,13 @@ class RuleViolated(RegistryError):
     """A rule or a quota forbids the change. With `rules`, the message lists the patterns of a tag naming rule."""
 
     def __init__(self, violation: Violation, rules: Rules | None = None) -> None:
-        is_quota = violation.kind in ("bytes", "tags")
-        super().__init__(_describe_quota(violation) if is_quota else _describe_tag_rule(violation, rules))
+        if violation.kind == "project":
+            message = _describe_missing_project(violation)
+        elif violation.kind in _QUOTA_ADVICE:
+            message = _describe_quota(violation)
+        else:
+            message = _describe_tag_rule(violation, rules)
+        super().__init__(message)
         self.violation = violation
 
 
@@ -306,21 +313,43 @@ def describe_naming_rule(rule: TagNamingRule) -> str:
     return ", and ".join(phrases)
 
 
+_QUOTA_ADVICE = {
+    "bytes": "Free space by deleting images by digest or with a retention policy (deleting only a tag keeps its image)",
+    "tags": "Delete tags",
+    "repositories": "Use an existing repository, delete the images of another one",
+    "metadata": "Delete images and wait for the end of their rollback window",
+}
+
+
 def _describe_quota(violation: Violation) -> str:
     def show(amount: int) -> str:
-        unit = violation.kind.removesuffix("s") if amount == 1 else violation.kind
-        exact = f"{amount} {unit}"
-        return f"{format_size(amount)} ({exact})" if violation.kind == "bytes" and amount >= 1024 else exact
+        singular, plural = {"tags": ("tag", "tags"), "repositories": ("repository", "repositories")}.get(
+            violation.kind, ("byte", "bytes")
+        )
+        exact = f"{amount} {singular if amount == 1 else plural}"
+        return f"{format_size(amount)} ({exact})" if plural == "bytes" and amount >= 1024 else exact
 
-    advice = (
-        "Delete tags,"
-        if violation.kind == "tags"
-        else "Free space by deleting images by digest or with a retention policy (deleting only a tag keeps its image),"
-    )
+    name = f"quota {violation.rule}"
+    remedy = "raise the limit"
+    if is_creator_quota(violation.rule):
+        name = f"shared quota of the {violation.rule}"
+        remedy = "run `meridian project create` for this project, which then counts on its own"
+    elif is_project_quota(violation.rule):
+        name = f"default quota of project {project_of(violation.rule)}"
+        remedy = f"raise max_{violation.kind.replace('metadata', 'metadata_bytes')} in a Quota for {violation.rule}"
+
+    measure = "usage of metadata" if violation.kind == "metadata" else "usage"
     return (
-        f"quota {violation.rule} exceeded: the usage is {show(violation.usage)}, the limit is {show(violation.limit)}, "
-        f"and this request needs at least {show(violation.needed)} more. {advice} or ask an administrator to raise the "
-        "limit."
+        f"{name} exceeded: the {measure} is {show(violation.usage)}, the limit is {show(violation.limit)}, "
+        f"and this request needs at least {show(violation.needed)} more. {_QUOTA_ADVICE[violation.kind]}, or ask an "
+        f"administrator to {remedy}."
+    )
+
+
+def _describe_missing_project(violation: Violation) -> str:
+    return (
+        f"nothing can be added to {violation.repository}, because project {violation.rule} does not exist and this "
+        f"registry requires one. Ask an administrator to run `meridian project create {violation.rule}`."
     )
 
 

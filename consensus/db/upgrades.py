@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sqlite3
 
+from consensus.db.usage_schema import PROJECT_USAGE
 from consensus.system import heartbeats
 
 # The log index at which the tag `t` was set, in a state before version 11, or 0 if that event has been trimmed. It is
@@ -89,6 +90,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_PURGE_EVENTS,
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,
+        *PROJECT_USAGE,
     ),
 }
 

@@ -17,7 +17,7 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest
-from consensus.model.projects import project_of
+from consensus.model.projects import PROJECTS_VERSION, project_of
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.spec import ResourceSpec
 
@@ -28,6 +28,7 @@ NAMING_KIND = "TagNamingRule"
 QUOTA_KIND = "Quota"
 RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
 PIN_KIND = "Pin"
+SETTINGS_KIND = "ClusterSettings"
 RETENTION_KIND = "RetentionPolicy"
 
 RepositoryGlobs = Annotated[
@@ -104,16 +105,58 @@ class TagNamingRule(ScopedSpec, frozen=True):
         return not globs.matches(denied, tag)
 
 
-class Quota(ScopedSpec, frozen=True):
-    """Limits on the total content of some repositories, in all regions together. Without limits, it only measures."""
+_Limit = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
+MaxBytes = Annotated[
+    _Limit | None,
+    Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
+]
+MaxTags = Annotated[_Limit | None, Meta(description="The limit on the number of tags.")]
+MaxRepositories = Annotated[
+    _Limit | None,
+    Meta(
+        description="The limit on the number of repositories that have a manifest, or a blob that waits for one. "
+        "It replaces a project's built-in limit of 10,000."
+    ),
+]
+MaxMetadataBytes = Annotated[
+    _Limit | None,
+    Meta(
+        description="The limit on the space in every member's database. It replaces a project's built-in limit of "
+        "1 GiB. Without it, `max_bytes` implies a limit of twice its value plus 4 MiB."
+    ),
+]
 
-    max_bytes: Annotated[
-        Annotated[int, Meta(ge=0, le=MAX_INTEGER)] | None,
-        Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
-    ] = None
-    max_tags: Annotated[
-        Annotated[int, Meta(ge=0, le=MAX_INTEGER)] | None, Meta(description="The limit on the number of tags.")
-    ] = None
+
+class Quota(ScopedSpec, frozen=True):
+    """Limits on the total content of some repositories, in all regions together. Without limits, it only measures.
+
+    A quota that lists `PROJECT/**` replaces the default quota of that project.
+    """
+
+    max_bytes: MaxBytes = None
+    max_tags: MaxTags = None
+    max_repositories: MaxRepositories = None
+    max_metadata_bytes: MaxMetadataBytes = None
+
+    def needed_version(self) -> int:
+        """See `ResourceSpec.needed_version`."""
+        return 0 if self.max_repositories is None and self.max_metadata_bytes is None else PROJECTS_VERSION
+
+
+class DefaultQuota(ResourceSpec, frozen=True):
+    """The limits of each project that has no Quota of its own."""
+
+    max_bytes: MaxBytes = None
+    max_tags: MaxTags = None
+    max_repositories: MaxRepositories = None
+    max_metadata_bytes: MaxMetadataBytes = None
+
+
+class ProjectSettings(ResourceSpec, frozen=True, forbid_unknown_fields=False):
+    """The fields of `ClusterSettings` that the state machine enforces."""
+
+    default_quota: DefaultQuota | None = None
+    require_project: bool = False
 
 
 class Pin(ResourceSpec, frozen=True):
@@ -141,16 +184,23 @@ class Pin(ResourceSpec, frozen=True):
 
 
 # The kinds whose specs the state machine decodes.
-ENFORCED_SPECS = {IMMUTABILITY_KIND: ImmutabilityRule, NAMING_KIND: TagNamingRule, QUOTA_KIND: Quota, PIN_KIND: Pin}
+ENFORCED_SPECS: dict[str, type[ResourceSpec]] = {
+    IMMUTABILITY_KIND: ImmutabilityRule,
+    NAMING_KIND: TagNamingRule,
+    QUOTA_KIND: Quota,
+    PIN_KIND: Pin,
+    SETTINGS_KIND: ProjectSettings,
+}
 
 
 class Violation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A change that the resource named `rule` forbids. It has no text, because it becomes part of the state.
 
-    For a quota, `usage` is the number of bytes or tags before the change, and `needed` is the increase.
+    For a quota, `usage` is the amount before the change, and `needed` is the increase. For the kind "project", `rule`
+    is the name of a project that must exist and does not.
     """
 
-    kind: Literal["move", "delete", "name", "bytes", "tags"]
+    kind: Literal["move", "delete", "name", "bytes", "tags", "repositories", "metadata", "project"]
     rule: str
     repository: str = ""
     tag: str = ""

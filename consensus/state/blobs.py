@@ -78,6 +78,13 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     return ctx.done(max(mod_index for (mod_index,) in select_in(ctx.connection, query, (repository,), blobs)))
 
 
+def record_refused_blobs(ctx: ApplyContext, command: RecordBlobs) -> None:
+    """Record the new blobs of a refused command in no repository. Garbage collection deletes only recorded blobs."""
+    for blob in command.blobs:
+        if not _find_blobs(ctx, [blob.digest.packed]):
+            _add_location(ctx, command.store, [_add_blob(ctx, blob.digest.packed, blob.size_bytes)], [])
+
+
 def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
     """Link a known blob to the repository. An existing link is kept, whatever source the command names."""
     blob_row = ctx.row("SELECT id FROM blobs WHERE digest = ?", command.digest.packed)

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple, TypeVar
 from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits, creator_quota
+from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, project_of, repositories_of
 from consensus.model.rules import RULE_KINDS, Rules
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
@@ -84,6 +86,10 @@ class ApplyContext:
         self._cache.open_index = self.index
         changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
         return max((index for (index,) in changes), default=0)
+
+    def project_limits(self) -> ProjectLimits:
+        """Return the default quota and the other limits that apply to every project."""
+        return self.compiled(PROJECT_LIMIT_KINDS, ProjectLimits)
 
     def row(self, query: str, *values: object) -> Any:
         """Run a query and return its only row, or None."""
@@ -161,8 +167,50 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     )
     repository_id = ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
     for quota in ctx.rules().quotas.of(name.value):
-        ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository_id, quota)
+        add_to_quota(ctx, repository_id, quota)
+    if ctx.cluster_version >= PROJECTS_VERSION:
+        project = project_of(name.value)
+        _start_counting(ctx, project)
+        add_to_quota(ctx, repository_id, repositories_of(project))
     return repository_id
+
+
+def add_to_quota(ctx: ApplyContext, repository: int, quota: str) -> None:
+    """Make a repository part of a quota, and count it and its metadata. The caller counts any content and tags."""
+    ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository, quota)
+    if ctx.cluster_version >= PROJECTS_VERSION:
+        query = "SELECT manifests + pending_blobs > 0, metadata_bytes FROM repositories WHERE id = ?"
+        is_used, metadata_bytes = ctx.row(query, repository)
+        query = (
+            "UPDATE quotas SET used_repositories = used_repositories + ?, metadata_bytes = metadata_bytes + ?"
+            " WHERE name = ?"
+        )
+        ctx.write(query, is_used, metadata_bytes, quota)
+
+
+def project_exists(connection: sqlite3.Connection, project: str) -> bool:
+    """Return whether a project has a `Project` resource."""
+    query = "SELECT 1 FROM resources WHERE kind = ? AND name = ?"
+    return connection.execute(query, (PROJECT_KIND, project)).fetchone() is not None
+
+
+def creator_of_new_project(
+    connection: sqlite3.Connection, limits: ProjectLimits, project: str, account: str
+) -> str | None:
+    """Return the quota that is also charged if an account starts a project, or None if an administrator set it up."""
+    is_set_up = limits.has_own_quota(project) or project_exists(connection, project)
+    return None if is_set_up else creator_quota(account)
+
+
+def _start_counting(ctx: ApplyContext, project: str) -> None:
+    """Create the row of `quotas` that counts a project, unless it exists."""
+    name = repositories_of(project)
+    if ctx.row("SELECT 1 FROM quotas WHERE name = ?", name):
+        return
+    creator = creator_of_new_project(ctx.connection, ctx.project_limits(), project, ctx.actor.name)
+    if creator:
+        ctx.write("INSERT OR IGNORE INTO quotas (name) VALUES (?)", creator)
+    ctx.write("INSERT INTO quotas (name, creator_quota) VALUES (?, ?)", name, creator)
 
 
 def find_content(ctx: ApplyContext, digest: Digest) -> StoredContent | None:

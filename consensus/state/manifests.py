@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import sqlite3
+from collections import Counter
 from typing import NamedTuple
 
 import msgpack
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.projects import PROJECTS_VERSION, project_of
 from consensus.state import events, gc, reachability, tags, tombstones
 from consensus.state.codec import decode_staged_put
 from consensus.state.commands import (
@@ -90,7 +92,7 @@ _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
 def stage(ctx: ApplyContext, command: StageContent) -> CommandResult:
     """Store one part of a manifest, replacing any earlier part with the same number.
 
-    Expired parts are deleted, and so are the oldest parts while the staging limits are exceeded.
+    Expired parts are deleted, and so are the largest project's oldest parts while the staging limits are exceeded.
     """
     ctx.write("DELETE FROM staged WHERE time_ms < ?", ctx.now_ms - STAGED_TTL_MS)
     key = (command.repository.value, command.digest.packed)
@@ -134,10 +136,23 @@ def drop_staged(ctx: ApplyContext, repository: RepositoryName, digest: Digest) -
 def _drop_oldest(ctx: ApplyContext) -> None:
     total, count = ctx.row("SELECT sum(length(content)), count(*) FROM staged")
     while total > MAX_STAGED_BYTES or count > MAX_STAGED_PARTS:
-        entry, size = ctx.row("SELECT entry, length(content) FROM staged ORDER BY entry LIMIT 1")
+        entry, size = _next_to_drop(ctx)
         ctx.write("DELETE FROM staged WHERE entry = ?", entry)
         total -= size
         count -= 1
+
+
+def _next_to_drop(ctx: ApplyContext) -> tuple[int, int]:
+    """Return the entry and the size in bytes of the oldest part of the project that uses the most staging space."""
+    parts = ctx.rows("SELECT entry, length(content), repository FROM staged ORDER BY entry")
+    if ctx.cluster_version >= PROJECTS_VERSION:
+        used = Counter[str]()
+        for _, size, repository in parts:
+            used[project_of(repository)] += max(size, MAX_STAGED_BYTES // MAX_STAGED_PARTS)
+        ((largest, _),) = used.most_common(1)
+        parts = [part for part in parts if project_of(part[2]) == largest]
+    entry, size, _ = parts[0]
+    return entry, size
 
 
 class ManifestRows(NamedTuple):

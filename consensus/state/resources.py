@@ -31,7 +31,11 @@ _WRITE_SECTION = (
     " SET mod_index = excluded.mod_index, deleted_index = max(deleted_index, excluded.deleted_index)"
 )
 # The kinds that have state besides their spec. Each function takes a resource's name and its old and new specs.
-_ON_WRITE = {QUOTA_KIND: quotas.write_quota, webhooks.WEBHOOK_KIND: webhooks.write_webhook}
+_ON_WRITE = {
+    PROJECT_KIND: quotas.write_project,
+    QUOTA_KIND: quotas.write_quota,
+    webhooks.WEBHOOK_KIND: webhooks.write_webhook,
+}
 
 
 class Section(NamedTuple):
@@ -50,7 +54,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
     """Make all of the writes or none of them. A write that changes nothing keeps the version and creates no event."""
     if len({(write.kind, write.name) for write in command.writes}) < len(command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if not all(map(_can_be_enforced, command.writes)):
+    if not all(_can_be_enforced(write, ctx.cluster_version) for write in command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
@@ -171,14 +175,15 @@ def changed_projects(txn: ReadTxn, kinds: Collection[str], after: int) -> set[st
     return {project for kind in kinds for (project,) in txn.rows(query, kind, after)}
 
 
-def _can_be_enforced(write: ResourceWrite) -> bool:
+def _can_be_enforced(write: ResourceWrite, cluster_version: int) -> bool:
     """Return false for a spec that later commands would fail to decode, which would stop every member."""
+    if write.spec is None or write.kind not in ENFORCED_SPECS:
+        return True
     try:
-        if write.spec is not None and write.kind in ENFORCED_SPECS:
-            msgspec.json.decode(write.spec, type=ENFORCED_SPECS[write.kind])
+        spec = msgspec.json.decode(write.spec, type=ENFORCED_SPECS[write.kind])
     except DECODE_ERRORS:
         return False
-    return True
+    return spec.needed_version() <= cluster_version
 
 
 def _write(ctx: ApplyContext, write: ResourceWrite) -> None:

@@ -41,6 +41,7 @@ from consensus.db.hash import state_hash
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
+from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits
 from consensus.model.rules import (
     RULE_KINDS,
     Rules,
@@ -446,6 +447,10 @@ class ReadTxn:
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
         return self._compiled.result(Rules, self.kind_mod_index(*RULE_KINDS), lambda: Rules(self.indexed))
+
+    def project_limits(self) -> ProjectLimits:
+        """Return the default quota and the other limits that apply to every project."""
+        return self.compiled(PROJECT_LIMIT_KINDS, ProjectLimits)
 
     def check_tag(
         self, repository: str, tag: str, change: TagChange, target: Digest | None = None, source: str = ""

@@ -14,12 +14,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
+from consensus.model import rules
+from consensus.model.rules import DefaultQuota
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ReadTxn, ResourceRows
 from node.config.schema import Config
 from node.schemas.base import Schema
 
-SETTINGS_KIND = "ClusterSettings"
+SETTINGS_KIND = rules.SETTINGS_KIND
 INITIAL_SETTINGS_KIND = "InitialSettings"
 SETTINGS_KINDS = (SETTINGS_KIND, INITIAL_SETTINGS_KIND)
 SETTINGS_VERSION = 11
@@ -28,8 +30,9 @@ SETTINGS_VERSION = 11
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster.
 
-    A field that is left out has its initial value, which the cluster took from the members' configuration files when it
-    was created or upgraded from release 0.10. Unless those files said otherwise, that is two copies and one day.
+    If `default_copies` or `gc_grace_seconds` is left out, it has its initial value, which the cluster took from the
+    members' configuration files when it was created or upgraded from release 0.10. Unless those files said otherwise,
+    that is two copies and one day.
     """
 
     default_copies: Annotated[
@@ -46,10 +49,20 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
             "0 disables garbage collection."
         ),
     ] = None
+    default_quota: Annotated[
+        DefaultQuota | None,
+        Meta(
+            description="The limits of each project, with or without a Project resource, unless a Quota lists "
+            "`PROJECT/**`."
+        ),
+    ] = None
+    require_project: Annotated[
+        bool, Meta(description="Whether a Project resource must exist before anything is added to its repositories.")
+    ] = False
 
 
 class SettingValues(Schema, frozen=True):
-    """A value for every field of ClusterSettings."""
+    """A value for every field of ClusterSettings that has an initial value."""
 
     default_copies: int
     gc_grace_seconds: float

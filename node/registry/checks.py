@@ -18,13 +18,16 @@ import msgspec
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy, ResidencyRule
+from consensus.model.project_limits import ADVISORY_REPOSITORY
+from consensus.model.rules import ProjectSettings
+from consensus.proposer import current_actor
 from consensus.state.view import ReadTxn, ResourceRows, StateReader
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, ReadGrant
 from node.errors import BlobUnknown, ImageRefused, RegionDenied, RuleViolated, StateUnconfirmed, TargetLessRestricted
 from node.metadata.background_reads import BackgroundReader
 from node.registry.admission import AdmissionCheck
 from node.registry.purposes import ContentCheck, Purpose, Requester
-from node.registry.rules import Addition, allowed_blob_bytes, check_additions
+from node.registry.rules import Addition, allowed_blob_bytes, check_additions, is_under_quota, require_project
 from node.telemetry.audit import AuditType
 from replication.placement.rules import denied_regions
 
@@ -142,7 +145,7 @@ class ContentChecks:
         Raises:
             AccessDenied: the caller may not push to a repository.
             RegionDenied: a residency rule denies this region or the destination.
-            RuleViolated: a quota or a tag rule forbids the additions.
+            RuleViolated: a quota or a tag rule forbids the additions, or their project must exist and does not.
             ImageRefused: a copied image does not meet the admission policies of its new repository.
             StateUnconfirmed: a linearizable read failed.
         """
@@ -151,13 +154,17 @@ class ContentChecks:
             require_access(requester, addition.repository.value, *actions)
 
         reserved = tuple(self.reserved)  # Requests that come later must count this one, and not the reverse.
+        account = current_actor.get().name
         expects_manifest = requester.purpose is not Purpose.CACHE_BLOB
 
         def check_state(txn: ReadTxn) -> float:
             for addition in additions:
                 self._check_residency(txn, requester, addition.repository, destination)
+                _check_project(txn, requester, addition.repository)
             check_additions(additions, txn)
-            return allowed_blob_bytes(additions, txn, expects_manifest=expects_manifest, reserved=reserved)
+            return allowed_blob_bytes(
+                additions, txn, expects_manifest=expects_manifest, reserved=reserved, account=account
+            )
 
         async with self.recording_refusal(requester, [addition.repository for addition in additions]):
             blob_bytes = await self._decide(check_state, linearizable=linearizable)
@@ -183,8 +190,7 @@ class ContentChecks:
             if isinstance(error, RuleViolated) and error.violation.repository:
                 names = [error.violation.repository]
             elif isinstance(error, RuleViolated) and len(names) > 1:
-                rules = await self.read(ReadTxn.rules)
-                names = [name for name in names if error.violation.rule in rules.quotas.of(name)]
+                names = await self.read(partial(_under_quota, names, error.violation.rule))
             for name in names:
                 _record_denial(error, requester, name, HERE)
             raise
@@ -248,6 +254,18 @@ class ContentChecks:
 
         await asyncio.gather(*(admit(added.repository, *image) for added in additions for image in added.copies))
         return warnings
+
+
+def _under_quota(repositories: list[str], quota: str, txn: ReadTxn) -> list[str]:
+    """Return the repositories that a quota concerns. The quota of an account can concern all of them."""
+    return [repository for repository in repositories if is_under_quota(txn, repository, quota)] or repositories
+
+
+def _check_project(txn: ReadTxn, requester: Requester, repository: RepositoryName) -> None:
+    if requester.needs(ContentCheck.PROJECT):
+        require_project(txn, repository)
+    if repository.value == ADVISORY_REPOSITORY and txn.project_limits().settings != ProjectSettings():
+        requester.caller.authorize(Action.MANAGE)  # Writers must not use the exemption of this repository.
 
 
 def reader_of(state: StateReader) -> BackgroundReader:

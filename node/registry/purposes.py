@@ -19,6 +19,7 @@ class ContentCheck(Flag):
     ADMISSION = auto()
     REGION = auto()  # The residency rules allow the repository in this member's region and in the destination's.
     AUDIT = auto()
+    PROJECT = auto()  # The repository's project exists, if the settings require that.
 
 
 class Exemption(Enum):
@@ -32,6 +33,7 @@ class Exemption(Enum):
         "The repository's upstream is delivering the content. Under an enforcing policy, a manifest is stored first.",
     )
     READS_A_SNAPSHOT = ContentCheck.OWNERSHIP, "The repository had the blob in the state that is being backed up."
+    RESTORES_A_SNAPSHOT = ContentCheck.PROJECT, "The state that is being restored already has the content."
     RECORDED_BY_REQUEST = ContentCheck.AUDIT, "The request that this step belongs to has its own record."
     STAYS_IN_CLUSTER = ContentCheck.AUDIT, "The content goes to no client and to no other system."
     NODE_IS_STOPPED = ContentCheck.AUDIT, "The node has no audit files yet. The events are restored with the state."
@@ -54,7 +56,7 @@ class Purpose(Enum):
     ROLLBACK = "rollback", Exemption.MOVES_NO_BLOB_DATA
     CACHE_IMAGE = ("caching an image",)
     CACHE_BLOB = ("caching a blob",)  # A client asked for the blob, and no manifest that is being fetched names it.
-    RESTORE = "restore", Exemption.NODE_IS_STOPPED
+    RESTORE = "restore", Exemption.NODE_IS_STOPPED, Exemption.RESTORES_A_SNAPSHOT
     OWN_ARTIFACT = "storing an artifact", Exemption.STAYS_IN_CLUSTER
     DESCRIPTION = "description", Exemption.INSPECTS_BLOCKED_IMAGES
     WEBHOOK = "webhook", Exemption.INSPECTS_BLOCKED_IMAGES

@@ -30,3 +30,9 @@ def tags_after(txn: ReadTxn, repository: RepositoryName, manifest: Digest, after
         " AND content = (SELECT id FROM contents WHERE digest = ?) AND name > ? ORDER BY name LIMIT ?"
     )
     return [name for (name,) in txn.query(query, repository.value, manifest.packed, after, limit)]
+
+
+def is_repository_used(txn: ReadTxn, repository: RepositoryName) -> bool | None:
+    """Return whether a repository counts towards `max_repositories`, or None if it has never existed."""
+    rows = txn.query("SELECT manifests + pending_blobs FROM repositories WHERE name = ?", repository.value)
+    return rows[0][0] > 0 if rows else None

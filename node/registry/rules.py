@@ -10,9 +10,14 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from consensus.db.usage_schema import LINK_BYTES, REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.project_limits import QuotaLimits
+from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, project_of, repositories_of
 from consensus.model.rules import TagChange, Violation
+from consensus.state.resources import get_resource
 from consensus.state.rules import quotas
+from consensus.state.rules.limits import LimitSource
 from consensus.state.view import ReadTxn, StateReader
 from node.errors import RuleViolated, TooManyPendingBlobs
 from node.registry import queries
@@ -47,24 +52,46 @@ class Addition(NamedTuple):
     copies: Sequence[tuple[RepositoryName, Digest]] = ()
 
 
+def limit_source(txn: ReadTxn, account: str = "") -> LimitSource:
+    """Return the limits in this state. The result is valid until the transaction ends."""
+    projects = txn.project_limits()
+    return txn.inspect(lambda connection: LimitSource(connection, txn.cluster_version, projects, account))
+
+
+def limits_of(txn: ReadTxn, repository: str, account: str = "") -> dict[str, QuotaLimits]:
+    """Return the limits on what an account adds to a repository, by the name under which the usage is counted."""
+    return limit_source(txn, account).of(repository, txn.rules().quotas.of(repository))
+
+
+def require_project(txn: ReadTxn, repository: RepositoryName) -> None:
+    """Raise RuleViolated if the settings require a project that does not exist."""
+    project = project_of(repository.value)
+    if txn.project_limits().requires_project(repository.value) and not get_resource(txn, PROJECT_KIND, project):
+        raise RuleViolated(Violation("project", project, repository.value))
+
+
 def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
     """Raise RuleViolated if a rule or a quota forbids making all of the additions together."""
-    rules = txn.rules()
+    limits: dict[str, QuotaLimits] = {}
     new_tags = Counter[str]()
     new_manifests = defaultdict[str, dict[Digest, int]](dict)  # The sizes in bytes, by quota.
     new_blobs = defaultdict[str, dict[Digest, int]](dict)
     for addition in additions:
         created_tags = _check_tags(txn, addition)
-        for name in rules.quotas.of(addition.repository.value):
+        if not (addition.tags or addition.manifests or addition.blobs):
+            continue  # A linearizable read of the usage would wait for every region.
+        for name, quota in limits_of(txn, addition.repository.value).items():
+            limits[name] = quota
             new_tags[name] += created_tags
-            new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
-            new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
+            if quota.max_bytes is not None:
+                new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
+                new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
 
-    for name in sorted(new_blobs):
+    for name in sorted(limits):
         new_bytes = sum(new_manifests[name].values()) + sum(new_blobs[name].values())
         old = txn.inspect(partial(quotas.usage, name=name))
         new = old._replace(size_bytes=old.size_bytes + new_bytes, tags=old.tags + new_tags[name])
-        if violation := quotas.excess(name, rules.quotas.all[name], old, new):
+        if violation := quotas.excess(name, limits[name], old, new):
             raise RuleViolated(violation)
 
 
@@ -114,7 +141,7 @@ async def check_tags_deletable(views: StateReader, repository: RepositoryName, d
 
 
 def allowed_blob_bytes(
-    additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool, reserved: Sequence[Addition]
+    additions: Sequence[Addition], txn: ReadTxn, *, expects_manifest: bool, reserved: Sequence[Addition], account: str
 ) -> float:
     """Return the size that the quotas allow for the arriving blobs, or raise RuleViolated if one is larger.
 
@@ -126,7 +153,9 @@ def allowed_blob_bytes(
     for addition in additions:
         if addition.arriving is None:
             continue
-        for name, quota in txn.rules().quotas.of(addition.repository.value).items():
+        limits = limits_of(txn, addition.repository.value, account)
+        _check_link(txn, addition.repository, addition.arriving, limits)
+        for name, quota in limits.items():
             if quota.max_bytes is not None:
                 limit_bytes = _allowed_bytes(
                     txn, addition.arriving, name, quota.max_bytes, expects_manifest=expects_manifest, reserved=reserved
@@ -135,10 +164,28 @@ def allowed_blob_bytes(
     return allowed_bytes
 
 
+def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, limits: dict[str, QuotaLimits]) -> None:
+    """Raise RuleViolated if the limits on repositories or on metadata have no room for a blob in the repository."""
+    if txn.cluster_version < PROJECTS_VERSION:
+        return
+    is_used = queries.is_repository_used(txn, repository)
+    new_bytes = LINK_BYTES + (REPOSITORY_BYTES if is_used is None else 0)
+    for name, quota in limits.items():
+        old = txn.inspect(partial(quotas.usage, name=name))
+        new = old._replace(repositories=old.repositories + (not is_used), metadata_bytes=old.metadata_bytes + new_bytes)
+        violation = quotas.excess(name, quota, old, new)
+        if violation and not (blob.digest and txn.blob(repository, blob.digest)):
+            raise RuleViolated(violation)
+
+
+def is_under_quota(txn: ReadTxn, repository: str, quota: str) -> bool:
+    """Return whether a repository counts towards a Quota, or towards the project that is counted under that name."""
+    return quota == repositories_of(project_of(repository)) or quota in txn.rules().quotas.of(repository)
+
+
 def _reserved_sizes(txn: ReadTxn, quota: str, reserved: Sequence[Addition]) -> dict[bytes, int]:
     """Return the sizes of the reserved blobs that are new to a quota, by packed digest."""
-    rules = txn.rules()
-    blobs = [addition.arriving for addition in reserved if quota in rules.quotas.of(addition.repository.value)]
+    blobs = [addition.arriving for addition in reserved if is_under_quota(txn, addition.repository.value, quota)]
     return {
         blob.digest.packed: blob.size_bytes
         for blob in blobs

@@ -293,7 +293,8 @@ class Metrics:
         )
         self.rule_refusals: Counter = Counter(
             "meridian_rule_refusals_total",
-            "Requests refused by an immutability rule (move, delete), a naming rule (name) or a quota (bytes, tags).",
+            "Requests refused by an immutability rule (move, delete), a naming rule (name), a quota (bytes, tags, "
+            "repositories, metadata) or require_project (project).",
             ["kind"],
         )
         self.lost_blobs: Gauge = _gauge(

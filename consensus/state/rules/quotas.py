@@ -3,6 +3,9 @@
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
 (see `consensus/db/schema.sql`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
 Gateways limit those blobs separately, with `pending_blobs`.
+
+From cluster version 11 on, a quota also counts repositories and metadata (see `consensus.db.usage_schema`), and every
+project is counted like a quota with the name `PROJECT/**`.
 """
 
 from __future__ import annotations
@@ -14,8 +17,10 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.names import Digest
+from consensus.model.project_limits import QuotaLimits
+from consensus.model.projects import PROJECTS_VERSION, repositories_of
 from consensus.model.rules import Quota, Violation
-from consensus.state.context import ApplyContext
+from consensus.state.context import ApplyContext, add_to_quota
 
 PENDING_BLOBS_VERSION = 11
 
@@ -33,15 +38,25 @@ _ADD_MANIFESTS = (
 class Usage(NamedTuple):
     """The usage of a quota. `logical_bytes` is what `size_bytes` would be if no manifests shared any content."""
 
-    size_bytes: int
-    logical_bytes: int
-    tags: int
+    size_bytes: int = 0
+    logical_bytes: int = 0
+    tags: int = 0
+    repositories: int = 0
+    metadata_bytes: int = 0
 
 
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
-    """Return the usage of a quota that exists."""
-    query = "SELECT size_bytes, logical_bytes, tags FROM quotas WHERE name = ?"
-    return Usage(*connection.execute(query, (name,)).fetchone())
+    """Return the usage of a quota. Before cluster version 11, its repositories and its metadata are 0."""
+    row = connection.execute("SELECT * FROM quotas WHERE name = ?", (name,)).fetchone()
+    if row is None:
+        return Usage()
+    _, _, *counters = row  # The columns after the id and the name depend on the cluster version.
+    return Usage(*counters[: len(Usage._fields)])
+
+
+def project_usage(connection: sqlite3.Connection, project: str) -> Usage:
+    """Return the usage of a project. It is zero if the project has no repository, or before cluster version 11."""
+    return usage(connection, repositories_of(project))
 
 
 def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:
@@ -77,13 +92,21 @@ def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list
     return connection.execute(query, (name, limit)).fetchall()
 
 
-def excess(name: str, quota: Quota, before: Usage, after: Usage) -> Violation | None:
+def excess(name: str, quota: QuotaLimits, before: Usage, after: Usage) -> Violation | None:
     """Return a violation if a change has raised the usage and left it above a limit."""
     if quota.max_bytes is not None and after.size_bytes > max(before.size_bytes, quota.max_bytes):
         needed = after.size_bytes - before.size_bytes
         return Violation("bytes", name, usage=before.size_bytes, needed=needed, limit=quota.max_bytes)
     if quota.max_tags is not None and after.tags > max(before.tags, quota.max_tags):
         return Violation("tags", name, usage=before.tags, needed=after.tags - before.tags, limit=quota.max_tags)
+    if quota.max_repositories is not None and after.repositories > max(before.repositories, quota.max_repositories):
+        needed = after.repositories - before.repositories
+        return Violation("repositories", name, usage=before.repositories, needed=needed, limit=quota.max_repositories)
+
+    max_bytes = quota.max_metadata_bytes
+    if max_bytes is not None and after.metadata_bytes > max(before.metadata_bytes, max_bytes):
+        needed = after.metadata_bytes - before.metadata_bytes
+        return Violation("metadata", name, usage=before.metadata_bytes, needed=needed, limit=max_bytes)
     return None
 
 
@@ -97,6 +120,8 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
     if old == new:
         return
 
+    for glob in new:
+        _release_from_creator(ctx, glob)
     for (quota,) in ctx.rows("DELETE FROM quotas WHERE name = ? RETURNING id", name):
         ctx.write("DELETE FROM quota_repositories WHERE quota = ?", quota)
         ctx.write("DELETE FROM quota_items WHERE quota = ?", quota)
@@ -111,7 +136,21 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
 
     for repository, repository_name, tags in sorted(candidates):
         if globs.matches(new, repository_name):
-            ctx.write("INSERT INTO quota_repositories VALUES (?, ?)", repository, quota)
+            add_to_quota(ctx, repository, name)
             ctx.write("UPDATE quotas SET tags = tags + ? WHERE id = ?", tags, quota)
             ctx.write(_ADD_BLOBS, quota, repository)
             ctx.write(_ADD_MANIFESTS, quota, repository)
+
+
+def write_project(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: bytes | None) -> None:
+    """Stop charging a project to the account that created it by pushing, now that it has a resource."""
+    _release_from_creator(ctx, repositories_of(name))
+
+
+def _release_from_creator(ctx: ApplyContext, project_quota: str) -> None:
+    if ctx.cluster_version < PROJECTS_VERSION:
+        return
+    query = "SELECT metadata_bytes, creator_quota FROM quotas WHERE name = ? AND creator_quota IS NOT NULL"
+    for metadata_bytes, creator in ctx.rows(query, project_quota):
+        ctx.write("UPDATE quotas SET metadata_bytes = metadata_bytes - ? WHERE name = ?", metadata_bytes, creator)
+        ctx.write("UPDATE quotas SET creator_quota = NULL WHERE name = ?", project_quota)

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from consensus.db.usage_schema import REFERENCE_BYTES
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.state import events, resources
 from consensus.state.commands import CommandResult
-from consensus.state.context import ApplyContext, find_content
+from consensus.state.context import ApplyContext, find_content, find_repository
 from consensus.state.scans.commands import (
     FEED_KIND,
     AssignJobs,
@@ -30,8 +32,18 @@ _FINISH = "DELETE FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND re
 _TOUCH = "UPDATE repositories SET changed_index = ? WHERE id IN (SELECT repository FROM manifests WHERE content = ?)"
 _OWN_PACKAGES = "SELECT url, id FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
 _RECORD_LAYER = (
-    "INSERT OR REPLACE INTO layer_results SELECT id, ? FROM blobs WHERE digest = ?"
+    "INSERT OR REPLACE INTO layer_results (blob, body) SELECT id, ? FROM blobs WHERE digest = ?"
     " AND EXISTS (SELECT 1 FROM links WHERE blob = id)"
+)
+_RECORD_RESULT = "INSERT OR REPLACE INTO job_results (content, kind, scanner, body, time_ms) VALUES (?, ?, ?, ?, ?)"
+# From cluster version 11 on, a result counts as the metadata of one repository. It is never refused.
+_RECORD_CHARGED_LAYER = (
+    "INSERT OR REPLACE INTO layer_results (blob, body, repository, charged_bytes) SELECT id, ?1, repository, length(?1)"
+    " FROM blobs CROSS JOIN links ON blob = id WHERE digest = ?2 ORDER BY repository LIMIT 1"
+)
+_RECORD_CHARGED_RESULT = (
+    "INSERT OR REPLACE INTO job_results (content, kind, scanner, body, time_ms, repository, charged_bytes)"
+    " VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
 
 
@@ -53,10 +65,15 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
     stored = find_content(ctx, job.digest)
     was_queued = ctx.write(_FINISH, *job_key(job))
     if was_queued and stored and command.body is not None:
-        key = (stored.id, job.kind.value, job.scanner)
-        ctx.write("INSERT OR REPLACE INTO job_results VALUES (?, ?, ?, ?, ?)", *key, command.body, ctx.proposed_ms)
+        charged_bytes = len(command.body)
         if job.kind is JobKind.SCAN:
-            _set_packages(ctx, stored.id, set(command.packages))
+            charged_bytes += _set_packages(ctx, stored.id, set(command.packages))
+
+        row = (stored.id, job.kind.value, job.scanner, command.body, ctx.proposed_ms)
+        if ctx.cluster_version < PROJECTS_VERSION:
+            ctx.write(_RECORD_RESULT, *row)
+        else:
+            ctx.write(_RECORD_CHARGED_RESULT, *row, find_repository(ctx, job.repository), charged_bytes)
         ctx.write(_TOUCH, ctx.index, stored.id)
         _record(ctx, command.notices)
     return ctx.done(ctx.index)
@@ -64,7 +81,8 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
 
 def record_layer(ctx: ApplyContext, command: RecordLayer) -> CommandResult:
     """Store the result if a repository has the blob."""
-    ctx.write(_RECORD_LAYER, command.body, command.digest.packed)
+    query = _RECORD_LAYER if ctx.cluster_version < PROJECTS_VERSION else _RECORD_CHARGED_LAYER
+    ctx.write(query, command.body, command.digest.packed)
     return ctx.done(ctx.index)
 
 
@@ -86,7 +104,8 @@ def record_notices(ctx: ApplyContext, command: RecordNotices) -> CommandResult:
     return ctx.done(ctx.index)
 
 
-def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> None:
+def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> int:
+    """Replace the packages of an image, and return the bytes of metadata to charge for them."""
     old = dict(ctx.rows(_OWN_PACKAGES, content))
     removed = [(content, old[url]) for url in sorted(old.keys() - urls)]
     ctx.write_many("DELETE FROM image_packages WHERE content = ? AND package = ?", removed)
@@ -94,6 +113,7 @@ def _set_packages(ctx: ApplyContext, content: int, urls: set[str]) -> None:
     ctx.write_many("INSERT OR IGNORE INTO packages (url) VALUES (?)", [(url,) for url in added])
     rows = [(content, url) for url in added]
     ctx.write_many("INSERT INTO image_packages SELECT ?, id FROM packages WHERE url = ?", rows)
+    return sum(max(REFERENCE_BYTES, len(url)) for url in urls)
 
 
 def _record(ctx: ApplyContext, notices: Iterable[Notice]) -> None:

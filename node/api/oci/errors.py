@@ -291,7 +291,7 @@ def _detail(request: Request, error: Exception, rule: ErrorRule) -> dict[str, An
         case errors.ManifestDigestMismatch() | stores.DigestMismatch():
             return {"expected": str(error.expected), "actual": str(error.actual)}
         case errors.RuleViolated(violation=violation):
-            fields = ("repository", "tag") if violation.tag else ("usage", "needed", "limit")
+            fields = ("repository", "tag") if violation.repository else ("usage", "needed", "limit")
             return {name: getattr(violation, name) for name in ("kind", "rule", *fields)}
         case errors.ContentTooLarge():
             return {"limit": error.limit}

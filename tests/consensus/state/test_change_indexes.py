@@ -22,6 +22,7 @@ from consensus.log.port import Entry
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
+from consensus.model.project_limits import ProjectLimits
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import Rules
 from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
@@ -114,6 +115,7 @@ QUERIES: list[Query] = [
     ("lease_holders", ()),
     ("policy", ()),
     ("rules", ()),
+    ("project_limits", ()),
     *(("check_tag", (name.value, tag.value, "move")) for name in NAMES for tag in (Tag("v1"), *ATTACHMENT_TAGS)),
     *(("repository_id", (name,)) for name in NAMES),
     *(("kind_mod_index", (kind,)) for kind in KINDS),
@@ -157,6 +159,8 @@ def run_query(reader: StateReader, query: Query) -> tuple[object, int]:
         result = result.immutability.all, result.naming.all, result.quotas.all
     if isinstance(result, ResourceIndex):
         result = result.all
+    if isinstance(result, ProjectLimits):
+        result = vars(result)
     return result, txn.mod_index
 
 

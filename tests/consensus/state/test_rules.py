@@ -96,13 +96,13 @@ def test_naming_rule_refuses_new_tags_but_old_ones_can_be_deleted(images: ImageN
 def test_quota_counts_shared_content_once_and_no_history(images: ImageNode) -> None:
     images.run(manifest("a", "v1", into="t/a", blobs=["base"]), manifest("x", "v1", blobs=["base", "x"]))
     images.run(resource(QUOTA_KIND, repositories=["t/**", "t/a"]))
-    assert quotas.usage(images.connection, "rule") == (101, 101, 1)
+    assert quotas.usage(images.connection, "rule")[:3] == (101, 101, 1)
     second = manifest("b", "v1", "v2", into="t/b", blobs=["base", "own"])
     images.run(second, manifest("a", into="t/b", blobs=["base"]))
-    assert quotas.usage(images.connection, "rule") == (202, 403, 3)
+    assert quotas.usage(images.connection, "rule")[:3] == (202, 403, 3)
     assert [quotas.is_counted(images.connection, "rule", digest(each)) for each in ("own", "x")] == [True, False]
     images.run(c.DeleteManifest(second.repository, second.digest))
-    assert quotas.usage(images.connection, "rule") == (101, 202, 1)
+    assert quotas.usage(images.connection, "rule")[:3] == (101, 202, 1)
 
 
 def test_quota_can_be_reached_but_not_exceeded(images: ImageNode) -> None:
@@ -163,8 +163,9 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
     if not getattr(command, "sparse", False):
         assert invariants.incomplete_tags(connection) <= incomplete
     if not isinstance(command, c.WriteResources):
-        for name, usage in invariants.recount_quotas(connection).items():
-            spec = specs(connection, QUOTA_KIND)[name]
+        recounted = invariants.recount_quotas(connection)
+        for name, spec in specs(connection, QUOTA_KIND).items():
+            usage = recounted[name]
             for position, limit in ((0, "max_bytes"), (2, "max_tags")):
                 assert usage[position] <= max(usages[name][position], spec.get(limit, usage[position]))
     after = invariants.tags(connection)

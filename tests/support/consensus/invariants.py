@@ -141,6 +141,31 @@ _ORPHANS = """
     UNION ALL SELECT content FROM deleted_attachments
     WHERE (content, repository) NOT IN (SELECT content, repository FROM deleted_manifests)"""
 
+_USAGE_VIOLATIONS = {
+    "a repository is charged for its rows": """
+        SELECT * FROM repositories r WHERE metadata_bytes <> 512 + (SELECT total(price) FROM (
+            SELECT repository, 256 AS price FROM links UNION ALL SELECT repository, 256 FROM tags
+            UNION ALL SELECT repository, 256 FROM removed_tags UNION ALL SELECT repository, 64 FROM manifest_blobs
+            UNION ALL SELECT repository, 64 FROM deleted_manifest_blobs
+            UNION ALL SELECT repository, 140 FROM manifest_children
+            UNION ALL SELECT repository, length(annotations) FROM referrers
+            UNION ALL SELECT repository, 768 + size_bytes FROM manifests JOIN contents ON id = content
+            UNION ALL SELECT repository, 768 + size_bytes + ifnull(length(annotations), 0) + 4 * length(children)
+            FROM deleted_manifests JOIN contents ON id = content
+            UNION ALL SELECT repository, charged_bytes FROM job_results
+            UNION ALL SELECT repository, charged_bytes FROM layer_results) WHERE repository = r.id)""",
+    "a repository counts its pending blobs": """
+        SELECT * FROM repositories r
+        WHERE pending_blobs <> (SELECT count(*) FROM pending_links WHERE repository = r.id)""",
+    "a quota counts its repositories and their metadata": """
+        SELECT * FROM quotas q WHERE name NOT GLOB 'projects of *' AND (used_repositories, metadata_bytes) <> (
+            SELECT total(r.manifests > 0 OR r.pending_blobs > 0), total(r.metadata_bytes) FROM quota_repositories k
+            JOIN repositories r ON r.id = k.repository WHERE k.quota = q.id)""",
+    "an account is charged for the projects that it created": """
+        SELECT * FROM quotas q WHERE name GLOB 'projects of *'
+        AND metadata_bytes <> (SELECT total(metadata_bytes) FROM quotas WHERE creator_quota = q.name)""",
+}
+
 ModIndexes = dict[tuple[str, int, str | int], int]
 
 
@@ -162,15 +187,28 @@ def check(connection: sqlite3.Connection) -> None:
     _check_event_chain(connection)
     _check_tag_events(connection)
     assert not connection.execute(_ORPHANS).fetchall(), "a quota or a deleted manifest has left rows behind"
-    rows = connection.execute("SELECT name, size_bytes, logical_bytes, tags FROM quotas").fetchall()
-    assert {name: tuple(usage) for name, *usage in rows} == recount_quotas(connection)
+    query = "SELECT name, size_bytes, logical_bytes, tags FROM quotas WHERE name NOT GLOB 'projects of *'"
+    assert {name: tuple(usage) for name, *usage in connection.execute(query)} == recount_quotas(connection)
+    if _counts_projects(connection):
+        for rule, query in _USAGE_VIOLATIONS.items():
+            rows = connection.execute(f"{query} LIMIT 3").fetchall()
+            assert not rows, f"invariant violated: {rule}: {rows}"
+
+
+def _counts_projects(connection: sqlite3.Connection) -> bool:
+    return bool(connection.execute("SELECT cluster_version >= 11 FROM meta").fetchone()[0])
 
 
 def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
-    """Return the distinct bytes, the logical bytes and the tags of each quota, without using the quota tables."""
+    """Return the distinct bytes, the logical bytes and the tags of each quota and project, from their content."""
+    quotas = connection.execute("SELECT name, spec FROM resources WHERE kind = 'Quota'")
+    selectors = {name: tuple(json.loads(spec)["repositories"]) for name, spec in quotas}
+    if _counts_projects(connection):
+        projects = {name.split("/")[0] for (name,) in connection.execute("SELECT name FROM repositories")}
+        selectors |= {f"{project}/**": (project, f"{project}/**") for project in projects}
+
     usages = {}
-    for name, spec in connection.execute("SELECT name, spec FROM resources WHERE kind = 'Quota'").fetchall():
-        patterns = tuple(json.loads(spec)["repositories"])
+    for name, patterns in selectors.items():
         items = [row[1:] for row in connection.execute(_QUOTA_CONTENT) if globs.matches(patterns, row[0])]
         tag_count = sum(globs.matches(patterns, row[0]) for row in connection.execute(_TAGS))
         usages[name] = sum(size for *_, size in set(items)), sum(size for *_, size in items), tag_count

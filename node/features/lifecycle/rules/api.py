@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
 
+from consensus.model import globs
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.project_limits import QuotaLimits, is_project_quota
+from consensus.model.projects import PROJECTS_VERSION, OptionalProject, project_of, repositories_of
 from consensus.model.rules import (
     IMMUTABILITY_KIND,
     NAMING_KIND,
     QUOTA_KIND,
+    SETTINGS_KIND,
     ImmutabilityRule,
     Quota,
     Rules,
@@ -23,27 +28,33 @@ from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn
 from node.access import Action
 from node.errors import describe_naming_rule
+from node.features.lifecycle.rules import queries
 from node.management.operation import operation
 from node.management.services import Services
+from node.registry.rules import limit_source
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, Repository, page_of
 from node.schemas.base import Schema
 from node.units import format_size
 
 
 class QuotaQuery(ApiRequest, frozen=True):
-    """A request for a page of quotas."""
+    """A request for a page of quotas, or of those that concern one project."""
 
     after: NameCursor = ""
     limit: Limit = 100
+    project: OptionalProject = ""
 
 
 class QuotaStatus(Schema, frozen=True):
     """A quota and its usage. A limit is null if the quota has none.
 
     Attributes:
+        name: The name of a Quota, or `PROJECT/**` for the default quota and the built-in limits of a project.
         size_bytes: The size of all manifests and their blobs, each counted once. `max_bytes` applies to this.
         logical_bytes: The size that they would have if no manifests shared any content.
         saved_bytes: The difference, which deduplication saves.
+        used_repositories: The number of repositories that have a manifest, or a blob that waits for one.
+        metadata_bytes: The approximate space that the repositories take in every member's database.
     """
 
     name: str
@@ -54,6 +65,10 @@ class QuotaStatus(Schema, frozen=True):
     max_tags: int | None
     logical_bytes: int
     saved_bytes: int
+    used_repositories: int = 0
+    max_repositories: int | None = None
+    metadata_bytes: int = 0
+    max_metadata_bytes: int | None = None
 
 
 class RulesQuery(ApiRequest, frozen=True):
@@ -64,7 +79,7 @@ class RulesQuery(ApiRequest, frozen=True):
 
 
 class AppliedRule(Schema, frozen=True):
-    """An ImmutabilityRule, a TagNamingRule or a Quota. `effect` describes it for people."""
+    """An ImmutabilityRule, a TagNamingRule, a Quota or the default quota. `effect` describes it for people."""
 
     kind: str
     name: str
@@ -86,18 +101,47 @@ class RepositoryRules(Schema, frozen=True):
 async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus]:
     """List the quotas with their usage, sorted by name.
 
+    The list includes each project to which the default quota applies. With `project`, it always includes that project.
     A caller without the permission inspect sees the quotas whose repositories it can all pull.
     """
 
-    def is_visible(quota: Quota) -> bool:
+    def is_visible(patterns: Sequence[str]) -> bool:
         if services.caller.allows(Action.INSPECT):
             return True
-        return all(services.caller.allows(Action.PULL, glob) for glob in quota.repositories)
+        return all(services.caller.allows(Action.PULL, glob) for glob in patterns)
 
-    rules = await services.read(ReadTxn.rules)
-    names = [name for name, quota in rules.quotas.all.items() if name > query.after and is_visible(quota)]
-    statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
+    if query.project and not services.caller.allows(Action.INSPECT):
+        services.caller.authorize(Action.PULL, repositories_of(query.project))
+
+    selectors = await services.read(partial(_selectors, query.project))
+    later_names = (name for name in sorted(selectors) if name > query.after)
+    names = list(islice((name for name in later_names if is_visible(selectors[name])), query.limit + 1))
+    statuses = await services.read(lambda txn: list(quota_statuses(txn, names)))
     return page_of(statuses, query.limit, lambda status: status.name)
+
+
+def _selectors(project: str, txn: ReadTxn) -> dict[str, tuple[str, ...]]:
+    """Return the repository globs of the quotas to list, by name."""
+    selectors = {name: quota.repositories for name, quota in txn.rules().quotas.all.items()}
+    if project:
+        selectors = {name: patterns for name, patterns in selectors.items() if _concerns(patterns, project)}
+    if txn.cluster_version < PROJECTS_VERSION:
+        return selectors
+
+    limits = txn.project_limits()
+    if project:
+        selectors[repositories_of(project)] = (repositories_of(project),)
+    elif limits.settings.default_quota:
+        for name in queries.project_quota_names(txn):
+            if not limits.has_own_quota(project_of(name)):
+                selectors[name] = (name,)
+    return selectors
+
+
+def _concerns(patterns: Sequence[str], project: str) -> bool:
+    """Return whether one of the patterns may match a repository of the project."""
+    prefixes = map(globs.literal_prefix, patterns)
+    return any(prefix.startswith(f"{project}/") or f"{project}/".startswith(prefix) for prefix in prefixes)
 
 
 @operation("GET", "/repositories/{repository}/rules", Action.PULL)
@@ -114,23 +158,44 @@ async def get_repository_rules(services: Services, query: RulesQuery) -> Reposit
     # Without a suffix, the exemption depends on the manifest that is pushed, so the rules are shown.
     is_exempt = bool(attachment_subject(tag)) and "." in tag and not forbidden
     applied = tuple(_applied_rules(rules, repository, tag, is_exempt=is_exempt))
-    return RepositoryRules(rules=applied, forbidden=forbidden)
+    default_quota = await services.read(partial(_default_quota, repository))
+    return RepositoryRules(rules=(*applied, *default_quota), forbidden=forbidden)
 
 
 def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[QuotaStatus]:
-    """Yield the status of the named quotas, or of all of them."""
+    """Yield the status of the named quotas, or of all Quota resources. The name `PROJECT/**` stands for a project."""
     specs = txn.rules().quotas.all
-    existing = list(specs) if names is None else [name for name in names if name in specs]
-    for name in existing:
+    source = limit_source(txn)
+    for name in specs if names is None else names:
+        if name in specs:
+            limits = source.of_quota(specs[name])
+        elif is_project_quota(name):
+            limits = source.of(name, {})[name]
+        else:
+            continue
+
         usage = txn.inspect(partial(quotas.usage, name=name))
         yield QuotaStatus(
             name=name,
-            repositories=specs[name].repositories,
-            max_bytes=specs[name].max_bytes,
-            max_tags=specs[name].max_tags,
+            repositories=specs[name].repositories if name in specs else (name,),
+            size_bytes=usage.size_bytes,
+            tags=usage.tags,
+            used_repositories=usage.repositories,
+            metadata_bytes=usage.metadata_bytes,
+            logical_bytes=usage.logical_bytes,
             saved_bytes=usage.logical_bytes - usage.size_bytes,
-            **usage._asdict(),
+            **limits._asdict(),
         )
+
+
+def _default_quota(repository: str, txn: ReadTxn) -> list[AppliedRule]:
+    """Describe the default quota if it applies to a repository."""
+    name = repositories_of(project_of(repository))
+    limits = limit_source(txn).of(repository, {}).get(name)
+    is_applied = txn.project_limits().settings.default_quota and not txn.project_limits().has_own_quota(
+        project_of(name)
+    )
+    return [AppliedRule(SETTINGS_KIND, "default_quota", _describe_quota(limits))] if limits and is_applied else []
 
 
 def _applied_rules(rules: Rules, repository: str, tag: str, *, is_exempt: bool) -> Iterator[AppliedRule]:
@@ -156,10 +221,14 @@ def _describe_immutability(rule: ImmutabilityRule) -> str:
     return f"forbids {verbs} {', '.join(rule.tags)}{exceptions}"
 
 
-def _describe_quota(quota: Quota) -> str:
+def _describe_quota(quota: Quota | QuotaLimits) -> str:
     limits = []
     if quota.max_bytes is not None:
         limits.append(format_size(quota.max_bytes))
     if quota.max_tags is not None:
         limits.append(f"{quota.max_tags} tags")
+    if quota.max_repositories is not None:
+        limits.append(f"{quota.max_repositories} repositories")
+    if quota.max_metadata_bytes is not None:
+        limits.append(f"{format_size(quota.max_metadata_bytes)} of metadata")
     return f"allows {' and '.join(limits)}" if limits else "has no limit"

@@ -15,19 +15,23 @@ from node.units import format_size
 
 
 @click.command("quotas")
+@click.option("--project", default="", help="Show the limits of this project, including the built-in ones.")
 @pass_client
 @json_option
-def list_quotas(client: ApiClient, as_json: bool) -> None:
+def list_quotas(client: ApiClient, project: str, as_json: bool) -> None:
     """List the quotas with their usage and limits.
 
-    SIZE counts shared layers once, and SAVED is how much more they would need if each image had its own copy. Create
+    SIZE counts shared layers once, and SAVED is how much more they would need if each image had its own copy. USED
+    counts the repositories that are not empty. METADATA is the space in every member's database, including deleted
+    images that can still be restored. A row named PROJECT/** has a project's default quota and built-in limits. Create
     quotas with `meridian apply`.
 
     \b
-    Example:
+    Examples:
       meridian repo quotas
+      meridian repo quotas --project payments
     """
-    items = list(client.items(api.list_quotas, api.QuotaQuery()))
+    items = list(client.items(api.list_quotas, api.QuotaQuery(project=project)))
     if as_json:
         show_json({"items": items})
         return
@@ -38,11 +42,13 @@ def list_quotas(client: ApiClient, as_json: bool) -> None:
             "repositories": ",".join(quota.repositories),
             "size": _usage(quota.size_bytes, quota.max_bytes, format_size),
             "tags": _usage(quota.tags, quota.max_tags, str),
+            "used": _usage(quota.used_repositories, quota.max_repositories, str),
+            "metadata": _usage(quota.metadata_bytes, quota.max_metadata_bytes, format_size),
             "saved": format_size(quota.saved_bytes),
         }
         for quota in items
     ]
-    show_table(["quota", "repositories", "size", "tags", "saved"], rows)
+    show_table(["quota", "repositories", "size", "tags", "used", "metadata", "saved"], rows)
 
 
 @click.command("rules")

@@ -30,4 +30,5 @@ async def show_tag_rules(view: View) -> Response:
 @PAGES.get("/policies/quotas")
 async def show_quotas(view: View) -> Response:
     """List the quotas with their usage."""
-    return view.render("quotas", quotas=await view.api.call(list_quotas, QuotaQuery(view["after"])))
+    query = QuotaQuery(view["after"], project=view["project"])
+    return view.render("quotas", quotas=await view.api.call(list_quotas, query))

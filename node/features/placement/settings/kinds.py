@@ -46,7 +46,7 @@ async def _check_dropped_fields(review: Review) -> None:
     after = decode_settings(review.after)
     initial = await review.this_member.read(initial_settings)
 
-    for field in ClusterSettings.__struct_fields__:
+    for field in SettingValues.__struct_fields__:
         is_dropped = getattr(before, field) is not None and getattr(after, field) is None
         if not is_dropped:
             continue

@@ -35,7 +35,7 @@ from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Purpose, Requester
-from node.registry.rules import Addition, ArrivingBlob
+from node.registry.rules import Addition, ArrivingBlob, limits_of
 from node.telemetry.audit import AuditType
 
 MAX_DOWNLOADS = 16  # Blobs per upstream.
@@ -174,8 +174,8 @@ class UpstreamTransfers:
         """Download blobs without a manifest one at a time per quota, so that each check counts the earlier ones."""
         async with AsyncExitStack() as stack:
             if self._size_in_manifest(repository, digest) is None:
-                rules = self.services.state.read(ReadTxn.rules)
-                for quota in sorted(rules.quotas.of(repository.value)):
+                limits = self.services.state.read(lambda txn: limits_of(txn, repository.value))
+                for quota in sorted(name for name, limit in limits.items() if limit.max_bytes is not None):
                     await stack.enter_async_context(self._quota_locks.setdefault(quota, asyncio.Lock()))
             yield
 

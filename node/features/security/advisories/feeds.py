@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.proposer import Proposer
 from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
 from consensus.state.resources import get_resource, list_resources
@@ -22,7 +23,7 @@ from node.registry.artifacts import ArtifactWriter, descriptor
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 
-REPOSITORY = RepositoryName("meridian/advisories")
+REPOSITORY = RepositoryName(ADVISORY_REPOSITORY)
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
 TASK_KIND = "AdvisoryTask"  # An internal kind. Each source has a resource, and matching has these two:
 MATCHING = "_matching"

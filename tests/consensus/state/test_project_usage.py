@@ -1,0 +1,98 @@
+"""Tests that applying commands counts the usage of projects, and enforces their limits."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from consensus.model import project_limits
+from consensus.model.names import RepositoryName
+from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND, Violation
+from consensus.state import commands as c
+from consensus.state import manifests
+from consensus.state.rules import quotas
+from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, RecordLayer
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from tests.support.consensus.images import ImageNode, digest, manifest, resource, steps
+from tests.support.consensus.state_node import STORES, V1
+
+APP = RepositoryName("team/app")
+NEW = RepositoryName("team/new")
+ADDITIONS: dict[str, c.Command] = {
+    "mount": c.MountBlob(NEW, digest("layer"), APP),
+    "manifest": manifest("new", into=APP.value),
+    "promotion": c.PromoteImages((c.Promotion(APP, digest("a"), NEW, ()),), 0),
+    "rollback": c.MoveTags((c.TagMove(APP, V1, digest("a"), digest("old")),), "rollback"),
+    "restore": c.RestoreImages(APP, steps("old"), "undo"),
+}
+
+
+def fill(images: ImageNode) -> None:
+    images.run(manifest("a", "v1", into=APP.value, blobs=["layer"]), manifest("old", "v0", into=APP.value))
+    images.run(manifest("index", into=APP.value, children=["a"]), manifest("signature", into=APP.value, subject="a"))
+    images.run(c.DeleteManifest(APP, digest("old")))
+
+
+@pytest.mark.parametrize("way", ADDITIONS)
+def test_required_project_is_enforced_in_the_order_of_the_log(images: ImageNode, way: str) -> None:
+    fill(images)
+    images.run(resource(SETTINGS_KIND, "default", require_project=True))
+    violation = images.refuse(ADDITIONS[way]).violation
+    assert violation is not None
+    assert (violation.kind, violation.rule) == ("project", "team")
+    images.run(resource("Project", "team", public=False), ADDITIONS[way])
+
+
+def test_advisories_need_no_project(images: ImageNode) -> None:
+    images.run(resource(SETTINGS_KIND, "default", require_project=True, default_quota={"max_bytes": 0}))
+    images.run(manifest("feed", "v1", into=project_limits.ADVISORY_REPOSITORY, blobs=["part"]))
+    assert images.refuse(manifest("feed", into="meridian/other")).violation
+
+
+def test_refused_blob_is_recorded_for_garbage_collection_but_in_no_repository(images: ImageNode) -> None:
+    images.run(resource(SETTINGS_KIND, "default", default_quota={"max_repositories": 0}))
+    result = images.propose(c.RecordBlobs(APP, STORES[0], (c.BlobDescriptor(digest("layer"), 5),)))
+    assert result.violation == Violation("repositories", "team/**", usage=0, needed=1, limit=0)
+    counts = "SELECT (SELECT count(*) FROM blob_locations), (SELECT count(*) FROM links), count(*) FROM repositories"
+    assert images.connection.execute(counts).fetchone() == (1, 0, 0)
+
+
+def test_upgrade_counts_existing_content_and_leaves_room_above_it(
+    tmp_path: Path, images: ImageNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(images)
+    with closing(ImageNode(tmp_path / "old", INITIAL_CLUSTER_VERSION)) as upgraded:
+        upgraded.run(resource(QUOTA_KIND, repositories=["team/**"]))
+        fill(upgraded)
+        assert upgraded.refuse(resource(QUOTA_KIND, repositories=["**"], max_repositories=1))
+        upgraded.run(c.RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        usage = quotas.project_usage(upgraded.connection, "team")
+        assert usage == quotas.usage(upgraded.connection, "rule")
+        assert usage[:4] == quotas.project_usage(images.connection, "team")[:4] == (115, 115, 1, 1)
+
+        monkeypatch.setattr(project_limits, "BUILT_IN_METADATA_BYTES", 1000)
+        upgraded.run(manifest("fits", into=APP.value))
+        assert upgraded.refuse(manifest("more", into=APP.value)).violation
+
+
+def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode) -> None:
+    images.run(manifest("a", into=APP.value, blobs=["layer"]))
+    before = quotas.project_usage(images.connection, "team").metadata_bytes
+    job = Job(JobKind.SCAN, APP, digest("a"))
+    for _ in range(2):
+        images.run(AssignJobs(((job, ""),), JobPriority.PUSH), FinishJob(job, bytes(1000), ("pkg:pypi/a@1",)))
+        images.run(RecordLayer(digest("layer"), bytes(2000)))
+    assert quotas.project_usage(images.connection, "team").metadata_bytes == before + 3064
+
+    images.run(c.DeleteManifest(APP, digest("a")), c.ExpireManifests(10**6, 0), c.DeleteBlob(APP, digest("layer")))
+    assert quotas.project_usage(images.connection, "team") == quotas.Usage(metadata_bytes=512)
+
+
+def test_staged_parts_displace_only_those_of_the_largest_project(
+    images: ImageNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifests, "MAX_STAGED_PARTS", 4)
+    images.run(c.StageContent(RepositoryName("quiet/app"), digest("a"), 0, 2, b"a"))
+    images.run(*(c.StageContent(RepositoryName(f"team/{number}"), digest("b"), 0, 2, b"b") for number in range(9)))
+    staged = [name for (name,) in images.connection.execute("SELECT repository FROM staged ORDER BY entry")]
+    assert staged == ["quiet/app", "team/6", "team/7", "team/8"]

@@ -20,6 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from consensus.db import files
+from consensus.db.compiled_resources import CompiledCache
 from consensus.db.damage import damage_of, find_damage, report_damage, verified_manifest
 from consensus.db.reader import DatabaseReader
 from consensus.db.upgrades import upgrade_schema
@@ -137,7 +138,7 @@ async def denied_blobs(
 @contextmanager
 def open_checks(path: Path, region: str) -> Iterator[ContentChecks]:
     """Yield the checks that a node in `region` would make with this state."""
-    with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
+    with _open(path) as connection, ReadTxn(connection, 0, CompiledCache()) as txn:
 
         async def read(query: Callable[[ReadTxn], T]) -> T:
             return query(txn)
@@ -156,7 +157,7 @@ def secret_key_ids(path: Path, kinds: KindCatalog) -> dict[str, str]:
     """Return the id of the key that encrypts each secret field of a resource, by the field's description."""
     kinds_with_secrets = [kind for kind in kinds.public if kind.secret_fields]
     key_ids = {}
-    with _open(path) as connection, ReadTxn(connection, 0, {}) as txn:
+    with _open(path) as connection, ReadTxn(connection, 0, CompiledCache()) as txn:
         for kind in kinds_with_secrets:
             for stored in list_resources(txn, kind.name):
                 for field, value in msgspec.json.decode(stored.spec).items():

@@ -26,6 +26,7 @@ from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
+PROMOTED_FROM = "promoted from "  # The detail of a promotion's events, before the name of its source.
 
 _COLUMNS = (
     "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail, hash"
@@ -37,8 +38,8 @@ _CANDIDATES = (
 )
 # One JSON value is faster than many rows in a thread, where each row takes the global interpreter lock.
 _CANDIDATES_AS_JSON = (
-    "SELECT json_group_array(json_array(cursor, repository, type)) FROM events WHERE cursor > ? AND cursor <= ?"
-    " AND instr(repository, ?) = 1 AND instr(type, ?) = 1 AND ? IN ('', actor)"
+    "SELECT json_group_array(json_array(cursor, repository, type, actor)) FROM events"
+    " WHERE cursor > ? AND cursor <= ? AND instr(repository, ?) = 1 AND instr(type, ?) = 1 AND ? IN ('', actor)"
 )
 _INSERT = f"INSERT INTO events ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
 
@@ -171,8 +172,8 @@ def read_events(
 ) -> EventBatch:
     """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
 
-    `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository. At
-    most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
+    `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository, or
+    of a glob. At most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
 
     Raises:
         CursorExpired: some of the events that follow `after` have been trimmed.
@@ -189,7 +190,8 @@ def read_events(
     is_filtered = bool(repositories or types or is_visible)
     upto = min(latest, after + (MAX_SCANNED if is_filtered else limit))
     if is_filtered:
-        rows = txn.rows(_CANDIDATES, after, upto, globs.literal_prefix(repositories), globs.literal_prefix(types))
+        prefixes = (globs.literal_prefix(repositories), globs.literal_prefix(types))
+        rows = txn.rows(_CANDIDATES, after, upto, *_query_filters(prefixes, is_visible))
         if is_visible:
             rows = [(cursor, name, type_) for cursor, name, type_ in rows if is_visible(name)]
         selected = [cursor for cursor, name, type_ in rows if _matches(repositories, name) and _matches(types, type_)]
@@ -220,13 +222,17 @@ def recent_events(
     latest = latest_cursor(txn)
     upto = latest if before is None else min(before - 1, latest)
     selected = list[int]()
-    filters = (globs.literal_prefix(repositories), globs.literal_prefix(types), actor)
+    filters = _query_filters((globs.literal_prefix(repositories), globs.literal_prefix(types), actor), is_visible)
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
     for _ in range(10):
         start = max(oldest, upto - MAX_SCANNED)
         ((encoded,),) = txn.rows(_CANDIDATES_AS_JSON, start, upto, *filters)
         rows = sorted(msgspec.json.decode(encoded), reverse=True)
-        matches = (cursor for cursor, name, type_ in rows if is_wanted(name) and _matches(types, type_))
+        matches = (
+            cursor
+            for cursor, name, type_, event_actor in rows
+            if is_wanted(name) and actor in ("", event_actor) and _matches(types, type_)
+        )
         selected += islice(matches, limit + 1)
         upto = start
         if len(selected) > limit or upto == oldest:
@@ -326,11 +332,27 @@ def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
     return rows[0][0] if rows else None
 
 
+def visible_detail(detail: str, is_visible: Callable[[str], bool]) -> str:
+    """Return an event's detail, without the source of a promotion if that repository is not visible."""
+    source = detail.removeprefix(PROMOTED_FROM)
+    return detail if source == detail or is_visible(source) else "promoted"
+
+
 def last_event(ctx: ApplyContext) -> LastEvent:
     """Return the cursor, the time and the hash of the newest event."""
     if ctx.last_event is None:
         ctx.last_event = LastEvent(*ctx.row("SELECT cursor, time_ms, hash FROM events ORDER BY cursor DESC LIMIT 1"))
     return ctx.last_event
+
+
+def _query_filters(filters: tuple[str, ...], is_visible: Callable[[str], bool] | None) -> tuple[str, ...]:
+    """Return the filters that SQLite may apply before the test of visibility. The first is a repository prefix.
+
+    If a filter could select hidden events, the time that the query takes would reveal whether it matches any.
+    """
+    prefix = filters[0]
+    selects_only_visible = is_visible is None or (is_visible(f"{prefix}**") and (bool(prefix) or is_visible("")))
+    return filters if selects_only_visible else ("",) * len(filters)
 
 
 def _matches(pattern: str, text: str) -> bool:

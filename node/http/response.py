@@ -34,6 +34,15 @@ class Response:
     close: Callable[[], None] | None = None
 
 
+def as_private(headers: Sequence[Header]) -> list[Header]:
+    """Return the headers with the directive that keeps a response out of shared caches (RFC 9111, section 5.2.2.7)."""
+    directives = [value for name, value in headers if name == b"cache-control"]
+    if b"no-store" in directives:
+        return list(headers)
+    others = [header for header in headers if header[0] != b"cache-control"]
+    return [*others, (b"cache-control", b", ".join((b"private", *directives)))]
+
+
 def json_response(value: object, headers: Sequence[Header] = (), *, content_type: Header = JSON) -> Response:
     """Return a 200 response with a JSON body."""
     return Response(200, (content_type, *headers), msgspec.json.encode(value))

@@ -182,7 +182,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
 
 def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
     repository = get_or_create_repository(ctx, image.target)
-    detail = f"promoted from {image.source}"
+    detail = f"{events.PROMOTED_FROM}{image.source}"
     for manifest in plan.manifests:
         links = [(repository, blob, ctx.index) for blob in manifest.blobs]
         ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", links)

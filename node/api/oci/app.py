@@ -17,7 +17,7 @@ from consensus.errors import InvalidName
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock
-from node.access import Action
+from node.access import ANONYMOUS, Action
 from node.api.oci import access, routes
 from node.api.oci.consistency import check_consistency, consistency_headers, parse_read_options
 from node.api.oci.context import AccessControl, Context, HealthCheck, RedirectUrlFactory
@@ -32,7 +32,7 @@ from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
 from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
-from node.http.response import Response, send_response
+from node.http.response import Response, as_private, send_response
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
 from node.telemetry import logs
@@ -139,6 +139,8 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         response = await _respond(context, match, request)
         if request.route in (routes.UPLOADS.name, routes.UPLOAD.name) and context.external_url is not None:
             response = with_absolute_location(response, _base_url(context, request))
+        if request.caller.name != ANONYMOUS:  # Only what an anonymous client gets is known to be public.
+            response.headers = as_private(response.headers)
         if options.traces:
             response.headers = [*response.headers, *consistency_headers(request, options)]
         # An error while sending cannot become a response. It propagates to the server, which logs it and closes the

@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
 from consensus.system import clock, tracing
-from node.access import Action
+from node.access import ANONYMOUS, Action
 from node.api.oci import routes
 from node.api.oci.blobs import blob_headers, blob_location, content_range
 from node.api.oci.context import Context
@@ -25,7 +25,7 @@ from node.http.batch import Batch
 from node.http.errors import RangeUnsatisfiable, RouteUnknown
 from node.http.head import RequestHead
 from node.http.request import MIN_SENDFILE_BYTES, Observer, get_request_id
-from node.http.response import COMMON_HEADERS, Header
+from node.http.response import COMMON_HEADERS, Header, as_private
 from node.http.writer import SocketWriter
 from node.storage.reader import FileReader
 from node.telemetry.audit import AuditType
@@ -81,10 +81,14 @@ class PullFastPath:
             caller = self._access.try_authenticate(headers.get(b"authorization"), client)
             if caller is None or not caller.allows(Action.PULL, repository.value):
                 return False
+            is_private = caller.name != ANONYMOUS
             if blob:
-                sent = self._blob(repository, blob, headers.get(b"range"), head_suffix, writer)
+                sent = self._blob(repository, blob, headers.get(b"range"), head_suffix, writer, is_private=is_private)
             else:
-                sent = self._manifest(repository, reference, head_suffix, writer, head_only=method == b"HEAD")
+                head_only = method == b"HEAD"
+                sent = self._manifest(
+                    repository, reference, head_suffix, writer, head_only=head_only, is_private=is_private
+                )
         except (ConsensusError, StoreError, RangeUnsatisfiable, sqlite3.Error, OSError):
             return False  # Nothing has been sent. The application hits the same error and reports it.
         if sent is None:
@@ -126,11 +130,14 @@ class PullFastPath:
         writer: SocketWriter,
         *,
         head_only: bool,
+        is_private: bool,
     ) -> _Sent | None:
         view = self._pulls.resolve(repository, reference)
         if view is None:
             return None
-        lines = _manifest_lines(view.digest, view.media_type, view.size_bytes, isinstance(reference, Digest))
+        lines = _manifest_lines(
+            view.digest, view.media_type, view.size_bytes, isinstance(reference, Digest), is_private
+        )
         content = b"" if head_only else self._pulls.content(view)
         if content is None or len(content) >= MIN_SENDFILE_BYTES:
             return None
@@ -138,7 +145,14 @@ class PullFastPath:
         return 200, len(content), view.digest
 
     def _blob(
-        self, repository: RepositoryName, digest: Digest, ranges: bytes | None, head_suffix: bytes, writer: SocketWriter
+        self,
+        repository: RepositoryName,
+        digest: Digest,
+        ranges: bytes | None,
+        head_suffix: bytes,
+        writer: SocketWriter,
+        *,
+        is_private: bool,
     ) -> _Sent | None:
         if ranges and b"," in ranges:
             return None
@@ -159,7 +173,7 @@ class PullFastPath:
                 offset = part.start
                 count = part.stop - part.start
 
-            header_lines = _blob_lines(repository, digest)
+            header_lines = _blob_lines(repository, digest, is_private)
             lines = b"%b%bcontent-length: %d\r\n%b" % (status_line, header_lines, count, head_suffix)
             if not _send(writer, lines, reader, offset, count):
                 return None
@@ -212,15 +226,18 @@ def _host_of(url: bytes) -> str:
 
 
 @lru_cache(maxsize=2048)
-def _manifest_lines(digest: Digest, media_type: str, size_bytes: int, by_digest: bool) -> bytes:
+def _manifest_lines(digest: Digest, media_type: str, size_bytes: int, by_digest: bool, is_private: bool) -> bytes:
     """Return the status line and headers for a manifest."""
-    return _OK + _lines(*manifest_headers(digest, media_type, by_digest), (b"content-length", b"%d" % size_bytes))
+    return _OK + _lines(
+        *manifest_headers(digest, media_type, by_digest), (b"content-length", b"%d" % size_bytes), is_private=is_private
+    )
 
 
 @lru_cache(maxsize=2048)
-def _blob_lines(repository: RepositoryName, digest: Digest) -> bytes:
-    return _lines(*blob_headers(digest), blob_location(repository, digest))
+def _blob_lines(repository: RepositoryName, digest: Digest, is_private: bool) -> bytes:
+    return _lines(*blob_headers(digest), blob_location(repository, digest), is_private=is_private)
 
 
-def _lines(*headers: Header) -> bytes:
-    return b"".join([b"%b: %b\r\n" % header for header in (*headers, *COMMON_HEADERS)])
+def _lines(*headers: Header, is_private: bool) -> bytes:
+    marked = as_private(headers) if is_private else headers
+    return b"".join([b"%b: %b\r\n" % header for header in (*marked, *COMMON_HEADERS)])

@@ -105,13 +105,14 @@ def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:
     return ListedRepository(*txn.query(_REPOSITORY, repository)[0])
 
 
-def count_matching_tags(txn: ReadTxn, repository_text: str, text: str) -> list[TagCount]:
-    """Return the id, the name and the number of matching tags of each matching repository. This can scan all tags."""
+def count_matching_tags(txn: ReadTxn, repositories: list[int], text: str) -> list[TagCount]:
+    """Return the id, the name and the number of matching tags of some repositories. This scans all of their tags."""
     query = (
         "SELECT r.id, r.name, count(*) AS found FROM repositories r CROSS JOIN tags t ON t.repository = r.id"  # noqa: S608
-        f" WHERE instr(r.name, ?1) AND {_TAG_MATCHES} GROUP BY r.name"
+        f" WHERE r.id IN (SELECT value FROM json_each(?1)) AND {_TAG_MATCHES} GROUP BY r.name"
     )
-    return _scan(txn, list[TagCount], "id, name, found", f"({query}) ORDER BY name", repository_text, text)
+    encoded_ids = msgspec.json.encode(repositories).decode()
+    return _scan(txn, list[TagCount], "id, name, found", f"({query}) ORDER BY name", encoded_ids, text)
 
 
 def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag]:

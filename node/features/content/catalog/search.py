@@ -58,8 +58,9 @@ async def search_repositories(services: Services, query: SortedQuery) -> Page[Re
     """Find the repositories that the caller may pull and whose names contain a text."""
 
     def read(txn: ReadTxn) -> list[RepositorySummary]:
-        rows = queries.find_repositories(txn, query.text.lower(), query.sort, descending=query.descending)
-        visible = (repository for repository in rows if services.caller.allows(Action.PULL, repository.name))
+        visible = visible_repositories(
+            txn, services.caller, query.text.lower(), query.sort, descending=query.descending
+        )
         page = islice(visible, query.offset, query.offset + query.limit + 1)
         return [repository_summary(queries.get_repository(txn, repository.id)) for repository in page]
 
@@ -75,14 +76,28 @@ async def search_tags(services: Services, query: SearchQuery) -> Page[TagMatch]:
     return query.page(await read_in_background(services, partial(_find_tags, services.caller, query)))
 
 
+def visible_repositories(
+    txn: ReadTxn, caller: Caller, text: str = "", sort: queries.SortKey = "name", *, descending: bool = False
+) -> list[queries.FoundRepository]:
+    """Return the repositories that the caller may pull and whose names contain a text.
+
+    The text is never compared with a hidden name, because the time taken would reveal whether it matches.
+    """
+    if caller.allows(Action.PULL):
+        return queries.find_repositories(txn, text, sort, descending=descending)
+    rows = queries.find_repositories(txn, "", sort, descending=descending)
+    return [
+        repository for repository in rows if caller.allows(Action.PULL, repository.name) and text in repository.name
+    ]
+
+
 def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatch]:
     repository_text, _, tag_text = query.text.lower().rpartition(":")
 
     matches: list[TagMatch] = []
     to_skip = query.offset
-    for repository in queries.count_matching_tags(txn, repository_text, tag_text):
-        if not caller.allows(Action.PULL, repository.name):
-            continue
+    visible = [repository.id for repository in visible_repositories(txn, caller, repository_text)]
+    for repository in queries.count_matching_tags(txn, visible, tag_text):
         if to_skip >= repository.matching_tags:
             to_skip -= repository.matching_tags
             continue

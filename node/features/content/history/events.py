@@ -240,6 +240,6 @@ def _to_record(caller: Caller, event: events.Event) -> EventRecord:
         digest=event.digest,
         previous=event.previous,
         resource=event.resource,
-        detail=event.detail,
+        detail=events.visible_detail(event.detail, partial(_is_visible, caller)),
         hash=event.hash.hex() if may_audit else "",
     )

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
 from consensus.state.commands import MAX_TIME_MS, TimeMs
+from consensus.state.events import visible_detail
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
@@ -167,7 +168,11 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     for scan in scans.values():
         scan.records[:] = [scanned for scanned in scan.records if is_listed(scanned.record)]
 
-    records = _take_oldest(list(scans.values()), query.limit)
+    def may_see_source(repository: str) -> bool:
+        return may_see(repository) or services.caller.allows(Action.PULL, repository)
+
+    oldest = _take_oldest(list(scans.values()), query.limit)
+    records = tuple(replace(record, detail=visible_detail(record.detail, may_see_source)) for record in oldest)
     return AuditPage(items=records, next=_next_cursor(cursor, scans), unreachable=unreachable)
 
 

@@ -121,10 +121,14 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
     """List the pins in the repositories that the caller may pull, in one page. Some of them may have expired."""
 
     def read(txn: ReadTxn) -> list[PinRecord]:
+        prefix = globs.literal_prefix(query.repositories)
+        if not services.caller.allows(Action.PULL, f"{prefix}**"):
+            prefix = ""  # Otherwise the time taken would reveal whether hidden pins have the prefix.
+
         records = []
-        for stored, pin in queries.pins(txn, globs.literal_prefix(query.repositories)):
-            is_selected = globs.matches((query.repositories,), pin.repository)
-            if is_selected and services.caller.allows(Action.PULL, pin.repository):
+        for stored, pin in queries.pins(txn, prefix):
+            is_visible = services.caller.allows(Action.PULL, pin.repository)
+            if is_visible and globs.matches((query.repositories,), pin.repository):
                 records.append(_record(stored.name, pin, stored.actor))
         return sorted(records, key=lambda record: (record.repository, record.digest, record.name))
 

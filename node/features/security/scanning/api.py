@@ -18,6 +18,7 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, ManifestUnknown, NotFound, TooLarge
+from node.features.content.catalog.search import visible_repositories
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import Assignments, assign, plan_jobs
@@ -153,8 +154,12 @@ class _Conditions(NamedTuple):
 
 
 def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> Page[MatchingImage]:
+    searched = None  # A search of hidden images would reveal by its duration whether they match.
+    if not caller.allows(Action.PULL):
+        searched = [repository.id for repository in visible_repositories(txn, caller)]
+
     by_content: dict[int, list[ContentMatch]] = defaultdict(list)
-    for content, matches in _matches(_Conditions.parse(query), txn):
+    for content, matches in _matches(_Conditions.parse(query), txn, searched):
         room = MAX_LISTED - len(by_content[content])
         by_content[content] += matches[:room]
 
@@ -196,19 +201,21 @@ def _described_image(txn: ReadTxn, repository: RepositoryName, digest: Digest) -
     return Digest.parse(f"sha256:{named[1]}") if named else digest
 
 
-def _matches(conditions: _Conditions, txn: ReadTxn) -> Iterator[tuple[int, list[ContentMatch]]]:
+def _matches(
+    conditions: _Conditions, txn: ReadTxn, repositories: list[int] | None
+) -> Iterator[tuple[int, list[ContentMatch]]]:
     """Yield the ids of contents with their matches. SQLite first narrows the rows by searching their encoded form."""
     # These parts are the same in every spelling of the name and of the id.
     longest_word = max(re.split("[^a-z0-9]", conditions.name), key=len)
     longest_number = max(re.findall("[0-9]+", conditions.vulnerability), key=len, default="")
 
-    for package in queries.search_packages(txn, longest_word, longest_number, conditions.severity):
+    for package in queries.search_packages(txn, longest_word, longest_number, conditions.severity, repositories):
         if matches := _package_matches(conditions, package):
             for content in queries.contents_with_package(txn, package.id):
                 yield content, matches
 
     if conditions.needs_finding:
-        for result in queries.search_external_results(txn, longest_number or conditions.severity):
+        for result in queries.search_external_results(txn, longest_number or conditions.severity, repositories):
             report = msgspec.msgpack.decode(result.body, type=ExternalReport)
             if matches := _external_matches(conditions, report):
                 yield result.content, matches

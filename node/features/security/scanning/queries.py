@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
+
+_CONTENTS_OF = "SELECT content FROM manifests WHERE repository IN (SELECT value FROM json_each(?))"
 
 
 class ResultRow(NamedTuple):
@@ -152,22 +155,32 @@ def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:
     return [PackageRow(*row) for row in txn.query(query, content)]
 
 
-def search_packages(txn: ReadTxn, url_part: str, id_part: str, severity: str) -> list[PackageRow]:
+def search_packages(
+    txn: ReadTxn, url_part: str, id_part: str, severity: str, repositories: list[int] | None
+) -> list[PackageRow]:
     """Return the packages with `url_part` in their lowercase URL, and the other texts in their encoded matches.
 
-    An empty text matches everything. This scans all packages.
+    An empty text matches everything. This scans all packages, or those in the repositories with the given ids.
     """
     query = (
         "SELECT id, url, matches FROM packages WHERE instr(lower(url), ?1) AND (?2 = x'' OR instr(matches, ?2))"
         " AND (?3 = x'' OR instr(matches, ?3))"
     )
-    return [PackageRow(*row) for row in txn.query(query, url_part, id_part.encode(), severity.encode())]
+    values = [url_part, id_part.encode(), severity.encode()]
+    if repositories is not None:
+        query += f" AND id IN (SELECT package FROM image_packages WHERE content IN ({_CONTENTS_OF}))"  # noqa: S608
+        values.append(json.dumps(repositories))
+    return [PackageRow(*row) for row in txn.query(query, *values)]
 
 
-def search_external_results(txn: ReadTxn, text: str) -> list[ExternalResultRow]:
-    """Return the reports of external scanners whose encoded form contains the text. This scans all results."""
+def search_external_results(txn: ReadTxn, text: str, repositories: list[int] | None) -> list[ExternalResultRow]:
+    """Return the reports of external scanners whose encoded form contains the text. It scans like `search_packages`."""
     query = "SELECT content, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
-    return [ExternalResultRow(*row) for row in txn.query(query, text.encode())]
+    values: list[object] = [text.encode()]
+    if repositories is not None:
+        query += f" AND content IN ({_CONTENTS_OF})"
+        values.append(json.dumps(repositories))
+    return [ExternalResultRow(*row) for row in txn.query(query, *values)]
 
 
 def contents_with_package(txn: ReadTxn, package_id: int) -> list[int]:

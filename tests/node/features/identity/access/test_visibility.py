@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from chaos.harness.access import binding
+from node.access import Action
+from node.auth.principal import Principal
 from tests.support.access import SecuredNode, headers_of, secured_node
 
 
@@ -72,3 +76,75 @@ async def test_a_stream_follows_changes_of_permissions(secured: SecuredNode) -> 
         (await secured.admin.client.delete("/resources/Robot/ci")).raise_for_status()
         await node.push_image("b", "v3")
         assert [each async for each in events] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "parameter", "matching"),
+    [
+        ("/events", "repositories", "hid*"),
+        ("/events", "types", "resource.*"),
+        ("/events/recent", "repositories", "hid*"),
+        ("/events/recent", "actor", "system:login"),
+        ("/search/repositories", "text", "hid"),
+        ("/search/tags", "text", "secret"),
+        ("/pins", "repositories", "hid*"),
+    ],
+)
+async def test_the_work_of_a_query_does_not_depend_on_hidden_matches(
+    secured: SecuredNode, monkeypatch: pytest.MonkeyPatch, path: str, parameter: str, matching: str
+) -> None:
+    """Each row that a query reads is checked against the caller, so the checks stand for the time that it takes."""
+    reader = await secured.robot("reader", "reader", "team/**")
+    for name, tag in (("hidden", "secret"), ("team/a", "v1")):
+        await secured.admin.node.push_image(name, tag)
+    await secured.admin.post("/pins", images=[{"repository": "hidden", "reference": "secret"}])
+    await secured.bearer(reader)  # The first login creates a signing key, which is a hidden event.
+    checked: list[str] = []
+    allows = Principal.allows
+
+    def record(self: Principal, action: Action, repositories: str = "**") -> bool:
+        checked.append(repositories)
+        return allows(self, action, repositories)
+
+    monkeypatch.setattr(Principal, "allows", record)
+    counts = []
+    for value in (matching, f"x{matching}"):
+        checked.clear()
+        assert (await secured.call(reader, "GET", path, **{parameter: value})).json()["items"] == []
+        counts.append(len(checked))
+    assert counts[0] == counts[1]
+
+
+async def test_the_source_of_a_promotion_is_shown_only_to_its_readers(secured: SecuredNode) -> None:
+    await secured.admin.node.push_image("hidden/app", "v1")
+    await secured.admin.post("/promotions", images=[{"source": "hidden/app:v1", "target": "team/app:v1"}])
+    lead = await secured.robot("lead", "maintainer", "team/**")
+    paths = ("/events", "/events/recent", "/repositories/team/app/tags/v1/history", "/audit/records")
+
+    for detail in ("promoted", "promoted from hidden/app"):
+        for path in paths:
+            items = (await secured.call(lead, "GET", path)).json()["items"]
+            assert {item.get("detail") for item in items if item.get("repository") == "team/app"} == {detail}, path
+        await secured.admin.apply(binding("source", "robot:lead", "reader", "hidden/app"))
+
+
+async def test_shared_caches_may_store_only_what_anonymous_clients_get(secured: SecuredNode) -> None:
+    await secured.admin.node.push_image("app", "v1")
+    token = await secured.bearer(await secured.robot("ci", "reader"), "repository:app:pull")
+    manifest = await secured.client.get("/v2/app/manifests/v1", headers=token)
+    by_digest = [
+        f"manifests/{manifest.headers['docker-content-digest']}",
+        f"blobs/{manifest.json()['config']['digest']}",
+    ]
+    await secured.admin.apply(binding("public", "anonymous", "reader"))
+
+    async with secured.real_server() as server:
+        for path in by_digest:
+            for sender, prefix in ((token, "private, "), ({}, "")):
+                slow = await server.send(f"/v2/app/{path}", {**sender, "meridian-explain": "1"})
+                fast = await server.send_on_both_paths(f"/v2/app/{path}", sender)
+                assert {slow.headers["cache-control"], fast.headers["cache-control"]} == {
+                    f"{prefix}max-age=31536000, immutable"
+                }
+        assert (await server.send_on_both_paths("/v2/app/manifests/v1", token)).headers["cache-control"] == "private"
+        assert (await server.send("/v2/app/tags/list", token)).headers["cache-control"] == "private"

@@ -1,15 +1,19 @@
 """Logins at identity providers, and the records of their users in the log.
 
 A user's record has the groups that the provider last reported, so requests never depend on the provider. The groups are
-checked again whenever a refresh token is used.
+checked again whenever a client logs in with a refresh token or a personal access token. For the latter, the record of
+an OIDC user keeps a recent refresh token of the provider in encrypted form.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -35,11 +39,16 @@ from node.resources.kinds import HIDDEN_FIELD
 OUTAGE_GRACE_MS = 24 * 3600 * 1000  # How long after the last check a login is extended while its provider is down.
 CHECK_RECORD_MS = 3600 * 1000  # A check that finds no change is recorded at most this often.
 UNCHECKED_SESSION_MS = 8 * 3600 * 1000  # The lifetime of an OIDC login that cannot be checked again.
+UNCHECKED_KEY_MS = 7 * 24 * 3600 * 1000  # How long after such a login the user's personal access tokens work.
 MAX_GROUPS = 1000
 
 _USERNAME = re.compile(r"[!-9;-~]{1,190}")  # Printable ASCII without spaces and colons.
 _KINDS = {kind.name: kind for kind in (OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)}
 _TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
+_KEY_SUSPENDED = (
+    "the identity provider does not confirm the owner of this personal access token. The token works again once its "
+    "owner has logged in with `meridian login` or in the console."
+)
 
 
 class NameTaken(InvalidCredentials):
@@ -57,6 +66,16 @@ class WorkloadRefused(InvalidCredentials):
         self.reason = reason
 
 
+@dataclass(eq=False)
+class _Rechecks:
+    """The checks of one user, which run one at a time, and the last of them that succeeded."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    token: str = ""
+    renewed_token: str = ""
+    finished_at: float = 0.0
+
+
 class ExternalLogins:
     """One gateway's use of the identity providers.
 
@@ -69,6 +88,7 @@ class ExternalLogins:
         self._read = read
         self._proposer = proposer
         self._keyring = keyring
+        self._rechecks = WeakValueDictionary[str, _Rechecks]()
 
     async def close(self) -> None:
         """Close the connections to the providers."""
@@ -95,7 +115,7 @@ class ExternalLogins:
 
         rule = await self._spec(workload.rule)
         registration = await self._spec(workload.registration)
-        keys = {field: getattr(registration, field) for field in KEY_FIELDS}
+        keys = {key_field: getattr(registration, key_field) for key_field in KEY_FIELDS}
         try:
             subject, expires = await self.oidc.verify_workload(msgspec.structs.replace(rule, **keys), token)
         except InvalidCredentials as error:
@@ -105,8 +125,10 @@ class ExternalLogins:
         credential_id = next(iter(account.credentials))
         return Login(account.name, credential_id, expires_ms=1000 * expires), subject
 
-    async def record(self, state: AccessState, provider: str, identity: ExternalIdentity) -> Login:
-        """Bring the user's record up to date, and return the login."""
+    async def record(
+        self, state: AccessState, provider: str, identity: ExternalIdentity, *, is_recheck: bool = False
+    ) -> Login:
+        """Bring the user's record up to date, and return the login. A new OIDC login replaces the stored token."""
         name = f"{provider}/{identity.username}"
         groups = sorted(set(identity.groups))
         if not _USERNAME.fullmatch(identity.username) or len(groups) > MAX_GROUPS:
@@ -116,7 +138,8 @@ class ExternalLogins:
 
         account = state.accounts.get(f"user:{name}")
         now_ms = clock.cluster_ms()
-        fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms}
+        token = await self._encrypt_token(state, provider, identity)
+        fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms, "provider_token": token}
         credential = account.credential("external") if account else None
 
         def change(spec: Spec | None) -> Spec:
@@ -133,44 +156,66 @@ class ExternalLogins:
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
         if not account or (account.spec["subject"], account.spec["groups"]) != (identity.subject, groups):
             await update()
-        elif clock.age_ms(account.spec["checked_ms"]) > CHECK_RECORD_MS and not is_stale_request():
+        elif _is_record_due(account, token, is_recheck=is_recheck) and not is_stale_request():
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
                 await update()
         assert credential
 
-        token = ""
-        if identity.refresh_token:
-            issuer = msgspec.json.decode(state.providers[provider].spec)["issuer"]
-            token = await self._keyring.encrypt(f"{issuer} {identity.refresh_token}", _TOKEN_PURPOSE)
         login = Login(f"user:{name}", credential.id, provider_token=token)
         is_unchecked = state.providers[provider].kind == OIDC_PROVIDER.name and not token
         return login._replace(expires_ms=now_ms + UNCHECKED_SESSION_MS) if is_unchecked else login
 
     async def recheck(self, state: AccessState, account: Account, login: Login) -> Login:
-        """Ask the provider whether a user still exists, and update the groups. An outage is tolerated for a while."""
+        """Ask the provider whether a user still exists, and update the groups. An outage is tolerated for a while.
+
+        A user has one check at a time, and so cannot occupy the provider. Checks that overlap share one result.
+        """
+        is_key = account.credentials[login.credential].type == "key"
+        token = account.spec.get("provider_token", "") if is_key else login.provider_token
+        if state.providers[account.provider].kind == OIDC_PROVIDER.name and not token:
+            if is_key and clock.age_ms(account.spec["checked_ms"]) > UNCHECKED_KEY_MS:
+                raise InvalidCredentials(_KEY_SUSPENDED)
+            return login
+
+        started_at = clock.monotonic()
+        checks = self._rechecks.setdefault(account.name, _Rechecks())
+        async with checks.lock:
+            if checks.token != token or checks.finished_at <= started_at:
+                try:
+                    checks.renewed_token = await self._confirm(state, account, token)
+                except InvalidCredentials as error:
+                    await self._end_grace(account)
+                    raise InvalidCredentials(_KEY_SUSPENDED if is_key else str(error)) from error
+                checks.token = token
+                checks.finished_at = clock.monotonic()
+            return login if is_key else login._replace(provider_token=checks.renewed_token)
+
+    async def _confirm(self, state: AccessState, account: Account, token: str) -> str:
+        """Check a user with the provider, and return the encrypted refresh token for the next check, or ""."""
         provider = state.providers[account.provider]
         try:
             if provider.kind == LDAP_PROVIDER.name:
                 username = account.resource.partition("/")[2]
                 identity = await self._ldap.lookup(await self._spec(provider), username)
-            elif login.provider_token:
-                identity = await self._refresh(await self._spec(provider), login.provider_token)
             else:
-                return login
+                identity = await self._refresh(await self._spec(provider), token)
         except ProviderUnavailable:
             if clock.age_ms(account.spec["checked_ms"]) > OUTAGE_GRACE_MS:
                 raise
-            return login
-        except InvalidCredentials:
-            await self._end_grace(account)
-            raise
+            return token
 
         has_same_subject = identity.subject == account.spec["subject"]
         has_same_name = f"{provider.name}/{identity.username}" == account.resource
         if not (has_same_subject and has_same_name):
             raise InvalidCredentials("the account has changed at the identity provider. Log in again.")
-        current = await self.record(state, provider.name, identity)
-        return login._replace(provider_token=current.provider_token or login.provider_token)
+        current = await self.record(state, provider.name, identity, is_recheck=True)
+        return current.provider_token or token
+
+    async def _encrypt_token(self, state: AccessState, provider: str, identity: ExternalIdentity) -> str:
+        if not identity.refresh_token:
+            return ""
+        issuer = msgspec.json.decode(state.providers[provider].spec)["issuer"]
+        return await self._keyring.encrypt(f"{issuer} {identity.refresh_token}", _TOKEN_PURPOSE)
 
     async def _refresh(self, provider: OidcProvider, encrypted: str) -> ExternalIdentity:
         decrypted = await self._keyring.decrypt(encrypted, _TOKEN_PURPOSE)
@@ -193,3 +238,9 @@ class ExternalLogins:
         for name in spec.keys() & kind.secret_fields:
             spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
         return msgspec.convert(spec, kind.spec_type)
+
+
+def _is_record_due(account: Account, token: str, *, is_recheck: bool) -> bool:
+    """Return whether to write a user's record although the groups have not changed."""
+    has_better_token = bool(token) and not (is_recheck and account.spec.get("provider_token"))
+    return has_better_token or clock.age_ms(account.spec["checked_ms"]) > CHECK_RECORD_MS

@@ -15,7 +15,7 @@ from chaos.harness.access import apply, binding, create_robot
 from chaos.harness.node import NodeProcess
 from tests.support.cli import MERIDIAN, clean_environment, succeeds
 from tests.support.identity.keycloak import Keycloak, running_keycloak, sign_in
-from tests.support.identity.node import may_push, node_for_providers, request_token
+from tests.support.identity.node import create_personal_token, may_push, node_for_providers, request_token
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -64,10 +64,13 @@ def test_code_flow_follows_changes_to_the_user(
     refresh_token = _log_in(node, tmp_path, "alice")
     issued = request_token(node, refresh_token=refresh_token)
     assert may_push(node, issued)
+    personal_token = create_personal_token(node, refresh_token)
+    assert may_push(node, request_token(node, username="alice", password=personal_token))
     keycloak.admin("DELETE", f"users/{user}/groups/{group}")
     assert not may_push(node, request_token(node, refresh_token=refresh_token))
     assert not may_push(node, issued)
     keycloak.admin("PUT", f"users/{user}", {"enabled": False})
+    assert request_token(node, username="alice", password=personal_token).status_code == 401
     assert request_token(node, refresh_token=refresh_token).status_code == 401
 
 

@@ -14,7 +14,7 @@ from node.auth.providers.kinds import LdapProvider
 from node.auth.providers.ldap import LdapClient
 from node.config.schema import Config, OutboundConfig
 from node.errors import ProviderUnavailable
-from tests.support.identity.node import may_push, node_for_providers, request_token
+from tests.support.identity.node import create_personal_token, may_push, node_for_providers, request_token
 from tests.support.identity.slapd import GROUPS, Slapd, password_of, running_slapd
 
 PASSWORD = password_of("alice")
@@ -120,14 +120,18 @@ def test_access_to_a_node_follows_the_directory(slapd: Slapd, tmp_path: Path) ->
         issued = request_token(node, username="Dave", password=password_of("dave"))
         refresh_token = issued.json()["refresh_token"]
         assert may_push(node, issued)
+        personal_token = create_personal_token(node, refresh_token)
 
         apply(node, {**provider, "spec": {**slapd.spec, "url": "ldaps://127.0.0.1:1"}})
         assert request_token(node, username="dave", password=password_of("dave")).status_code == 503
         assert may_push(node, request_token(node, refresh_token=refresh_token))
+        assert may_push(node, request_token(node, username="dave", password=personal_token))
 
         apply(node, provider)
         assert slapd.admin.delete(group)
+        assert not may_push(node, request_token(node, username="dave", password=personal_token))
         assert not may_push(node, request_token(node, refresh_token=refresh_token))
         assert not may_push(node, issued)
         assert slapd.admin.delete(user)
+        assert request_token(node, username="dave", password=personal_token).status_code == 401
         assert request_token(node, refresh_token=refresh_token).status_code == 401

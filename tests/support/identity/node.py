@@ -34,3 +34,11 @@ def may_push(node: NodeProcess, issued: httpx.Response) -> bool:
         status = client.post("/v2/team/app/blobs/uploads/", headers=headers).status_code
     assert status in (202, 401, 403)
     return status == 202
+
+
+def create_personal_token(node: NodeProcess, refresh_token: str) -> str:
+    """Create a personal access token for the user of a session, and return its secret."""
+    form = {"grant_type": "refresh_token", "refresh_token": refresh_token, "scope": "registry:api:*"}
+    with node.client() as client:
+        headers = {"Authorization": f"Bearer {client.post('/token', data=form).json()['access_token']}"}
+        return str(client.post("/api/v1/tokens", json={"name": "laptop"}, headers=headers).json()["secret"])

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
 import pytest
 
+from chaos.harness.access import binding
 from node.api.oci.token import DEVICE_GRANT
-from tests.support.access import SecuredNode, secured_node
+from node.auth.providers.breaker import MAX_CALLS
+from tests.support.access import Credentials, SecuredNode, advance_wall_clock, secured_node
 from tests.support.identity.issuer import CLIENT_ID, FakeIssuer
 from tests.support.management import document
 
@@ -53,3 +56,74 @@ async def test_a_refresh_token_is_not_sent_to_a_new_issuer(node: SecuredNode, is
     )
     response = await node.client.post("/token", data=form)
     assert (response.status_code, "provider has changed" in response.text) == (401, True)
+
+
+async def _create_token(node: SecuredNode) -> Credentials:
+    """Log in, and return a personal access token that may pull through the group devs."""
+    await node.admin.apply(binding("devs", "group:corp/devs", "reader"))
+    await node.admin.node.push_image("app", "v1")
+    form = {"grant_type": DEVICE_GRANT, "provider": "corp", "device_code": "d", "code_verifier": "v"}
+    login = await node.client.post("/token", data={**form, "scope": "registry:api:*"})
+    session = {"authorization": f"Bearer {login.json()['token']}"}
+    key = (await node.call(session, "POST", "/tokens", name="laptop")).json()
+    return key["username"], key["secret"]
+
+
+async def test_a_personal_access_token_follows_the_provider_without_another_login(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = await _create_token(node)
+    advance_wall_clock(monkeypatch, 60 * 86_400)
+    issuer.claims["exp"] = 2**33
+    bearer = await node.bearer(token, "repository:app:pull")
+    assert [await node.pull("app", sender) for sender in (token, bearer)] == [200, 200]
+
+    issuer.claims["groups"] = []
+    advance_wall_clock(monkeypatch, 61)
+    assert [await node.pull("app", sender) for sender in (token, bearer)] == [401, 401]
+
+    issuer.claims["groups"] = ["devs"]
+    bearer = await node.bearer(token, "repository:app:pull")
+    issuer.responses["/token"] = (400, {"error": "invalid_grant"})
+    advance_wall_clock(monkeypatch, node.services.config.auth.token_seconds)
+    assert [await node.pull("app", sender) for sender in (token, bearer)] == [401, 401]
+    assert (await node.refresh(token[1])).status_code == 401
+    issuer.responses["/token"] = (503, b"")
+    assert await node.pull("app", token) == 503
+
+
+async def test_an_outage_suspends_a_token_after_a_day_and_deletes_nothing(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = await _create_token(node)
+    issuer.claims["exp"] = 2**33
+    issuer.responses["/token"] = (503, b"")
+    for status in (200, 503):
+        advance_wall_clock(monkeypatch, 23 * 3600)
+        assert await node.pull("app", token) == status
+    del issuer.responses["/token"]
+    assert await node.pull("app", token) == 200
+
+
+async def test_a_token_that_cannot_be_checked_needs_a_login_every_week(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": issuer.token(**issuer.claims, exp=2**33)})
+    token = await _create_token(node)
+    for status in (200, 401):
+        advance_wall_clock(monkeypatch, 4 * 86_400)
+        assert await node.pull("app", token) == status
+    (await _log_in(node)).raise_for_status()
+    assert await node.pull("app", token) == 200
+
+
+async def test_parallel_logins_with_one_token_share_their_checks_and_write_nothing(
+    node: SecuredNode, issuer: FakeIssuer
+) -> None:
+    token = await _create_token(node)
+    events = await node.admin.items("/events")
+    requests = issuer.count("/token")
+    logins = 2 * MAX_CALLS
+    await asyncio.gather(*(node.bearer(token) for _ in range(logins)))
+    assert 0 < issuer.count("/token") - requests < logins // 2
+    assert await node.admin.items("/events") == events

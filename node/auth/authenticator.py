@@ -118,7 +118,9 @@ class RbacAuthenticator:
         return principal
 
     def record_request(self, caller: Caller, address: str) -> None:
-        """Count a request against the rate limits."""
+        """Count a request against the rate limits, and as a use of its key."""
+        if isinstance(caller, Principal) and caller.credential and caller.credential.type == "key":
+            self.logins.key_uses.record(caller.credential.id)
         if isinstance(caller, Principal) and caller.grants.limits:
             for allowance in _allowances(caller, address):
                 self._throttle.charge(*allowance)

@@ -17,6 +17,7 @@ from node.access import InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
 from node.auth.external import ExternalLogins, NameTaken, WorkloadRefused
+from node.auth.key_uses import KeyUses
 from node.auth.passwords import PasswordThrottle
 from node.auth.principal import Login, Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
@@ -74,6 +75,7 @@ class Logins:
     ) -> None:
         self.external = ExternalLogins(config, read, proposer, keyring)
         self.passwords = PasswordThrottle(throttle)
+        self.key_uses = KeyUses(config.data)
         self._config = config.auth
         self._load = partial(read, cache.load)
         self._create_key = partial(signing_keys.rotate, read, proposer, keyring, only_first=True)

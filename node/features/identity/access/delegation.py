@@ -61,7 +61,7 @@ def workload_limits(caller: Caller, name: str) -> object:
 def _inherited_limits(caller: Principal, managed: tuple[str, ...]) -> dict[str, Any]:
     """Return the limits of a credential for an account that the caller manages as a maintainer of `managed`."""
     assert caller.credential
-    creators = tuple(dict.fromkeys((*caller.credential.creators, caller.name)))
+    creators = (*(name for name in caller.credential.creators if name != caller.name), caller.name)
     if len(creators) > MAX_CREATORS:
         raise Forbidden(f"access denied: this key descends from {MAX_CREATORS} accounts; let a person replace it")
 

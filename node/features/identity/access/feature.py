@@ -16,6 +16,7 @@ def _server_parts() -> ServerParts:
         first_admin,
         grants,
         keys,
+        last_use,
         login_pages,
         pages,
         sessions,
@@ -40,7 +41,7 @@ def _server_parts() -> ServerParts:
             granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, hidden_value=delegation.workload_limits),
             *reviewed_providers,
         ),
-        controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER),
+        controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER, last_use.CONTROLLER),
         operations=(
             sessions.get_identity,
             sessions.check_permission,
@@ -59,8 +60,13 @@ def _server_parts() -> ServerParts:
             keys.delete_personal_token,
             signing.rotate_signing_key,
         ),
+        peer_calls=(last_use.key_uses,),
         pages=(login_pages.PAGES, pages.PAGES),
-        internal_kinds=(InternalKind(EXTERNAL_USER, is_restored=True), InternalKind(signing_keys.KIND)),
+        internal_kinds=(
+            InternalKind(EXTERNAL_USER, is_restored=True),
+            InternalKind(last_use.KEY_USE, is_restored=True),
+            InternalKind(signing_keys.KIND),
+        ),
     )
 
 

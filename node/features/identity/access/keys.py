@@ -21,6 +21,7 @@ from node.auth.state import Account
 from node.errors import Conflict, NotFound
 from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
 from node.features.identity.access.delegation import key_limits
+from node.features.identity.access.last_use import find_last_uses
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Time
@@ -79,7 +80,14 @@ class PersonalTokenDeletion(PersonalTokensQuery, frozen=True, kw_only=True):
 
 
 class KeySummary(Schema, frozen=True):
-    """A robot key or a personal access token. Only the latter has a name."""
+    """A robot key or a personal access token. Only the latter has a name.
+
+    Attributes:
+        created_by: The principal that created a robot's key, if it was not an administrator.
+        last_used: The time of the last request with the key or with a token issued for it, to about a minute. It is
+            null if none is known.
+        unknown_regions: The regions that did not respond. Their uses of about the last day may be missing.
+    """
 
     id: str
     name: str
@@ -87,6 +95,9 @@ class KeySummary(Schema, frozen=True):
     expires: Time | None
     actions: tuple[str, ...]
     repositories: tuple[str, ...]
+    created_by: str = ""
+    last_used: Time | None = None
+    unknown_regions: tuple[str, ...] = ()
 
 
 class NewKey(Schema, frozen=True):
@@ -122,7 +133,7 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
 @operation("GET", "/robots/{name}/keys", Action.MANAGE, NotFound, delegated=Action.GRANT)
 async def list_robot_keys(services: Services, query: RobotQuery) -> Page[KeySummary]:
     """List the keys of a robot, oldest first."""
-    return _list_keys(await _find_robot(services, query.qualified_name))
+    return await _list_keys(services, await _find_robot(services, query.qualified_name))
 
 
 @operation("DELETE", "/robots/{name}/keys/{id}", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
@@ -146,7 +157,7 @@ async def create_personal_token(services: Services, request: PersonalTokenReques
 @operation("GET", "/tokens", Action.CONNECT, NotFound, Conflict)
 async def list_personal_tokens(services: Services, query: PersonalTokensQuery) -> Page[KeySummary]:
     """List a user's personal access tokens, oldest first."""
-    return _list_keys(await _find_user(services, query.user))
+    return await _list_keys(services, await _find_user(services, query.user))
 
 
 @operation("DELETE", "/tokens/{name}", Action.CONNECT, NotFound, Conflict)
@@ -223,7 +234,9 @@ async def _delete_key(services: Services, account: Account, id_or_name: str) -> 
     return AccountChanged(principal=account.name)
 
 
-def _list_keys(account: Account) -> Page[KeySummary]:
+async def _list_keys(services: Services, account: Account) -> Page[KeySummary]:
+    keys = [credential for credential in account.credentials.values() if credential.type == "key"]
+    times_ms, unknown_regions = await find_last_uses(services, tuple(key.id for key in keys))
     items = tuple(
         KeySummary(
             id=key.id,
@@ -232,9 +245,11 @@ def _list_keys(account: Account) -> Page[KeySummary]:
             expires=_expiry(account, key),
             actions=key.actions,
             repositories=key.repositories,
+            created_by=key.creators[-1] if key.creators else "",
+            last_used=timestamp(times_ms[key.id]) if key.id in times_ms else None,
+            unknown_regions=unknown_regions,
         )
-        for key in account.credentials.values()
-        if key.type == "key"
+        for key in keys
     )
     return Page(items=items, next=None)
 

@@ -115,6 +115,12 @@ def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> N
     show_table(columns, rows)
 
 
+def _show_keys(columns: Sequence[str], items: Sequence[keys.KeySummary], as_json: bool) -> None:
+    _show_list(columns, items, as_json)
+    if items and items[0].unknown_regions:
+        warn(f"recent uses may be missing, because {', '.join(items[0].unknown_regions)} did not respond")
+
+
 def _show_key(key: keys.NewKey, as_json: bool) -> None:
     if as_json:
         show_json(key)
@@ -249,6 +255,13 @@ def robot() -> None:
     "also confined to them."
 )
 @click.option("--ttl", type=Duration(whole=True), help="How long the robot is valid. By default it does not expire.")
+@click.option(
+    "--allow-network",
+    "networks",
+    metavar="CIDR",
+    multiple=True,
+    help="Accept the robot only from this address range, such as 10.1.0.0/16. Can be repeated.",
+)
 @pass_client
 @json_option
 def create_robot(
@@ -259,6 +272,7 @@ def create_robot(
     *,
     project: str,
     ttl: int | None,
+    networks: Sequence[str],
     as_json: bool,
 ) -> None:
     """Create a robot, and print its user name and secret.
@@ -282,6 +296,8 @@ def create_robot(
     spec: dict[str, Any] = {"repositories": [*repositories]} if repositories and not project else {}
     if ttl is not None:
         spec["expires"] = timestamp(clock.wall_ms() + 1000 * ttl)
+    if networks:
+        spec["allowed_networks"] = [*networks]
 
     account = ResourceDocument(kind="Robot", project=project, name=name, spec=spec)
     with _new_account(client, account, role, repositories):
@@ -336,7 +352,7 @@ def list_keys(client: ApiClient, name: str, project: str, as_json: bool) -> None
     """List the keys of the robot NAME, without their secrets."""
     project, name = resolve_name(name, project)
     items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name, project=project)).items
-    _show_list(["id", "created", "expires"], items, as_json)
+    _show_keys(["id", "created", "created by", "expires", "last used"], items, as_json)
 
 
 @robot.command("revoke")
@@ -424,7 +440,7 @@ def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **lim
 def list_tokens(client: ApiClient, username: str, as_json: bool) -> None:
     """List your tokens, without their secrets."""
     items = client.call(keys.list_personal_tokens, keys.PersonalTokensQuery(user=username)).items
-    _show_list(["name", "created", "expires", "actions", "repositories"], items, as_json)
+    _show_keys(["name", "created", "expires", "last used", "actions", "repositories"], items, as_json)
 
 
 @token.command("revoke")

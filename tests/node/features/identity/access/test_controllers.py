@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from consensus.state.resources import list_resources
-from node.auth import signing_keys
+from consensus.state.resources import StoredResource, list_resources
+from node.auth import key_uses, signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER
-from node.features.identity.access import accounts, first_admin, signing
+from node.features.identity.access import accounts, first_admin, last_use, signing
 from node.management.controllers import Controller
 from tests.support.access import SecuredNode, advance_wall_clock, secured_node
 from tests.support.gateway.controllers import controller_context
@@ -104,3 +105,55 @@ async def test_the_users_of_a_deleted_provider_are_deleted(rbac: SecuredNode) ->
         await until(only_current_users_remain)
     same_name = document("LdapProvider", "corp", {"url": "ldaps://ldap.example", "user_base_dn": "dc=example"})
     assert "cannot have the same name" in (await rbac.admin.try_apply(same_name)).text
+
+
+async def test_the_last_use_of_a_key_outlasts_the_member_that_saw_it(
+    rbac: SecuredNode, data_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(last_use, "CHECK_SECONDS", 0.002)
+    monkeypatch.setattr(key_uses, "RECORD_SECONDS", 0)
+    await rbac.admin.node.push_image("app", "v1")
+    robot = await rbac.robot("ci", "reader")
+    await rbac.bearer(None)
+
+    async def last_used() -> str | None:
+        (key,) = await rbac.admin.items("/robots/ci/keys")
+        return key["last_used"]
+
+    async def logged_keys() -> list[StoredResource]:
+        return await rbac.services.read(lambda txn: list_resources(txn, last_use.KEY_USE))
+
+    events = await rbac.admin.items("/events")
+    assert await rbac.pull("app", (robot[0], f"{robot[1][:-64]}{'0' * 64}")) == 401
+    assert await last_used() is None
+    token = await rbac.bearer(robot, "repository:app:pull")
+    await until(last_used)
+    at_login = await last_used()
+
+    async def has_later_use() -> bool:
+        return await last_used() != at_login
+
+    advance_wall_clock(monkeypatch, 300)
+    async with rbac.real_server() as server:
+        assert (await server.send("/v2/app/manifests/v1", token)).status_code == 200
+        await until(has_later_use)
+    assert await rbac.admin.items("/events") == events
+
+    async def has_no_record() -> bool:
+        return not await logged_keys()
+
+    async with running(rbac, last_use.CONTROLLER):
+        await until(logged_keys)
+        shutil.rmtree(data_dir / key_uses.KEY_USES_DIRECTORY)
+        assert await last_used() not in (None, at_login)
+        (await rbac.admin.client.delete("/resources/Robot/ci")).raise_for_status()
+        await until(has_no_record)
+
+
+def test_a_key_reaches_the_log_once_a_day() -> None:
+    day_ms = last_use.LOG_INTERVAL_MS
+    now_ms = 100 * day_ms
+    logged_ms = {"recent": now_ms - day_ms, "old": now_ms - day_ms - 1, "future": 2 * now_ms, "revoked": now_ms}
+    used_ms = dict.fromkeys(logged_ms, now_ms)
+    writes = last_use._due_writes(used_ms, logged_ms, {"recent", "old", "future"}, now_ms)
+    assert [(write.name, bool(write.spec)) for write in writes] == [("future", True), ("old", True), ("revoked", False)]

@@ -143,6 +143,18 @@ def test_the_request_after_a_revocation_is_refused_in_every_region(
     assert statuses == {401: 2 * 3 * tries}
 
 
+def test_every_region_shows_the_last_use_of_a_key(cluster: ProcessCluster, clients: Clients) -> None:
+    credentials = create_robot(cluster["eu"], "used", "reader")
+
+    def key_at(member: str) -> Any:
+        return call(cluster[member], "GET", "/robots/used/keys")["items"][0]
+
+    assert key_at("eu")["last_used"] is None
+    log_in(clients["ap"], credentials)
+    for member in ("eu", "us"):
+        eventually(lambda: key_at(member)["last_used"])  # noqa: B023
+
+
 @pytest.mark.slow
 @pytest.mark.raft_only
 def test_learner_without_a_lease_asks_the_leader_once_for_each_pull(cluster: ProcessCluster, clients: Clients) -> None:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from starlette.responses import Response
 
 from consensus.model.projects import PROJECT_KIND
+from consensus.system.tasks import task_group
 from node.auth.kinds import ROBOT, ROLE_BINDING
 from node.console.client import Refusal
 from node.console.navigation import Tab
@@ -79,10 +80,15 @@ async def show_robots(view: View) -> Response:
     robots = await view.api.call(resources.list_resources, query)
 
     robot_keys = {}
-    for robot in robots.items:
+
+    async def find_keys(name: str) -> None:
         with suppress(Refusal):  # The user may see a robot without being allowed to manage it.
-            found = await view.api.call(keys.list_robot_keys, keys.RobotQuery(robot.name, project=project.name))
-            robot_keys[robot.name] = found.items
+            found = await view.api.call(keys.list_robot_keys, keys.RobotQuery(name, project=project.name))
+            robot_keys[name] = found.items
+
+    async with task_group() as group:  # Each request waits for the other regions to report the last uses.
+        for robot in robots.items:
+            group.create_task(find_keys(robot.name))
 
     query = resources.ResourcesQuery(limit=MAX_PAGE_SIZE, project=project.name, kind="WorkloadIdentity")
     workloads = await view.api.call(resources.list_resources, query)

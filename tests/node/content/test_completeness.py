@@ -44,7 +44,7 @@ WITHOUT_CONTENT = """
     pulls purge_digest put_resource quotas readiness recent_activity record_drill remove_feed remove_member
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
-    certificate-renewal hash-comparison
+    certificate-renewal hash-comparison key-uses key_uses
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store

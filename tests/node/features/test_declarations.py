@@ -36,6 +36,7 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
         "AuditKey",
         "ExternalUser",
         "InitialSettings",
+        "KeyUse",
         "SecretKey",
     }
 

@@ -116,7 +116,7 @@ async def test_the_last_use_of_a_key_outlasts_the_member_that_saw_it(
     robot = await rbac.robot("ci", "reader")
     await rbac.bearer(None)
 
-    async def last_used() -> str | None:
+    async def last_used() -> object:
         (key,) = await rbac.admin.items("/robots/ci/keys")
         return key["last_used"]
 

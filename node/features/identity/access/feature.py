@@ -2,19 +2,43 @@
 
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from node.features.declaration import CliCommand, Feature, ServerParts
 
+if TYPE_CHECKING:
+    from node.resources.kinds import ResourceKind
+
+
+def _kinds() -> tuple["ResourceKind[Any]", ...]:
+    from node.auth import kinds
+    from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+    from node.features.identity.access import accounts, delegation, grants
+
+    providers = (OIDC_PROVIDER, LDAP_PROVIDER)
+    provider_names = tuple(kind.name for kind in providers)
+    reviewed_providers = [replace(kind, review=accounts.review_providers, related=provider_names) for kind in providers]
+    granting = partial(replace, authorize=delegation.authorize_changes)
+
+    return (
+        granting(kinds.PROJECT, on_delete=grants.remove_grants),
+        kinds.USER,
+        granting(kinds.ROBOT, on_delete=grants.remove_grants),
+        kinds.GROUP,
+        kinds.ROLE,
+        granting(kinds.ROLE_BINDING),
+        kinds.RATE_LIMIT,
+        granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, hidden_value=delegation.workload_limits),
+        *reviewed_providers,
+    )
+
 
 def _server_parts() -> ServerParts:
-    from node.auth import kinds, signing_keys
-    from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY
+    from node.auth import signing_keys
     from node.auth.state import EXTERNAL_USER
     from node.features.identity.access import (
         accounts,
-        delegation,
         first_admin,
-        grants,
         keys,
         last_use,
         login_pages,
@@ -24,23 +48,8 @@ def _server_parts() -> ServerParts:
     )
     from node.resources.kinds import InternalKind
 
-    providers = (OIDC_PROVIDER, LDAP_PROVIDER)
-    provider_names = tuple(kind.name for kind in providers)
-    reviewed_providers = [replace(kind, review=accounts.review_providers, related=provider_names) for kind in providers]
-    granting = partial(replace, authorize=delegation.authorize_changes)
-
     return ServerParts(
-        kinds=(
-            granting(kinds.PROJECT, on_delete=grants.remove_grants),
-            kinds.USER,
-            granting(kinds.ROBOT, on_delete=grants.remove_grants),
-            kinds.GROUP,
-            kinds.ROLE,
-            granting(kinds.ROLE_BINDING),
-            kinds.RATE_LIMIT,
-            granting(WORKLOAD_IDENTITY, on_delete=grants.remove_grants, hidden_value=delegation.workload_limits),
-            *reviewed_providers,
-        ),
+        kinds=_kinds(),
         controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER, last_use.CONTROLLER),
         operations=(
             sessions.get_identity,

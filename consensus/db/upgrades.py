@@ -49,6 +49,17 @@ _PENDING_LINKS = (
     " DELETE FROM pending_links WHERE repository = old.repository AND blob = old.blob; END",
 )
 
+# See `consensus.state.usage`. A source is the usage file of one member. `first_ms` is the time of its first batch,
+# `last_index` is the entry of its last one, and `ended_ms` is when the leader found that no member has the file.
+_USAGE = (
+    "CREATE TABLE usage_counts (day INTEGER NOT NULL, kind INTEGER NOT NULL, project TEXT NOT NULL,"
+    " subject TEXT NOT NULL, detail TEXT NOT NULL, amount INTEGER NOT NULL,"
+    " PRIMARY KEY (day, kind, project, subject, detail)) STRICT, WITHOUT ROWID",
+    "CREATE TABLE usage_sources (id TEXT PRIMARY KEY, sequence INTEGER NOT NULL, member TEXT NOT NULL,"
+    " region TEXT NOT NULL, store TEXT NOT NULL, since_ms INTEGER NOT NULL, until_ms INTEGER NOT NULL,"
+    " first_ms INTEGER NOT NULL, last_index INTEGER NOT NULL, ended_ms INTEGER) STRICT, WITHOUT ROWID",
+)
+
 # A repeated purge finds the blobs of the first one through its events.
 _PURGE_EVENTS = (
     "CREATE INDEX purge_events_by_digest ON events (digest) WHERE type IN ('blob.purged', 'manifest.purged')",
@@ -87,6 +98,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_PENDING_LINKS,
         *_TAG_ORDER,
         _EVENTS_BY_PROJECT,
+        *_USAGE,
         *_PURGE_EVENTS,
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,

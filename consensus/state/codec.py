@@ -30,6 +30,7 @@ from consensus.state.commands import (
     StageContent,
 )
 from consensus.state.scans import commands as _scan_commands  # noqa: F401  # It declares further commands.
+from consensus.state.usage import commands as _usage_commands  # noqa: F401
 
 T = TypeVar("T")
 

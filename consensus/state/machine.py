@@ -61,6 +61,8 @@ from consensus.state.rules.enforcement import apply_within_rules
 from consensus.state.scans import commands as scan_commands
 from consensus.state.scans import handlers as scans
 from consensus.system import clock
+from consensus.state.usage import commands as usage_commands
+from consensus.state.usage import handlers as usage
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 HISTORY_USAGE_SECONDS = 1.0
@@ -94,6 +96,8 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     scan_commands.RecordLayer: scans.record_layer,
     scan_commands.RecordMatches: scans.record_matches,
     scan_commands.RecordNotices: scans.record_notices,
+    usage_commands.RecordUsage: usage.record_usage,
+    usage_commands.TrimUsage: usage.trim_usage,
     commands.WriteResources: resources.write_resources,
     commands.MarkBlobs: gc.mark_blobs,
     commands.SweepBlobs: gc.sweep_blobs,

@@ -31,6 +31,7 @@ from consensus.state.machine import StateMachine
 from consensus.state.scans import commands as scans
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.view import StateReader
+from consensus.state.usage import commands as usage
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
@@ -139,6 +140,7 @@ def write_commands(log: LogWriter) -> None:
     _write_imports(log)
     _write_webhooks(log)
     _write_scans(log)
+    _write_usage(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
@@ -151,6 +153,15 @@ def _write_imports(log: LogWriter) -> None:
     log.propose(manifest, source_time=c.SourceTime(c.MAX_TIME_MS, "created"))
     log.propose(manifest, source_time=c.SourceTime(START_MS - 2, "all"))
     log.propose(manifest, source_time=c.SourceTime(START_MS - 1, "changed"))
+
+
+def _write_usage(log: LogWriter) -> None:
+    counts = tuple(usage.UsageCount(day, kind, "v11", "a", "b", 3) for day in (1, 2) for kind in usage.UsageKind)
+    batch = usage.RecordUsage("file", 1, "eu-1", "eu", "store", START_MS, log.now_ms, counts)
+    log.propose(batch)
+    log.propose(batch)
+    log.propose(replace(batch, sequence=2))
+    log.propose(usage.TrimUsage(2, ("file",)))
 
 
 def _write_webhooks(log: LogWriter) -> None:

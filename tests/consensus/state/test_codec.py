@@ -239,6 +239,12 @@ FIELDS: dict[str, tuple[dict[str, Any], dict[str, list[object]]]] = {
     "restore_images": ({"repository": "a", "steps": [[None, PACKED]], "reason": "undo"}, {"reason": ["", "a\nb"]}),
     "purge_images": ({"repository": "a", "steps": [["v1", PACKED]], "blobs": []}, {"blobs": [[b""]], "force": [1]}),
     "record_pulls": ({"pulls": [["a", PACKED, 1]]}, {"pulls": [[["a", PACKED, -1]], [["a", PACKED, 2**63]]]}),
+    "record_usage": (
+        {"source": "f", "sequence": 1, "member": "m", "region": "r", "store": "s", "since_ms": 1, "until_ms": 2}
+        | {"counts": [[1, 2, "a", "a/b", "", 3]]},
+        {"source": [""], "counts": [[[1, 5, "a", "", "", 3]], [[1, 0, "a", "", "", -1]], [[-1, 0, "a", "", "", 1]]]},
+    ),
+    "trim_usage": ({"first_day": 1, "ended_sources": ["f"]}, {"first_day": [-1, 2**40], "ended_sources": [[""]]}),
     "promote_images": (
         {"images": [["a", PACKED, "b", ["v1"]]], "policy_version": 0},
         {"images": [[["a", PACKED, "B", []]], [["a", PACKED, "b", ["-"]]]], "policy_version": [-1]},

@@ -226,4 +226,6 @@ def test_command_label_values_are_fixed() -> None:
         "record_layer",
         "record_matches",
         "record_notices",
+        "record_usage",
+        "trim_usage",
     ]

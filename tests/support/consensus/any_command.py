@@ -18,6 +18,7 @@ from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
 from consensus.state import commands
 from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
 from consensus.state.scans import commands as scans
+from consensus.state.usage import commands as usage
 from tests.support.consensus import strategies
 from tests.support.content import typed_digest
 
@@ -95,6 +96,9 @@ STAGES = st.integers(1, commands.MAX_PARTS).flatmap(
 )
 MOVES = st.builds(commands.TagMove, REPOSITORIES, TAGS, st.none() | DIGESTS, st.none() | DIGESTS)
 STEPS = short_tuples(st.builds(commands.RemovalStep, st.none() | TAGS, DIGESTS))
+USAGE_COUNTS = st.builds(
+    usage.UsageCount, up_to(30_000), st.sampled_from(usage.UsageKind), LABELS, LABELS, LABELS, up_to(usage.MAX_AMOUNT)
+)
 PROMOTIONS = st.builds(commands.Promotion, REPOSITORIES, DIGESTS, REPOSITORIES, short_tuples(TAGS))
 KINDS = st.sampled_from([*RULE_KINDS, PIN_KIND]) | LABELS
 WRITES = st.builds(
@@ -129,6 +133,8 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RestoreImages: (REPOSITORIES, STEPS, LABELS, st.booleans()),
     commands.PurgeImages: (REPOSITORIES, STEPS, short_tuples(DIGESTS), st.booleans()),
     commands.RecordPulls: (short_tuples(st.builds(commands.LastPull, REPOSITORIES, DIGESTS, TIMES)),),
+    usage.RecordUsage: (LABELS, COUNTS, LABELS, LABELS, LABELS, TIMES, TIMES, short_tuples(USAGE_COUNTS)),
+    usage.TrimUsage: (up_to(30_000), short_tuples(LABELS)),
     commands.PromoteImages: (short_tuples(PROMOTIONS), COUNTS, st.booleans()),
     commands.AddLeaseHolder: (LABELS,),
     commands.RemoveLeaseHolder: (LABELS,),

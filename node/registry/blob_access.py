@@ -111,12 +111,12 @@ class BlobAccess:
                 return await open_stored()
             raise BlobNotOnNode(digest)
 
-        pass_through = partial(self._pass_through, self._remote, digest, size_bytes)
+        pass_through = partial(self._pass_through, self._remote, grant, size_bytes)
         with suppress(BlobNotFound):
             reader = await self._store.run(open_stored, partial(pass_through, start, stop), _close)
             return FailoverReader(reader, self._store, pass_through, stop)
 
-        request = self._request(digest, size_bytes)
+        request = self._request(grant, size_bytes)
         replicator = LocalSource(self._remote.is_replicator_unresponsive, partial(self._until_stuck, self._remote))
         try:
             download = partial(self._remote.open, request, start, stop)
@@ -232,12 +232,13 @@ class BlobAccess:
         raise BlobNotFound(str(digest))
 
     async def _pass_through(
-        self, remote: RemoteBlobSource, digest: Digest, size_bytes: int, start: int, stop: int
+        self, remote: RemoteBlobSource, grant: ReadGrant, size_bytes: int, start: int, stop: int
     ) -> BlobReader:
+        digest = grant.digest
         if self._views.read(lambda txn: is_denied(txn, self._node.region, digest)):
             raise BlobDenied(f"a residency rule does not allow {digest} in region {self._node.region}")
 
-        request = self._request(digest, size_bytes)
+        request = self._request(grant, size_bytes)
         try:
             return await remote.pass_through(request, start, stop)
         except (SourcesUnreachable, BlobLost):
@@ -248,8 +249,9 @@ class BlobAccess:
                 raise
         return await remote.pass_through(replace(request, sources=tuple(sorted(untried))), start, stop)
 
-    def _request(self, digest: Digest, size_bytes: int) -> BlobRequest:
-        return self._views.read(lambda txn: build_blob_request(txn, digest, size_bytes, self._blobs.store_id))
+    def _request(self, grant: ReadGrant, size_bytes: int) -> BlobRequest:
+        build = partial(build_blob_request, repository=grant.repository.value)
+        return self._views.read(lambda txn: build(txn, grant.digest, size_bytes, self._blobs.store_id))
 
     async def _is_stored(self, digest: Digest, size_bytes: int) -> bool:
         try:

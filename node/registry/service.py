@@ -454,7 +454,10 @@ class Registry:
             if view is None:
                 return []
             blobs = [(digest, view.size_bytes), *txn.sibling_layers(repository, digest, _MAX_SIBLING_LAYERS)]
-            return [build_blob_request(txn, blob, size_bytes, local_store) for blob, size_bytes in blobs]
+            return [
+                build_blob_request(txn, blob, size_bytes, local_store, repository=repository.value)
+                for blob, size_bytes in blobs
+            ]
 
         if not await self._access.is_missing(digest):
             return

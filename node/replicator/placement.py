@@ -331,7 +331,9 @@ class PlacementController:
     def _build_requests(self, planned: list[PlannedFetch], txn: ReadTxn) -> dict[Digest, BlobRequest]:
         local_store = self._blobs.store_id
         return {
-            fetch.digest: build_blob_request(txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY)
+            fetch.digest: build_blob_request(
+                txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY, repository=fetch.repository
+            )
             for fetch in planned
             if txn.repositories_with(fetch.digest, 1)
         }

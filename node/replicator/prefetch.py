@@ -172,7 +172,9 @@ class Prefetcher:
             if self._blobs.contains(digest):
                 continue
             if metadata := txn.blob_metadata(digest):
-                fetches.append(PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, metadata.pushed_ms))
+                fetches.append(
+                    PlannedFetch(digest, size_bytes, PREFETCH_PRIORITY, metadata.pushed_ms, repository=repository)
+                )
             if len(fetches) == MAX_BLOBS_PER_STEP:
                 break
         return fetches

@@ -131,7 +131,9 @@ class PartStream:
         budget = _StallBudget()
         try:
             async with AsyncExitStack() as stack:
-                opening = self.source.stream_blob(store, self.request.digest, self.offset, self.stop)
+                opening = self.source.stream_blob(
+                    store, self.request.digest, self.offset, self.stop, self.request.project
+                )
                 stream = await budget.wait(stack.enter_async_context(opening))
                 require_size(stream, self.request.size_bytes)
                 chunks = aiter(stream.chunks)

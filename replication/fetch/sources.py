@@ -117,9 +117,9 @@ class BlobSource(Protocol):
     """A client that reads blobs from other stores."""
 
     def stream_blob(
-        self, store: StoreId, digest: Digest, start: int, stop: int
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
     ) -> AbstractAsyncContextManager[RangeResponse]:
-        """Stream the bytes from `start` to `stop` (exclusive) of the blob in `store`.
+        """Stream the bytes from `start` to `stop` (exclusive) of the blob in `store`, for `BlobRequest.project`.
 
         Raises:
             PeerError: the request failed. Every wait has a timeout.
@@ -144,7 +144,8 @@ class BlobRequest:
 
     `sources` lists the other stores that have the blob. `priority` applies while no reader is waiting for it.
     `traceparent` names the span in which the request was created. A transfer belongs to the trace that started it.
-    `is_for_cache` means that only the pulls of clients need the blob here.
+    `is_for_cache` means that only the pulls of clients need the blob here. `project` is the project for which the
+    blob is fetched, and to which the bytes are accounted. It is empty for a copy that serves all of its projects.
     """
 
     digest: Digest
@@ -155,6 +156,7 @@ class BlobRequest:
     priority: Priority = Priority.PREFETCH
     is_for_cache: bool = False
     traceparent: str = field(default_factory=tracing.traceparent, compare=False)
+    project: str = field(default="", compare=False)
 
     @property
     def part_digests(self) -> PartDigests | None:

@@ -47,6 +47,7 @@ class StripedRange:
         self.size_bytes = blob.size_bytes
         self.chunks = self._in_order()
         self._digest = blob.digest
+        self._project = blob.project
         count = math.ceil((stop - start) / stripe_bytes)
         step = math.ceil((stop - start) / count)
         self._stripes = [_Stripe(offset, min(offset + step, stop)) for offset in range(start, stop, step)]
@@ -70,7 +71,7 @@ class StripedRange:
     async def _receive(self, source: BlobSource, store: StoreId, stripe: _Stripe) -> None:
         missing_bytes = stripe.stop - stripe.start
         try:
-            async with source.stream_blob(store, self._digest, stripe.start, stripe.stop) as stream:
+            async with source.stream_blob(store, self._digest, stripe.start, stripe.stop, self._project) as stream:
                 require_size(stream, self.size_bytes)
                 async for chunk in stream.chunks:
                     missing_bytes -= len(chunk)

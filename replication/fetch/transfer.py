@@ -371,7 +371,8 @@ class Transfer(TransferProgress):
             self._striped_spans.add(request.piece)
             striped = stripes.StripedRange(self.blob_request, request.position, stop, self.stripe_bytes)
             return striped.open(self._source, request.source)
-        return self._source.stream_blob(request.source, self.blob_request.digest, request.position, stop)
+        blob = self.blob_request
+        return self._source.stream_blob(request.source, blob.digest, request.position, stop, blob.project)
 
     def _ledbat_window(self, store: StoreId) -> ledbat.LedbatWindow | None:
         return self._limiter.ledbat_window(self, store, self._source.rtt_seconds(store))

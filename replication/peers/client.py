@@ -39,6 +39,7 @@ from replication.peers.directory import (
 )
 from replication.peers.messages import (
     FAULTS_PATH,
+    PROJECT_HEADER,
     REGION_HEADER,
     SIZE_HEADER,
     UPLOAD_PREFETCH_BLOCK_BYTES,
@@ -169,7 +170,9 @@ class PeerClient:
         )
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         """Stream the bytes from `start` to `stop` (exclusive) of a blob in the given store.
 
         Several members may share a store. If a member fails, or the request is cancelled after a long wait for its
@@ -179,7 +182,7 @@ class PeerClient:
         if member is None:
             raise PeerUnreachable(f"no reachable member has store {store}")
 
-        headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region)]
+        headers = [("range", f"bytes={start}-{stop - 1}"), (REGION_HEADER, self._region), (PROJECT_HEADER, project)]
         path = f"{BLOBS_PATH}/{digest}"
         started_at = clock.monotonic()
         responded = False
@@ -366,7 +369,7 @@ class PeerClient:
         options = {
             "data": request.body and self._until_cut(member, request.target, request.body),
             "expect100": request.expect_continue,
-            "headers": request.headers,
+            "headers": [*request.headers, (REGION_HEADER, self._region)],
             "timeout": timeout,
         }
         async with self._send(member, request.method, request.target, **options) as response:

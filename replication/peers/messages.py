@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
-REGION_HEADER = "meridian-region"  # The region to which a requested blob is being sent.
+REGION_HEADER = "meridian-region"  # The region of the member that sends a request.
+PROJECT_HEADER = "meridian-project"  # The project for which a blob is requested, if it is only one.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
 UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.

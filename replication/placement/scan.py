@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.projects import project_of
 from consensus.state.view import PushedManifest, ReadTxn
 from replication.fetch.sources import BlobRequest, Priority
 from replication.placement.backlog import PlannedFetch
@@ -240,12 +241,22 @@ def is_denied(txn: ReadTxn, region: str, digest: Digest) -> bool:
 
 
 def build_blob_request(
-    txn: ReadTxn, digest: Digest, size_bytes: int, local_store: StoreId, priority: Priority = Priority.PREFETCH
+    txn: ReadTxn,
+    digest: Digest,
+    size_bytes: int,
+    local_store: StoreId,
+    priority: Priority = Priority.PREFETCH,
+    *,
+    repository: str = "",
 ) -> BlobRequest:
-    """Build the request to fetch a blob, with its part digests and its locations other than `local_store`."""
+    """Build the request to fetch a blob, with its part digests and its locations other than `local_store`.
+
+    `repository` is the one that needs the blob, if the fetch does not serve all of them.
+    """
+    project = project_of(repository)
     sources = tuple(store for store in txn.blob_locations(digest) if store != local_store)
     blob = txn.blob_metadata(digest)
     if blob is None:
-        return BlobRequest(digest, size_bytes, sources, priority=priority)
+        return BlobRequest(digest, size_bytes, sources, priority=priority, project=project)
     is_for_cache = priority <= Priority.PREFETCH
-    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority, is_for_cache)
+    return BlobRequest(digest, size_bytes, sources, blob.parts, blob.pushed_ms, priority, is_for_cache, project=project)

@@ -11,11 +11,13 @@ import asyncio
 import sqlite3
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.projects import project_of
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.cluster.calls import PeerCall, peer_call
@@ -107,7 +109,7 @@ class CopyHolder:
                     remaining_seconds = started_at + wait_seconds - clock.monotonic()
                     if remaining_seconds > 0:
                         async with asyncio.timeout(remaining_seconds):
-                            await self._fetch_all(batch, missing, reasons)
+                            await self._fetch_all(project_of(repository.value), batch, missing, reasons)
 
         stored = tuple(str(digest) for digest in blobs if digest not in missing)
         downloaded = await this_member.received_bytes(missing) if missing else 0
@@ -152,12 +154,12 @@ class CopyHolder:
         async with self._confirm_slots:
             return await threads.run(self._blobs.committers, partial(self._blobs.confirm, digest, size_bytes))
 
-    async def _fetch_all(self, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
+    async def _fetch_all(self, project: str, batch: list[Digest], missing: set[Digest], reasons: list[str]) -> None:
         """Fetch the blobs, and remove each from `missing` once it is stored. Failures are appended to `reasons`."""
         async with task_group() as group:
             try:
                 async for request in self._requests_when_recorded(batch):
-                    group.create_task(self._fetch(request, missing, reasons))
+                    group.create_task(self._fetch(replace(request, project=project), missing, reasons))
             except (StateRejected, sqlite3.Error) as error:
                 reasons.append(f"{type(error).__name__}: {error}")
 
@@ -204,7 +206,10 @@ async def upload_mirrors(holder: CopyHolder, request: UploadPrefetchRequest) -> 
     blob = None
     if completed := request.blob:
         locations = (StoreId(request.store_id),)
-        blob = BlobRequest(Digest.parse(completed.digest), completed.size_bytes, locations, completed.parts)
+        project = project_of(upload.repository)
+        blob = BlobRequest(
+            Digest.parse(completed.digest), completed.size_bytes, locations, completed.parts, project=project
+        )
     return await holder.prefetch_upload(upload, blob)
 
 

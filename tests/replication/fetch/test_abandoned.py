@@ -30,7 +30,9 @@ class SlowClosingSource(GatedSource):
     closed: asyncio.Event = field(default_factory=asyncio.Event)
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         async with super().stream_blob(store, digest, start, stop) as part:
             try:
                 yield part

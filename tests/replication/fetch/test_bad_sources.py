@@ -54,7 +54,9 @@ class FaultySource:
     requested: list[StoreId] = field(default_factory=list)
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.requested.append(store)
         await asyncio.sleep(self.rng.uniform(0, 0.004))
         yield BlobStream(len(self.content), self._send(store, start, stop))

@@ -117,7 +117,9 @@ class SlowFirstSource(ZeroSource):
     """A source whose first store, EU, responds so slowly that the blob would take minutes, but never times out."""
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         await asyncio.sleep(0.8 if store == EU else 0)
         async with super().stream_blob(store, digest, start, stop) as stream:
             yield stream

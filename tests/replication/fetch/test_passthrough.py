@@ -52,7 +52,9 @@ class SlowSource:
     released: list[StoreId] = field(default_factory=list)
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.requested.append(store)
         try:
             if store in self.without_headers:

@@ -38,7 +38,9 @@ class HangingSource:
     offsets_mib: list[int] = field(default_factory=list)
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.offsets_mib.append(start // MIB)
         yield BlobStream(len(CONTENT), _hang())
 

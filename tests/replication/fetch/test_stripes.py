@@ -37,7 +37,9 @@ class DistantSource(GatedSource):
     in_flight: int = 0
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.ranges.append(range(start, stop))
         self.in_flight += 1
         try:

@@ -146,7 +146,9 @@ class SlowOtherSource(GatedSource):
     other_unreachable: bool = False
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         if store == OTHER and self.slow:
             self.requests.append((store, digest))
             await asyncio.Event().wait()

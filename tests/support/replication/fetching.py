@@ -54,7 +54,9 @@ class GatedSource:
         return BlobRequest(digest, len(content), stores or (STORE,), hasher.digests(len(content)))
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.requests.append((store, digest))
         await self.open.wait()
         if store in self.unreachable:
@@ -82,7 +84,9 @@ class ZeroSource:
     requests: list[int] = field(default_factory=list)
 
     @asynccontextmanager
-    async def stream_blob(self, store: StoreId, digest: Digest, start: int, stop: int) -> AsyncIterator[BlobStream]:
+    async def stream_blob(
+        self, store: StoreId, digest: Digest, start: int, stop: int, project: str = ""
+    ) -> AsyncIterator[BlobStream]:
         self.requests.append(stop - start)
         yield BlobStream(8 * MIB, single_chunk(bytes(stop - start)))
 

@@ -83,6 +83,7 @@ nav:
       - Remove old images: how-to/remove-old-images.md
       - Protect tags: how-to/protect-tags.md
       - Set quotas: how-to/set-quotas.md
+      - Report usage: how-to/report-usage.md
       - Promote images: how-to/promote-images.md
       - Load advisories: how-to/load-advisories.md
       - Scan images: how-to/scan-images.md

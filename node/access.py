@@ -80,6 +80,10 @@ class Caller:
         """Return whether the action is allowed on a repository, or on every repository that matches a glob."""
         return True
 
+    def allows_as_member(self, action: Action, repositories: str) -> bool:
+        """Return whether the action is allowed by a role of the caller, and not only because it is public."""
+        return self.allows(action, repositories)
+
     def allows_some(self, action: Action) -> bool:
         """Return whether the action is granted on at least one repository."""
         return self.allows(action)

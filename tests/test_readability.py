@@ -22,6 +22,7 @@ MAY_CONTAIN_SQL = (
     "consensus/",
     "chaos/simulation/mutations/",  # These modules patch the source text of consensus.
     "node/cluster/inventory_db.py",  # The inventory is a separate database, which is not replicated.
+    "node/features/lifecycle/usage/usage_file.py",  # So is the file of the counts that are not in the log yet.
 )
 
 

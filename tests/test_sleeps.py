@@ -29,6 +29,13 @@ TIMERS = {
         "the retry of a project's run",
     ],
     "lifecycle/rules": ["the rate limit of the report"],
+    "lifecycle/usage": [
+        "gateways to flush their counts",
+        "another process to send them",
+        "the next batch",
+        "the age of counts",
+        "the next report",
+    ],
     "lifecycle/webhooks": ["the retry of a delivery", "the retry of a call to the metadata server"],
     "operations/backup": ["the renewal of the destination's lock", "the release of that lock"],
     "operations/divergence": ["the age of the last check", "the hashes of other members"],

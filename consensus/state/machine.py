@@ -60,9 +60,9 @@ from consensus.state.rules import history_usage
 from consensus.state.rules.enforcement import apply_within_rules
 from consensus.state.scans import commands as scan_commands
 from consensus.state.scans import handlers as scans
-from consensus.system import clock
 from consensus.state.usage import commands as usage_commands
 from consensus.state.usage import handlers as usage
+from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
 HISTORY_USAGE_SECONDS = 1.0

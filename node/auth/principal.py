@@ -105,6 +105,11 @@ class Principal(Caller):
             return False
         return self.grants.permissions.allows(action, repositories)
 
+    def allows_as_member(self, action: Action, repositories: str) -> bool:
+        """An anonymous client is a member of nothing."""
+        has_grant = self.account is not None and self.grants.permissions.has_own_grant(action, repositories)
+        return has_grant and self.allows(action, repositories)
+
     def allows_some(self, action: Action) -> bool:
         """Return whether the action is granted on at least one repository. A token with a scope never qualifies."""
         is_limited = self.scope is not None or any(action not in limit.actions for limit in self.limits)

@@ -247,6 +247,10 @@ class Permissions:
         has_grant = self._policy.grants_somewhere(self._subjects, action)
         return has_grant or (self._public is not None and self._public.allows_some(action))
 
+    def has_own_grant(self, action: Action, target: str) -> bool:
+        """Return whether one of this principal's own rules grants the action on the target, whatever the deny rules."""
+        return bool(self._policy.find_grant(self._subjects, action, target))
+
     def is_writer_in(self, project: str) -> bool:
         """Return whether a rule of this principal names the project without a wildcard, and allows changes in it."""
         return self._policy.names_as_writer(self._subjects, project)

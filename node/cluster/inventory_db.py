@@ -97,6 +97,10 @@ class InventoryReader:
             removed=tuple(digest for digest, _, present in rows if not present),
         )
 
+    def is_scanned(self) -> bool:
+        """Return whether the whole store has been scanned, so that every cached blob is advertised."""
+        return bool(self._connection.execute("SELECT scanned FROM meta").fetchone()[0])
+
     def advertised(self, digests: Iterable[Digest]) -> set[Digest]:
         """Return those of the blobs that this node advertises."""
         query = "SELECT 1 FROM local_blobs WHERE digest = ? AND present"

@@ -40,6 +40,7 @@ PACKAGES = (
     "security.scanning",
     "registries.transfer",
     "registries.upstreams",
+    "lifecycle.usage",
     "lifecycle.webhooks",
 )
 

@@ -20,7 +20,7 @@ from node.cluster.membership import MemberView
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.features.loaded import GATEWAY_HOOKS, KINDS
-from node.management.hooks import GatewayHooks, HookContext, PullListener
+from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.consistency import Consistency
 from node.metadata.watch import StateWatch
@@ -118,7 +118,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         if hook.on_start:
             await hook.on_start()
 
-    audit = _with_pull_listeners(inputs.audit, [hook.on_pull for hook in hooks if hook.on_pull])
+    audit = _with_pull_listeners(inputs.audit, hooks)
     access_control = AccessControl(services.authenticator, issue_token, audit, refusal)
     return Gateway(inputs, services, access_control, probe, hooks)
 
@@ -213,8 +213,10 @@ def _first_reason(checks: Sequence[Callable[[], str]]) -> Callable[[], str]:
     return first_reason
 
 
-def _with_pull_listeners(audit: Auditor, listeners: Sequence[PullListener]) -> Auditor:
+def _with_pull_listeners(audit: Auditor, hooks: Sequence[GatewayHooks]) -> Auditor:
     """Call the listeners for each audited pull. Both the fast path and the handlers report their pulls that way."""
+    listeners = [hook.on_pull for hook in hooks if hook.on_pull]
+    download_listeners = [hook.on_download for hook in hooks if hook.on_download]
 
     def record(
         type_: AuditType,
@@ -230,5 +232,8 @@ def _with_pull_listeners(audit: Auditor, listeners: Sequence[PullListener]) -> A
         if type_ is AuditType.MANIFEST_PULLED:
             for listener in listeners:
                 listener(repository, digest, principal)
+            if detail != "HEAD":
+                for download_listener in download_listeners:
+                    download_listener(repository, digest)
 
     return record

@@ -30,8 +30,8 @@ from consensus.state.codec import command_name, encode, encode_command
 from consensus.state.machine import StateMachine
 from consensus.state.scans import commands as scans
 from consensus.state.scans.commands import Job, JobKind
-from consensus.state.view import StateReader
 from consensus.state.usage import commands as usage
+from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of

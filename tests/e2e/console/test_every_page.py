@@ -53,6 +53,8 @@ PATHS = {
     "chart": "/images/demo/charts/shop:0.3.0",
     "model": "/images/demo/models/recommender:latest",
     "activity": "/activity",
+    "usage": "/activity/usage",
+    "project-usage": "/activity/usage/demo",
     "audit": "/activity/audit",
     "tokens": "/access",
     "robots": "/access/robots",

@@ -197,6 +197,9 @@ def check_rule_operations(call: ValidatingClient) -> None:
     quota = {"kind": "Quota", "name": "team", "spec": {"repositories": ["team/**"], "max_tags": 1}}
     call("POST /apply", 200, {"resources": [quota]})
     assert call("GET /quotas", 200)["items"][0]["tags"] == 1
+    assert call("GET /usage", 200)["items"]
+    for path in ("GET /usage/{project}", "GET /usage/{project}/pulls?by=image"):
+        assert call(path, 200, project="team")["period"]["gaps"]
     assert call("GET /repositories/{repository}/rules?tag=v1", 200, **APP)["rules"]
     for target, status in (("team/app:v2", 409), ("team/app", 200)):
         call("POST /promotions", status, {"images": [{"source": "team/app:v1", "target": target}]})

@@ -79,6 +79,8 @@ _OPERATION_GROUPS = {
     "preview_admission": INSPECTORS,
     "preview_admission_draft": ADMINS,
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
+    "list_usage": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
+    "get_project_usage list_project_pulls": PULLERS | INSPECTORS,
     "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
     "list_retention_runs": INSPECTORS,

@@ -46,6 +46,7 @@ WITHOUT_CONTENT = """
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
     certificate-renewal hash-comparison key-uses key_uses
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
+    usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
 """

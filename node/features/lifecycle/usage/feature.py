@@ -1,0 +1,28 @@
+"""The declaration of the `usage` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.usage import api, counting, history, metrics, pages, sending
+
+    return ServerParts(
+        controllers=(sending.CONTROLLER, history.CONTROLLER, metrics.CONTROLLER),
+        operations=(api.list_usage, api.get_project_usage, api.list_project_pulls),
+        peer_calls=(sending.flush_usage,),
+        metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
+        gateway_hooks=counting.gateway_hooks,
+    )
+
+
+FEATURE = Feature(
+    commands=(
+        CliCommand(
+            "project usage",
+            f"{__package__}.cli:usage",
+            "Show the storage, transfers and pulls of projects in a period.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

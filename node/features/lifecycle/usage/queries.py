@@ -1,0 +1,174 @@
+"""The feature's queries on the replicated state. Those on counts and sources need cluster version 11."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
+from consensus.model.names import Digest
+from consensus.state.usage.commands import UsageKind
+from consensus.state.view import ReadTxn
+
+# The days from ?1 to ?2. Listing them lets SQLite seek to the rest of the primary key on each day.
+_DAYS = (
+    "(WITH RECURSIVE days (day) AS (SELECT ?1 UNION ALL SELECT day + 1 FROM days WHERE day < ?2) SELECT * FROM days)"
+)
+_COUNTS = f"usage_counts WHERE day IN {_DAYS} AND kind = ?3"
+
+
+class Days(NamedTuple):
+    """The days from `first` to `last` inclusive, counted from 1970 in UTC."""
+
+    first: int
+    last: int
+
+
+class UsageSource(NamedTuple):
+    """The usage file of a current or former member. `RecordUsage` and the table's definition describe the fields."""
+
+    id: str
+    member: str
+    region: str
+    store: str
+    since_ms: int
+    until_ms: int
+    first_ms: int
+    ended_ms: int | None
+
+
+class DailyAmount(NamedTuple):
+    """One count of a known kind and project."""
+
+    day: int
+    subject: str
+    detail: str
+    amount: int
+
+
+class TotalAmount(NamedTuple):
+    """The sum of some counts of a known kind and project."""
+
+    subject: str
+    detail: str
+    amount: int
+
+
+class BlobLink(NamedTuple):
+    """A blob of a repository. `is_recorded` means that the log lists it in the store that the query names."""
+
+    digest: bytes
+    size_bytes: int
+    is_recorded: bool
+    repository: str
+
+
+def usage_sources(txn: ReadTxn) -> list[UsageSource]:
+    """Return the sources in the order of their last batches."""
+    columns = "id, member, region, store, since_ms, until_ms, first_ms, ended_ms"
+    return [UsageSource(*row) for row in txn.query(f"SELECT {columns} FROM usage_sources ORDER BY last_index")]  # noqa: S608
+
+
+def has_counts_before(txn: ReadTxn, day: int) -> bool:
+    """Return whether any count is from an earlier day."""
+    return bool(txn.rows("SELECT 1 FROM usage_counts WHERE day < ? LIMIT 1", day))
+
+
+def projects_with_usage(txn: ReadTxn, days: Days) -> list[str]:
+    """Return the sorted names of the projects that have any count in a period."""
+    query = f"SELECT DISTINCT project FROM {_COUNTS} ORDER BY project"  # noqa: S608
+    return [project for (project,) in txn.rows(query, *days, UsageKind.PROJECT_PULLS)]
+
+
+def daily_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[DailyAmount]:
+    """Return a project's counts of one kind, oldest first."""
+    query = f"SELECT day, subject, detail, amount FROM {_COUNTS} AND project = ?4 ORDER BY day"  # noqa: S608
+    return [DailyAmount(*row) for row in txn.rows(query, *days, kind, project)]
+
+
+def total_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[TotalAmount]:
+    """Return the sums of a project's counts of one kind, sorted by subject and detail."""
+    query = f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 GROUP BY 1, 2 ORDER BY 1, 2"  # noqa: S608
+    return [TotalAmount(*row) for row in txn.rows(query, *days, kind, project)]
+
+
+def most_pulled(txn: ReadTxn, days: Days, kind: UsageKind, project: str, limit: int) -> list[TotalAmount]:
+    """Return the repositories or images of a project that have the most pulls."""
+    query = (
+        f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4"  # noqa: S608
+        " GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2 LIMIT ?5"
+    )
+    return [TotalAmount(*row) for row in txn.rows(query, *days, kind, project, limit)]
+
+
+def pulls_after(
+    txn: ReadTxn,
+    days: Days,
+    kind: UsageKind,
+    project: str,
+    *,
+    repository: str,
+    after: tuple[str, str] | None,
+    limit: int,
+) -> list[TotalAmount]:
+    """Return the pulls of a project's repositories or images that follow a repository and digest in sorted order.
+
+    With `repository`, the query reads only that repository's rows, which takes one seek for each day.
+    """
+    only_repository = "AND subject = ?8" if repository else "AND ?8 = ''"
+    query = (
+        f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 {only_repository}"  # noqa: S608
+        " AND (?5 IS NULL OR (subject, detail) > (?5, ?6)) GROUP BY 1, 2 ORDER BY 1, 2 LIMIT ?7"
+    )
+    rows = txn.rows(query, *days, kind, project, *(after or (None, None)), limit, repository)
+    return [TotalAmount(*row) for row in rows]
+
+
+def stored_on_day(txn: ReadTxn, day: int, store: str) -> dict[str, int]:
+    """Return the bytes that were last recorded for a store on a day, by project."""
+    query = "SELECT project, amount FROM usage_counts WHERE day = ? AND kind = ? AND detail = ?"
+    return dict(txn.rows(query, day, UsageKind.STORED_BYTES, store))
+
+
+def totals_by_project(txn: ReadTxn, day: int, kind: UsageKind) -> dict[str, int]:
+    """Return the sum of each project's counts of one kind on a day."""
+    query = "SELECT project, sum(amount) FROM usage_counts WHERE day = ? AND kind = ? AND project <> '' GROUP BY 1"
+    return dict(txn.rows(query, day, kind))
+
+
+def is_index_or_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
+    """Return whether a repository has the manifest, and it is an index or has a subject."""
+    query = (
+        "SELECT 1 FROM manifests WHERE content = (SELECT id FROM contents WHERE digest = ?)"
+        " AND repository = (SELECT id FROM repositories WHERE name = ?) AND (media_type IN (?, ?) OR subject NOT NULL)"
+    )
+    return bool(txn.rows(query, digest.packed, repository, OCI_INDEX, DOCKER_LIST))
+
+
+def repositories_of_blob(txn: ReadTxn, digest: Digest) -> list[str]:
+    """Return the names of all repositories that have a blob."""
+    query = (
+        "SELECT r.name FROM blobs b CROSS JOIN links l ON l.blob = b.id"
+        " CROSS JOIN repositories r ON r.id = l.repository WHERE b.digest = ?"
+    )
+    return [name for (name,) in txn.rows(query, digest.packed)]
+
+
+def has_more_links_than(txn: ReadTxn, count: int) -> bool:
+    """Return whether the repositories together have more than `count` blobs."""
+    return bool(txn.rows("SELECT 1 FROM links LIMIT 1 OFFSET ?", count))
+
+
+def links_after(txn: ReadTxn, store: str, after_blob: int, limit: int) -> tuple[list[BlobLink], int | None]:
+    """Return the links of the next `limit` linked blobs, and the id of the last one, which is None at the end."""
+    last_query = "SELECT max(blob) FROM (SELECT DISTINCT blob FROM links WHERE blob > ? ORDER BY blob LIMIT ?)"
+    ((last_blob,),) = txn.rows(last_query, after_blob, limit)
+    rows = txn.rows(
+        "SELECT b.digest, b.size_bytes, EXISTS (SELECT 1 FROM blob_locations WHERE blob = b.id"
+        " AND store = (SELECT id FROM stores WHERE name = ?1)), r.name"
+        " FROM links l CROSS JOIN blobs b ON b.id = l.blob CROSS JOIN repositories r ON r.id = l.repository"
+        " WHERE l.blob > ?2 AND l.blob <= ?3",
+        store,
+        after_blob,
+        last_blob,
+    )
+    return list(map(BlobLink._make, rows)), last_blob

@@ -1,0 +1,169 @@
+"""The way of a member's counts from its file to the log: every few minutes, and before a report."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+from consensus.errors import ConsensusError
+from consensus.model.projects import PROJECTS_VERSION
+from consensus.proposer import Proposer, current_actor
+from consensus.state.commands import Actor
+from consensus.state.usage.commands import DAY_MS, MAX_COUNTS, RecordUsage
+from consensus.system import clock
+from node.cluster.calls import peer_call
+from node.cluster.client import UnreachableMember
+from node.cluster.inventory_db import inventory_file
+from node.cluster.this_member import ThisMember
+from node.errors import RegistryError
+from node.features.lifecycle.usage import counting, queries
+from node.features.lifecycle.usage.history import first_kept_day
+from node.features.lifecycle.usage.stored import measure_store
+from node.features.lifecycle.usage.usage_file import UsageFile
+from node.management.controllers import Controller, ControllerContext
+from node.management.services import Services
+from node.metadata.outcomes import propose
+from node.runtime import threads
+from node.schemas.base import NoArguments, Schema
+
+FIRST_SEND_SECONDS = 60.0
+SEND_INTERVAL_SECONDS = 300.0
+FLUSH_INTERVAL_MS = 1000  # However many reports are requested, they make a member send only this often.
+FLUSH_TIMEOUT_SECONDS = 3.0
+POLL_SECONDS = 0.1  # While another process is sending.
+MAX_LINKS_MEASURED_FOR_REPORT = 5000  # A larger registry is measured only by the maintenance process.
+
+log = logging.getLogger(__name__)
+
+
+class UsageFlush(Schema, frozen=True):
+    """A member's reply to `flush_usage`. `is_current` means that the log now has its counts."""
+
+    member: str
+    region: str
+    is_current: bool
+
+
+class UsageSender:
+    """Moves counts from a member's file to the log. Several processes of the member may do that at once."""
+
+    def __init__(self, file: UsageFile, worker: ThreadPoolExecutor, member: ThisMember, proposer: Proposer) -> None:
+        self._file = file
+        self._worker = worker
+        self._member = member
+        self._proposer = proposer
+
+    async def add_stored_bytes(self, inventory: Path | None) -> None:
+        """Measure the store, and add the figures that have changed to the file."""
+        counts = await measure_store(self._member, inventory)
+        await threads.run(self._worker, partial(self._file.add, counts))
+
+    async def forget_old_counts(self) -> None:
+        """Delete the counts that are too old for any report."""
+        await threads.run(self._worker, partial(self._file.forget_before, first_kept_day(clock.cluster_ms() // DAY_MS)))
+
+    async def send(self) -> None:
+        """Send all counts that the file has now, in at least one batch.
+
+        Raises:
+            sqlite3.Error, ConsensusError: the file or the log is unavailable. The counts stay in the file.
+        """
+        member = self._member
+        mark = await threads.run(self._worker, self._file.mark)
+        while True:
+            batch = await threads.run(self._worker, partial(self._file.next_batch, mark))
+            sender = (batch.source, batch.sequence, member.member, member.region, member.store_id)
+            await propose(self._proposer, RecordUsage(*sender, batch.since_ms, batch.until_ms, batch.counts))
+            await threads.run(self._worker, partial(self._file.acknowledge, batch))
+            if batch.until_ms == mark.time_ms and len(batch.counts) < MAX_COUNTS:
+                return
+
+    async def send_for_report(self, inventory: Path | None) -> None:
+        """Return once the log has the counts that the file has now, with the errors of `send`.
+
+        Concurrent reports share one round of sending, and a round without new counts writes nothing to the log.
+        """
+        requested_ms = clock.cluster_ms()
+        while not await threads.run(self._worker, partial(self._file.claim_flush, FLUSH_INTERVAL_MS)):
+            await asyncio.sleep(POLL_SECONDS)
+            if requested_ms <= await threads.run(self._worker, self._file.sent_until_ms) <= clock.cluster_ms():
+                return
+
+        is_large = await self._member.read(partial(queries.has_more_links_than, count=MAX_LINKS_MEASURED_FOR_REPORT))
+        if not is_large:
+            await self.add_stored_bytes(inventory)
+        if not await threads.run(self._worker, self._file.confirm_if_empty):
+            await self.send()
+
+
+@asynccontextmanager
+async def open_sender(member: ThisMember, proposer: Proposer) -> AsyncIterator[UsageSender]:
+    """Open the member's file for sending. Raises sqlite3.Error if that fails."""
+    worker = ThreadPoolExecutor(1, thread_name_prefix="usage")
+    try:
+        open_file = partial(UsageFile, member.state_dir.parent, is_synced=True)
+        file = await threads.acquire(worker, open_file, UsageFile.close)
+        try:
+            yield UsageSender(file, worker, member, proposer)
+        finally:
+            worker.submit(file.close)
+    finally:
+        worker.shutdown(wait=False)
+
+
+@peer_call("usage/flush", processing_seconds=lambda _: 1.0)
+async def flush_usage(services: Services, request: NoArguments) -> UsageFlush:
+    """Move the counts that the member has collected until now to the log."""
+    member = services.this_member
+    await asyncio.sleep(2 * counting.FLUSH_SECONDS)  # The gateways need time to write their buffers.
+    current_actor.set(Actor(f"system:{CONTROLLER.name}"))
+
+    is_current = False
+    try:
+        async with asyncio.timeout(FLUSH_TIMEOUT_SECONDS), open_sender(member, services.proposer) as sender:
+            await sender.send_for_report(_find_inventory(services))
+            is_current = True
+    except (TimeoutError, sqlite3.Error, ConsensusError, RegistryError) as error:
+        log.info("usage_not_sent", extra={"reason": str(error) or "timeout"})
+    return UsageFlush(member.member, member.region, is_current)
+
+
+async def flush_all(services: Services) -> set[str]:
+    """Have every member send its counts, and return the names of those whose counts the log has now."""
+    request = NoArguments()
+    own, others = await asyncio.gather(
+        flush_usage.handler(services, request), services.cluster.call_others(flush_usage, request)
+    )
+    return {reply.member for reply in (own, *others) if not isinstance(reply, UnreachableMember) and reply.is_current}
+
+
+def _find_inventory(services: Services) -> Path | None:
+    """Return the path of a member's inventory, which may not exist yet. The replicator keeps only the current one."""
+    if not services.config.cluster.members:
+        return None
+    pattern = inventory_file(services.config, "*")
+    return next(pattern.parent.glob(pattern.name), pattern)
+
+
+async def send_usage(context: ControllerContext) -> None:
+    """Measure this member's store and send its counts every SEND_INTERVAL_SECONDS, until cancelled."""
+    pause_seconds = FIRST_SEND_SECONDS
+    while True:
+        await asyncio.sleep(pause_seconds)
+        pause_seconds = SEND_INTERVAL_SECONDS
+
+        async with open_sender(context.cluster.this_member, context.proposer) as sender:
+            if await context.read(lambda txn: txn.cluster_version >= PROJECTS_VERSION):
+                await sender.add_stored_bytes(context.inventory)
+                await sender.send()
+            elif await context.is_clock_in_sync():
+                await sender.forget_old_counts()
+
+
+CONTROLLER = Controller("usage", send_usage, on_every_member=True)

@@ -76,14 +76,14 @@ _OPERATION_GROUPS = {
     "get_scan get_admission": PULLERS,
     "request_scan": PUSHERS,
     "search_contents": holders("reader writer maintainer admin", ALL, OWN, OTHER),
-    "preview_admission": INSPECTORS,
-    "preview_admission_draft": ADMINS,
+    "preview_admission": MAINTAINERS | INSPECTORS,
+    "preview_admission_draft": MAINTAINERS,
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_usage": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "get_project_usage list_project_pulls": PULLERS | INSPECTORS,
     "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
-    "list_retention_runs": INSPECTORS,
+    "list_retention_runs": MAINTAINERS | INSPECTORS,
     "list_anomalies get_migration": INSPECTORS,
     "start_migration abort_migration": ADMINS,
     "purge_digest delete_unknown_blobs": ADMINS,
@@ -101,8 +101,8 @@ _OPERATION_GROUPS = {
     "get_advisory_status": INSPECTORS,
     "upload_feed_part publish_feeds remove_feed": ADMINS,
     "list_upstreams list_mirrors": INSPECTORS,
-    "list_webhooks list_webhook_deliveries": INSPECTORS,
-    "send_webhook_test replay_webhook": ADMINS,
+    "list_webhooks list_webhook_deliveries": MAINTAINERS | INSPECTORS,
+    "send_webhook_test replay_webhook": MAINTAINERS,
     """list_users list_backup_schedules get_blob_safety get_removal get_status get_cluster_status get_leases
     get_cluster_settings
        get_cluster_version get_check get_ca get_gc_status get_replication get_cluster_replication get_blob

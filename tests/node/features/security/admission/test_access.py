@@ -3,10 +3,12 @@
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from chaos.harness.access import binding
+from node.features.security.scanning import api as scanning_api
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, advance_wall_clock, headers_of, secured_node
 from tests.support.management import document
@@ -107,6 +109,21 @@ async def test_only_the_existence_check_of_a_push_gets_404(node: SecuredNode) ->
         ("GET", PATH, pushing | containerd, 403),
     ):
         assert (await node.client.request(method, path, headers=headers)).status_code == status, (method, path, headers)
+
+
+async def test_a_search_does_not_examine_hidden_images(node: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    scanning = ScanningNode(node.admin)
+    async with scanning.controllers():
+        await scanning.scan("prod/app", "v1")
+    reader = await node.robot("reader", "reader", "dev/**")
+    examined = Mock(wraps=scanning_api._package_matches)
+    monkeypatch.setattr(scanning_api, "_package_matches", examined)
+
+    for query in ({"package": "flask"}, {"vulnerability": "CVE-2024-1"}):
+        assert (await node.call(reader, "GET", "/search/contents", **query)).json()["items"] == []
+    assert not examined.called
+    assert await node.admin.items("/search/contents", package="flask")
+    assert examined.called
 
 
 async def test_reports_and_searches_need_the_permission_pull(node: SecuredNode) -> None:

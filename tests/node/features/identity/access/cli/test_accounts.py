@@ -10,6 +10,7 @@ import pytest
 from chaos.harness.access import binding
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -45,6 +46,19 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
 
     await admin.run("robot delete ci")
     assert (await is_accepted(admin, third), await names(admin, "RoleBinding")) == (False, ["user-root"])
+
+
+async def test_robot_has_address_ranges_and_shows_its_last_use(admin: Terminal) -> None:
+    far = await admin.json("robot create far --allow-network 10.0.0.0/8")
+    near = await admin.json("robot create near --allow-network 10.0.0.0/8 --allow-network 192.0.2.0/24")
+    assert [await is_accepted(admin, key) for key in (far, near)] == [False, True]
+
+    async def last_used(name: str) -> Any:
+        return (await admin.json(f"robot keys {name}"))[0]["last_used"]
+
+    await until(lambda: last_used("near"))
+    assert await last_used("far") is None
+    assert "LAST USED" in await admin.run("robot keys near")
 
 
 async def test_lifetime_of_a_token_is_limited(admin: Terminal) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from ipaddress import ip_network
 from typing import Annotated, Any, Literal
@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, is_simple
+from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
 from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec
 from consensus.state.view import ResourceRows
@@ -20,8 +20,8 @@ from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import ResourceKind, Review, since
 
 AUTHENTICATED = "authenticated"
-MAX_DELEGATED_COUNT = 8000  # Of the 10,000 resources that a kind can have.
-MAX_NAMESPACE_POINTS = 5000
+MAX_DELEGATED_COUNT = 8000  # Of the 10,000 cluster-wide resources that a kind can have.
+MAX_POINTS = 5000  # See `_points`.
 
 REPOSITORY_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE, Action.GRANT, Action.AUDIT})
 CLUSTER_ACTIONS = frozenset({Action.INSPECT, Action.MANAGE, Action.DRILL})
@@ -223,31 +223,38 @@ def _check_quota(review: Review, kind: str) -> None:
     if not review.is_delegated:
         return
 
-    before = [spec for row_kind, _, spec in review.before if row_kind == kind]
-    after = [spec for row_kind, _, spec in review.after if row_kind == kind]
-    if len(after) > max(len(before), MAX_DELEGATED_COUNT):
+    before = {name: spec for row_kind, name, spec in review.before if row_kind == kind}
+    after = {name: spec for row_kind, name, spec in review.after if row_kind == kind}
+    cluster_wide_count = _count_cluster_wide(before)
+    if _count_cluster_wide(after) > max(cluster_wide_count, MAX_DELEGATED_COUNT):
         raise ValueError(
-            f"the cluster has {len(before)} resources of the kind {kind}; only an administrator can add more"
+            f"the cluster has {cluster_wide_count} resources of the kind {kind} outside projects; put this one into a "
+            "project, or ask an administrator"
         )
 
     points = _points(after)
-    for namespace in points - _points(before):
-        if points[namespace] > MAX_NAMESPACE_POINTS:
+    for holder in points - _points(before):
+        if points[holder] > MAX_POINTS:
             raise ValueError(
-                f"the resources of the kind {kind} in {namespace} would use {points[namespace]} points of the "
-                f"{MAX_NAMESPACE_POINTS} that maintainers may use; delete some, or ask an administrator"
+                f"the resources of the kind {kind} in {holder} would use {points[holder]} points of the "
+                f"{MAX_POINTS} that maintainers may use; delete some, or ask an administrator"
             )
 
 
-def _points(specs: list[bytes]) -> Counter[str]:
-    """Estimate the cost of resources for each namespace, which is the first segment of a repository's name."""
+def _count_cluster_wide(names: Iterable[str]) -> int:
+    return sum(1 for name in names if not split_name(name)[0])
+
+
+def _points(specs: dict[str, bytes]) -> Counter[str]:
+    """Estimate the cost of the resources of each project, and that of the others for each first segment of a glob."""
     points = Counter[str]()
-    for spec in map(msgspec.json.decode, specs):
+    for name, encoded in specs.items():
+        spec = msgspec.json.decode(encoded)
         globs = spec.get("repositories", ())
-        glob_cost = sum(1 if is_simple(glob) else 20 for glob in globs)
-        cost = 2 + len(spec.get("subjects", ())) + glob_cost
-        namespaces = [glob.partition("/")[0] for glob in globs]
-        points.update(dict.fromkeys(namespaces, cost))
+        cost = 2 + len(spec.get("subjects", ())) + len(globs)
+        project, _ = split_name(name)
+        holders = [f"the project {project}"] if project else map(first_segment, globs)
+        points.update(dict.fromkeys(holders, cost))
     return points
 
 
@@ -281,8 +288,11 @@ ROBOT = ResourceKind(
     max_per_project=100,
     selects_repositories=False,
     is_independent=True,
+    is_reviewed_per_project=True,
 )
 GROUP = ResourceKind("Group", Group)
 ROLE = ResourceKind("Role", Role, max_count=1000, affects_projects=True, **_BINDINGS)
-ROLE_BINDING = ResourceKind("RoleBinding", RoleBinding, max_per_project=500, is_independent=True, **_BINDINGS)
+ROLE_BINDING = ResourceKind(
+    "RoleBinding", RoleBinding, max_per_project=500, is_independent=True, is_reviewed_per_project=True, **_BINDINGS
+)
 RATE_LIMIT = ResourceKind("RateLimit", RateLimit, max_count=1000)

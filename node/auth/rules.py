@@ -120,6 +120,7 @@ class _Segment:
                 self._by_subject[subject].append(binding)
         self._globs = globs.GlobSet(patterns)
         self._simple_globs = globs.GlobSet(filter(globs.is_simple, patterns))
+        self._last_match = "", set[str]()  # Callers often ask about several actions on one repository.
 
     def roles_of(self, subjects: frozenset[str]) -> Iterator[tuple[str, str]]:
         """Yield each of the subjects with the role of each of its bindings."""
@@ -133,8 +134,12 @@ class _Segment:
         if not named:
             return
 
-        candidates = self._simple_globs if globs.has_wildcard(target) else self._globs
-        covering = {target, *candidates.matching(target)}
+        last_target, covering = self._last_match
+        if target != last_target:
+            candidates = self._simple_globs if globs.has_wildcard(target) else self._globs
+            covering = {target, *candidates.matching(target)}
+            self._last_match = target, covering
+
         for subject in named:
             for binding in self._by_subject[subject]:
                 if not covering.isdisjoint(binding.repositories):

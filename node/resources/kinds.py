@@ -86,6 +86,8 @@ class ResourceKind(Generic[S]):
         affects_projects: Whether a cluster-wide resource can contradict those of projects, so `review` needs them all.
         is_independent: Whether resources of this kind cannot contradict each other. An administrator's change then does
             not start again if another one changes, so nobody can delay a revocation.
+        is_reviewed_per_project: Whether `review` can check a project's resources without the cluster-wide ones of this
+            kind. Set it if maintainers can write those, so that they cannot delay the changes of other projects.
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
             the deletion. They are not authorized or reported. Kinds that share a function are passed to it together.
         authorize: A function that sees all changes of a request by a caller without the permission manage, if the
@@ -106,6 +108,7 @@ class ResourceKind(Generic[S]):
     selects_repositories: bool = True
     affects_projects: bool = False
     is_independent: bool = False
+    is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     hidden_value: Callable[[Caller, str], object] | None = None
@@ -131,6 +134,12 @@ class ResourceKind(Generic[S]):
     def has_selector(self) -> bool:
         """Whether the spec has a field `repositories` that says what the resource acts on."""
         return self.selects_repositories and "repositories" in self.schema["properties"]
+
+    @cached_property
+    def glob_fields(self) -> tuple[str, ...]:
+        """The names of the fields that are lists of globs, which are the strings whose pattern allows `*` and `?`."""
+        properties = self.schema["properties"]
+        return tuple(name for name in properties if "0-9*?" in properties[name].get("items", {}).get("pattern", ""))
 
     def get(self, txn: ReadTxn, name: str = SINGLETON_NAME) -> S | None:
         """Return the spec of a resource, without its secrets, or None if the resource does not exist."""

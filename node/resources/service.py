@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
@@ -22,6 +22,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
+from node.resources import glob_limits
 from node.resources.deletions import AccompanyingWrites
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
@@ -196,6 +197,7 @@ class ResourceService:
 
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
+        self._check_globs(plan, wanted, caller)
         plan.relied_on = pruned_sections or self._relied_on(plan, wanted, caller)
         return plan
 
@@ -213,7 +215,7 @@ class ResourceService:
 
         sections = self._sections_of(pruning.project)
         for kind, _ in list(sections):
-            sections.update(Section(related, NO_PROJECT) for related in self.kinds[kind].related)
+            sections |= _cluster_wide_dependencies(self.kinds[kind])
         return sections
 
     def _dependencies(self, key: Key, *, is_deletion: bool) -> set[Section]:
@@ -224,7 +226,7 @@ class ResourceService:
         if key.project == NO_PROJECT:
             return {Section(related, None if kind.affects_projects else NO_PROJECT) for related in kind.related}
 
-        sections = {Section(related, project) for related in kind.related for project in (NO_PROJECT, key.project)}
+        sections = {Section(related, key.project) for related in kind.related} | _cluster_wide_dependencies(kind)
         return sections if is_deletion else {Section(PROJECT_KIND, key.project), *sections}
 
     def _relied_on(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> set[Section]:
@@ -280,6 +282,21 @@ class ResourceService:
             if key not in plan.current and counts[key.section] > limit:
                 message = f"a {holder} can have at most {limit} resources of this kind"
                 raise InvalidRequest(entry.problem(message, "kind"))
+
+    def _check_globs(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> None:
+        """Limit the globs of projects, and those in the cluster-wide resources that a maintainer writes."""
+        is_delegated = not caller.allows(Action.MANAGE)
+        limited = defaultdict[Section, list[Key]](list)
+        for key, write in plan.writes.items():
+            if write.spec is not None and self.kinds[key.kind].glob_fields and (key.project or is_delegated):
+                limited[key.section].append(key)
+
+        before = _by_section({key: stored.spec for key, stored in plan.current.items()})
+        after = _by_section(plan.specs_after())
+        for section, keys in limited.items():
+            if excess := glob_limits.first_excess(self.kinds[section.kind], before[section], after[section], keys):
+                key, reason = excess
+                raise InvalidRequest(wanted[key].problem(reason, "spec"))
 
     def _authorize(self, caller: Caller, key: Key, entry: Wanted, stored: StoredResource | None) -> None:
         if caller.allows(Action.MANAGE):
@@ -421,6 +438,19 @@ def _lacks_owner(request: ApplyRequest) -> bool:
     if request.project:  # Every export of a project has documents with this owner.
         owners.discard(MANUAL_OWNER)
     return bool(owners) and "" not in owners and not request.owner
+
+
+def _cluster_wide_dependencies(kind: ResourceKind[Any]) -> set[Section]:
+    """Return the cluster-wide sections that decide whether a write to a project's resource is valid."""
+    unneeded = {kind.name} if kind.is_reviewed_per_project else set()
+    return {Section(related, NO_PROJECT) for related in set(kind.related) - unneeded}
+
+
+def _by_section(specs: Mapping[Key, bytes]) -> defaultdict[Section, dict[Key, bytes]]:
+    sections = defaultdict[Section, dict[Key, bytes]](dict)
+    for key, spec in specs.items():
+        sections[key.section][key] = spec
+    return sections
 
 
 def _deletion(key: Key, version: int | None) -> Wanted:

@@ -18,12 +18,13 @@ from node.auth.credentials import Credential, new_key
 from node.auth.kinds import ROBOT, ActionName
 from node.auth.principal import Principal
 from node.auth.state import Account
-from node.errors import Conflict, NotFound
+from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.identity.access.accounts import AccountChanged, UserName, change_credentials, find_account
 from node.features.identity.access.delegation import key_limits
 from node.features.identity.access.last_use import find_last_uses
 from node.management.operation import operation
 from node.management.services import Services
+from node.resources.glob_limits import why_too_long
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest
@@ -146,6 +147,9 @@ async def delete_robot_key(services: Services, deletion: RobotKeyDeletion) -> Ac
 async def create_personal_token(services: Services, request: PersonalTokenRequest) -> NewKey:
     """Create a personal access token for the caller, who must have logged in with a password or single sign-on."""
     account = _own_account(services)
+    if reason := why_too_long(request.repositories):
+        raise InvalidRequest(Problem(reason, "repositories"))
+
     expires_ms = clock.cluster_ms() + 1000 * request.ttl_seconds
     key, secret = new_key(
         name=request.name, expires_ms=expires_ms, actions=request.actions, repositories=request.repositories

@@ -33,6 +33,7 @@ BENCHMARKS = {
     "events": Benchmark("standalone.events", "Listings with a million events"),
     "gc": Benchmark("standalone.gc", "Garbage collection during pushes and pulls"),
     "import": Benchmark("standalone.imports", "Imports compared with skopeo and crane"),
+    "projects": Benchmark("standalone.projects", "Pulls and pushes with 1,000 projects and with none"),
     "retention": Benchmark("standalone.retention", "A retention preview and run over 100,000 tags"),
     "s3": Benchmark("standalone.s3", "Blobs in S3 compared with `aws s3 cp`"),
     "idle": Benchmark("cluster.idle", "The CPU use of an idle cluster, empty and with many blobs"),

@@ -66,7 +66,7 @@ class Client(NamedTuple):
 
     def call(self, connection: HTTPConnection, request: oci.Request) -> None:
         """Send a request that must succeed."""
-        oci.call(connection, request._replace(headers={**request.headers, "authorization": self.authorization}))
+        oci.call(connection, request.with_headers({"authorization": self.authorization}))
 
 
 class Sample(NamedTuple):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Sequence
 from enum import StrEnum
-from functools import cache
+from functools import cache, lru_cache
 from itertools import islice
 from typing import NamedTuple
 
@@ -169,11 +169,13 @@ def read_events(
     repositories: str = "",
     types: str = "",
     is_visible: Callable[[str], bool] | None = None,
+    until: int | None = None,
 ) -> EventBatch:
     """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
 
     `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository, or
     of a glob. At most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
+    Events beyond the cursor `until` are left for the next batch.
 
     Raises:
         CursorExpired: some of the events that follow `after` have been trimmed.
@@ -189,6 +191,8 @@ def read_events(
 
     is_filtered = bool(repositories or types or is_visible)
     upto = min(latest, after + (MAX_SCANNED if is_filtered else limit))
+    if until is not None:
+        upto = min(upto, max(after, until))
     if is_filtered:
         prefixes = (globs.literal_prefix(repositories), globs.literal_prefix(types))
         rows = txn.rows(_CANDIDATES, after, upto, *_query_filters(prefixes, is_visible))
@@ -201,6 +205,19 @@ def read_events(
     else:
         found = txn.rows(f"{_SELECT} WHERE cursor > ? AND cursor <= ?", after, upto)
     return EventBatch(sorted(map(_event, found)), upto, upto < latest)
+
+
+def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], int]:
+    """Return the repositories of the events that a filtered `read_events` examines, and the last of their cursors.
+
+    A caller can decide which of them it wants outside the transaction. The name of an event without one is "".
+    """
+    start = anchor(txn).cursor if after is None else after
+    until = min(latest_cursor(txn), start + MAX_SCANNED)
+    rows = txn.rows(
+        "SELECT DISTINCT +repository FROM events WHERE cursor > ? AND cursor <= ?", min(start, until), until
+    )
+    return [name for (name,) in rows], until
 
 
 def recent_events(
@@ -355,6 +372,7 @@ def _query_filters(filters: tuple[str, ...], is_visible: Callable[[str], bool] |
     return filters if selects_only_visible else ("",) * len(filters)
 
 
+@lru_cache(maxsize=1024)
 def _matches(pattern: str, text: str) -> bool:
     return not pattern or (bool(text) and globs.matches((pattern,), text))
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
-from node.access import InvalidCredentials, RateLimited
+from node.access import ANONYMOUS, InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
 from node.auth.external import ExternalLogins, NameTaken, WorkloadRefused
@@ -27,6 +27,7 @@ from node.config.addresses import client_key
 from node.config.schema import Config
 from node.metadata.background_reads import BackgroundReader
 from node.resources.keys import Keyring
+from node.runtime.pacing import paced
 from node.telemetry import metrics
 from node.telemetry.audit import Auditor, AuditType
 
@@ -151,7 +152,10 @@ class Logins:
             login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))
 
         expires_ms = min(login.expires_ms, now_ms + 1000 * self._config.token_seconds)
-        granted = tokens.grant(principal, scopes)
+        granted: tuple[tokens.AccessEntry, ...] = ()
+        async for scope in paced(scopes, account.share if account else ANONYMOUS):
+            granted += tokens.grant(principal, [scope])
+
         access_login = login._replace(expires_ms=expires_ms, provider_token="")
         access = tokens.encode(key.id, key.pem, tokens.ACCESS, access_login, granted)
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from node.access import UNRESTRICTED, Authenticator, Caller, NoAuthentication
 from node.auth.state import StateCache
 from node.registry.purposes import Purpose, Requester
+from node.runtime.pacing import paced
 from node.telemetry.audit import Auditor, no_audit
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
     from node.resources.keys import Keyring
     from node.resources.service import ResourceService
     from node.schemas.status import CheckResult, NodeStatus
+
+T = TypeVar("T")
 
 
 async def _unrestricted() -> Caller:
@@ -90,6 +93,10 @@ class Services:
         """Set `stopping`, and wake the handlers that are waiting, so that they notice it."""
         self.stopping.set()
         self.watch.wake_all()
+
+    def paced(self, items: Iterable[T]) -> AsyncIterator[T]:
+        """Iterate in the caller's share of the event loop. Use it for access checks or globs on many names."""
+        return paced(items, self.caller.share(self.address))
 
     def requester(self, purpose: Purpose) -> Requester:
         """Return the sender of the request, for `registry.checks`."""

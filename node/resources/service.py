@@ -13,7 +13,7 @@ import msgspec
 
 from consensus.errors import InvalidCommand
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name, repositories_of, split_name
-from consensus.proposer import Proposer
+from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import CommandResult, ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import Section, StoredResource
 from consensus.system import clock, entropy
@@ -28,6 +28,7 @@ from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.validation import unknown_kind_message, validate
+from node.runtime.pacing import paced
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 from node.telemetry.logs import timestamp
 
@@ -183,7 +184,7 @@ class ResourceService:
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
         plan = await self._read(partial(read_plan, sections))
 
-        for key, entry in wanted.items():
+        async for key, entry in paced(wanted.items(), current_actor.get().share):
             stored = plan.current.get(key)
             self._authorize(caller, key, entry, stored)
             _check_preconditions(entry, stored)

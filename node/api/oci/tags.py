@@ -23,6 +23,7 @@ from node.errors import RepositoryUnknown, UpstreamUnavailable
 from node.http.request import Request
 from node.http.response import JSON, Response, json_response
 from node.registry.headers import INCOMPLETE_HEADER
+from node.runtime.pacing import paced
 
 Listing = Callable[[str | None, int], Awaitable[list[str]]]  # Returns up to a number of the names that follow a name.
 
@@ -68,7 +69,7 @@ async def get_catalog(context: Context, request: Request) -> Response:
         batch_size = limit
         while limit:
             names = await context.registry.repositories(after, batch_size)
-            visible += [name for name in names if request.caller.allows(Action.LIST, name)]
+            visible += [name async for name in paced(names, request.share) if request.caller.allows(Action.LIST, name)]
             if len(visible) >= limit or len(names) < batch_size:
                 break
             after = names[-1]

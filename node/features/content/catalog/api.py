@@ -109,7 +109,7 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
     batch_size = query.limit + 1
     while True:
         batch = await services.read(partial(catalog.repositories, after=after, limit=batch_size))
-        rows += [row for row in batch if services.caller.allows(Action.LIST, row.name)]
+        rows += [row async for row in services.paced(batch) if services.caller.allows(Action.LIST, row.name)]
         if len(rows) > query.limit or len(batch) < batch_size:
             break
         after = batch[-1].name

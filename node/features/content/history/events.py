@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
@@ -12,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.errors import CursorExpired, CursorUnknown
+from consensus.model import globs
 from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
 from consensus.state import events
@@ -120,7 +122,7 @@ async def stream_events(services: Services, query: EventQuery) -> AsyncIterator[
     An error in the first read is raised here, before the response starts.
     """
     read_options.set(None)  # Reads without options never return stale results.
-    first_page = await services.read(partial(_read_page, services.caller, query))
+    first_page = await _read_page(services, query)
     return _follow(services, query, first_page)
 
 
@@ -135,7 +137,7 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
     A caller sees the events of the repositories that it may pull or audit. The other events need the permission
     inspect.
     """
-    return await services.read(partial(_read_page, services.caller, query))
+    return await _read_page(services, query)
 
 
 @operation("GET", "/events/recent", Action.INSPECT, delegated=Action.PULL)
@@ -151,8 +153,8 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         is_visible=partial(_is_visible, services.caller),
     )
     found, cursor = await read_in_background(services, read)
-    items = tuple(_to_record(services.caller, event) for event in found)
-    return Page(items=items, next=None if cursor is None else str(cursor))
+    items = [_to_record(services.caller, event) async for event in services.paced(found)]
+    return Page(items=tuple(items), next=None if cursor is None else str(cursor))
 
 
 @operation("GET", "/repositories/{repository}/tags/{tag}/history", Action.PULL, NotFound)
@@ -173,28 +175,39 @@ async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[E
     return page_of(records, query.limit, lambda record: record.cursor)
 
 
-def _read_page(caller: Caller, query: EventQuery, txn: ReadTxn) -> EventPage:
-    sees_all = _is_visible(caller, "") and _is_visible(caller, ALL_REPOSITORIES)
-    is_visible = None if sees_all else partial(_is_visible, caller)
-
+async def _read_page(services: Services, query: EventQuery) -> EventPage:
     after = None
     if query.after == LATEST:
-        after = events.latest_cursor(txn)
+        after = await services.read(events.latest_cursor)
     elif query.after:
         after = int(query.after)
 
+    read = partial(events.read_events, after=after, limit=query.limit, types=query.types)
+    sees_all = _is_visible(services.caller, "") and _is_visible(services.caller, ALL_REPOSITORIES)
+    if sees_all and not globs.is_costly(query.repositories):
+        read = partial(read, repositories=query.repositories)
+    else:
+        names, until = await services.read(partial(events.upcoming_repositories, after=after))
+        wanted = {name async for name in services.paced(names) if _is_wanted(services.caller, query, name)}
+        read = partial(read, is_visible=wanted.__contains__, until=until)
+
     try:
-        batch = events.read_events(
-            txn, after, query.limit, repositories=query.repositories, types=query.types, is_visible=is_visible
-        )
+        batch = await services.read(read)
     except CursorExpired as error:
         raise Gone(Problem(f"{error}. Start again without a cursor to get the remaining ones.", "after")) from error
     except CursorUnknown as error:
         raise InvalidRequest(Problem(str(error), "after")) from error
 
     cursor = str(batch.cursor)
-    items = tuple(_to_record(caller, event) for event in batch.events)
-    return EventPage(items=items, next=cursor if batch.more else None, cursor=cursor)
+    items = [_to_record(services.caller, event) async for event in services.paced(batch.events)]
+    return EventPage(items=tuple(items), next=cursor if batch.more else None, cursor=cursor)
+
+
+def _is_wanted(caller: Caller, query: EventQuery, repository: str) -> bool:
+    """The glob is matched only with visible names, so that the time taken reveals nothing about the others."""
+    if not _is_visible(caller, repository):
+        return False
+    return not query.repositories or (bool(repository) and globs.matches((query.repositories,), repository))
 
 
 def _is_visible(caller: Caller, repository: str) -> bool:
@@ -215,7 +228,7 @@ async def _follow(services: Services, query: EventQuery, page: EventPage) -> Asy
 
             query = msgspec.structs.replace(query, after=page.cursor)
             caller = await services.reauthenticate()
-            page = await services.read(partial(_read_page, caller, query))
+            page = await _read_page(replace(services, caller=caller), query)
 
 
 def _encode_messages(page: EventPage) -> bytes:

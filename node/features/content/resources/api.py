@@ -21,6 +21,7 @@ from node.access import Action
 from node.errors import Conflict, NotFound
 from node.features.content.resources.visibility import VisibleResources
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.resources.plan import Key
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
@@ -169,7 +170,9 @@ async def apply_resources(services: Services, request: ApplyRequest) -> ApplyRes
 
 
 async def _page(services: Services, kinds: Iterable[str], query: AllResourcesQuery) -> Page[ResourceDocument]:
-    documents = await services.read(partial(_read_documents, services, kinds, query))
+    read = partial(_read_documents, services, kinds, query)
+    reads_one_page = services.caller.allows(Action.INSPECT) and not query.project
+    documents = await (services.read(read) if reads_one_page else read_in_background(services, read))
 
     limit = 0
     size_bytes = 0

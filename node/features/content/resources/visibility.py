@@ -59,7 +59,7 @@ class VisibleResources:
         self._service = service
         self._caller = caller
         self._sees_all = caller.allows(Action.INSPECT)
-        self._maintained = [] if self._sees_all else maintained_projects(txn, caller)
+        self._maintained = set() if self._sees_all else set(maintained_projects(txn, caller))
 
     def document(self, stored: StoredResource) -> ResourceDocument | None:
         """Return a resource as the caller sees it, or None if it is hidden."""
@@ -76,7 +76,7 @@ class VisibleResources:
 
     def of_kind(self, kind: str) -> list[ResourceDocument]:
         """Return the resources of a kind for a maintainer. It reads none that belong to other projects."""
-        projects = list(self._maintained)
+        projects = sorted(self._maintained)
         if kind in RULE_KINDS or kind in _DELEGATED_KINDS:
             projects.append(NO_PROJECT)
         return [document for project in projects for document in self.of_project(kind, project)]

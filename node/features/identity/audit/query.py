@@ -166,7 +166,7 @@ async def list_audit_records(services: Services, query: AuditQuery) -> AuditPage
     search = wanted if may_see(query.repositories) else by_time
     scans, unreachable = await _scan_sources(services, search, files_until_ms=min(until_ms, cursor.end_ms))
     for scan in scans.values():
-        scan.records[:] = [scanned for scanned in scan.records if is_listed(scanned.record)]
+        scan.records[:] = [scanned async for scanned in services.paced(scan.records) if is_listed(scanned.record)]
 
     def may_see_source(repository: str) -> bool:
         return may_see(repository) or services.caller.allows(Action.PULL, repository)

@@ -28,6 +28,7 @@ from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.identity.projects import members
 from node.features.identity.projects.members import BindingChanges, ProjectMember
 from node.management.operation import operation
+from node.management.reads import read_in_background
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
@@ -119,8 +120,9 @@ async def list_projects(services: Services, query: ProjectsQuery) -> Page[Projec
     def read(txn: ReadTxn) -> list[StoredResource]:
         return list(islice(_visible_projects(txn, services.caller, query.after), query.limit + 1))
 
-    found = await services.read(read)
-    return page_of([_summary(services.caller, stored) for stored in found], query.limit, lambda project: project.name)
+    found = await read_in_background(services, read)
+    summaries = [_summary(services.caller, stored) async for stored in services.paced(found)]
+    return page_of(summaries, query.limit, lambda project: project.name)
 
 
 @operation("GET", "/projects/{project}", Action.CONNECT, NotFound)

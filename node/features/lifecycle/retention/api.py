@@ -191,7 +191,7 @@ async def undo_retention_run(services: Services, request: UndoRequest) -> UndoRe
     while removals := await services.this_member.read(partial(read_removals, after=cursor)):
         cursor = removals[-1].cursor
         found += len(removals)
-        wanted = (removal for removal in removals if is_wanted(removal.repository))
+        wanted = [removal async for removal in services.paced(removals) if is_wanted(removal.repository)]
         for repository, group in groupby(wanted, key=lambda removal: removal.repository):
             steps = [_step(removal) for removal in group]
             attempted += len(steps)

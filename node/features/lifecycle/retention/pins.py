@@ -93,7 +93,7 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
     caller = services.caller
     now_seconds = (clock.cluster_ms() + 999) // 1000  # Rounded up.
     expires = datetime.fromtimestamp(now_seconds + request.seconds, UTC)
-    resolved = await services.read(partial(_resolve, caller, request.images))
+    resolved = await read_in_background(services, partial(_resolve, caller, request.images))
 
     pins: dict[str, Pin] = {}
     for image, digest in zip(request.images, resolved, strict=True):
@@ -109,7 +109,7 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
 
     # A run may have removed an image just before its pin took effect.
     pinned = [PinnedImage(pin.repository, pin.digest) for pin in pins.values()]
-    resolved += await services.read(partial(_resolve, caller, pinned))
+    resolved += await read_in_background(services, partial(_resolve, caller, pinned))
     return PinResult(
         items=tuple(_record(name, pin, caller.name) for name, pin in pins.items()),
         problems=tuple(str(outcome) for outcome in resolved if isinstance(outcome, Exception)),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from functools import partial
-from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
@@ -115,8 +114,8 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
 
     selectors = await services.read(partial(_selectors, query.project))
     later_names = (name for name in sorted(selectors) if name > query.after)
-    names = list(islice((name for name in later_names if is_visible(selectors[name])), query.limit + 1))
-    statuses = await services.read(lambda txn: list(quota_statuses(txn, names)))
+    names = [name async for name in services.paced(later_names) if is_visible(selectors[name])]
+    statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
     return page_of(statuses, query.limit, lambda status: status.name)
 
 

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from consensus.model import globs
 from node.access import Action
-from node.auth.kinds import Role, RoleBinding
-from node.auth.rules import BINDINGS, Policy, Rule, decode_roles
+from node.auth.kinds import BUILT_IN_ROLES, Role, RoleBinding
+from node.auth.rules import ANONYMOUS_ACTIONS, BINDINGS, PROJECTS, Policy, Rule, decode_roles
 
 SEGMENTS = ("a", "b", "ab")
 NAMES = ["/".join(parts) for depth in (1, 2, 3) for parts in itertools.product(SEGMENTS, repeat=depth)]
@@ -74,3 +74,40 @@ def test_decisions() -> None:
         )
     granted = {action for action in Action if policy.anonymous.allows(action, "public/a")}
     assert granted == {Action.LIST, Action.PULL, Action.PUSH, Action.DELETE}
+
+
+SUBJECTS = ("user:alice", "group:devs", "anonymous")
+BINDING_SPECS = st.builds(
+    RoleBinding,
+    subjects=st.lists(st.sampled_from(SUBJECTS), min_size=1, max_size=2).map(tuple),
+    role=st.sampled_from(("reader", "admin", "missing")),
+    repositories=st.lists(GLOBS, min_size=1, max_size=3).map(tuple),
+    effect=st.sampled_from(("allow", "allow", "deny")),
+)
+
+
+@settings(max_examples=200)
+@given(st.lists(BINDING_SPECS, max_size=5), st.lists(GLOBS, max_size=4))
+def test_indexed_decisions_equal_a_scan_of_all_rules(bindings: list[RoleBinding], glob_targets: list[str]) -> None:
+    rows = [("RoleBinding", str(number), msgspec.json.encode(binding)) for number, binding in enumerate(bindings)]
+    projects = PROJECTS.filled([("Project", "a", b"{}"), ("Project", "b", b'{"public":true}')])
+    permissions = Policy(BUILT_IN_ROLES, BINDINGS.filled(rows), projects).permissions({"user:alice"})
+
+    def scan(subject: str, action: Action, target: str) -> tuple[bool, bool]:
+        """Return whether a rule of the subject grants the action, and whether one denies it."""
+        rules: dict[str, list[Rule]] = {"allow": [], "deny": []}
+        if subject == "anonymous":
+            rules["allow"].append(Rule("", BUILT_IN_ROLES["reader"], ("b/**",)))
+        for binding in bindings:
+            actions = BUILT_IN_ROLES.get(binding.role, frozenset())
+            if subject in binding.subjects:
+                limited = actions & ANONYMOUS_ACTIONS if subject == "anonymous" else actions
+                rules[binding.effect].append(Rule("", limited, binding.repositories))
+        is_granted = any(rule.covers(action, target) for rule in rules["allow"])
+        return is_granted, any(rule.overlaps(action, target) for rule in rules["deny"])
+
+    targets = (*NAMES[:14], "**", "a/**", *glob_targets)
+    for action, target in itertools.product((Action.PULL, Action.GRANT, Action.MANAGE), targets):
+        is_granted, is_denied = scan("user:alice", action, target)
+        is_public = scan("anonymous", action, target) == (True, False)
+        assert permissions.allows(action, target) == (not is_denied and (is_granted or is_public)), (action, target)

@@ -233,7 +233,10 @@ async def _plan(
 ) -> tuple[PlanInputs, RetentionPlan]:
     """Make a plan for the present, or for the log index and the time of an earlier preview."""
     is_wanted = partial(_is_wanted, services, glob, (Action.PULL, Action.DELETE))
-    selection = await read_in_background(services, partial(runs.select, is_wanted, globs.literal_prefix(glob)))
+    prefix = globs.literal_prefix(glob)
+    if not services.caller.allows(Action.PULL, f"{prefix}**"):
+        prefix = ""  # Otherwise the time taken would reveal whether hidden repositories have the prefix.
+    selection = await read_in_background(services, partial(runs.select, is_wanted, prefix))
     if selection.uses_time:
         reported = await collect_pulls(services.cluster)
     else:

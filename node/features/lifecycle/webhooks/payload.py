@@ -14,7 +14,7 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.events import Event, EventType
+from consensus.state.events import Event, EventType, visible_detail
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster.this_member import ThisMember
@@ -38,7 +38,6 @@ MAX_CHILDREN = 64  # This keeps a body below 32 KiB.
 
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}")
 _PLATFORM = re.compile(r"[A-Za-z0-9._/-]+")
-_PROMOTED = "promoted from "
 
 _FIELDS = ("actor", "region", "repository", "tag", "digest", "previous", "resource", "detail")
 
@@ -80,10 +79,9 @@ async def wait_for_parent(context: ControllerContext, event: Event) -> None:
 
 def as_seen_by(project: str, event: Event) -> Event:
     """Return an event without the name of another project's repository, or unchanged for a cluster-wide webhook."""
-    source = event.detail.removeprefix(_PROMOTED)
-    if project and source != event.detail and project_of(source) != project:
-        return event._replace(detail="promoted")
-    return event
+    if not project:
+        return event
+    return event._replace(detail=visible_detail(event.detail, lambda repository: project_of(repository) == project))
 
 
 async def build_body(

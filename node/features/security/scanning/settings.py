@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from copy import copy
 from functools import cache
 
@@ -15,6 +15,7 @@ from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import RuleIndex
 from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn, ResourceRows
+from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignersByProject
@@ -45,7 +46,7 @@ class ScanSettings:
         self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)
         statements = txn.indexed(_VEX_STATEMENTS).all
-        self.statements = lambda name: statements[name]()
+        self.statements: Callable[[str], tuple[VexStatement, ...]] = lambda name: statements[name]()
         self.policy_version = txn.kind_mod_index(kinds.SCAN_POLICY.name)
         self.signers = SignersByProject(txn)
         self.trust = self.signers.of(NO_PROJECT)

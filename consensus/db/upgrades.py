@@ -92,6 +92,10 @@ _EVENT_COUNTS = (
     " last_ms INTEGER NOT NULL, PRIMARY KEY (day, share)) STRICT, WITHOUT ROWID",
 )
 
+# The project of a row of `jobs`. A query must use exactly this text to use the index.
+PROJECT_OF_JOB = "substr(repository, 1, instr(repository || '/', '/') - 1)"
+_JOBS_BY_PROJECT = f"CREATE INDEX jobs_by_project ON jobs (member, kind, priority, {PROJECT_OF_JOB}, time_ms)"
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
@@ -103,6 +107,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,
         *PROJECT_USAGE,
+        _JOBS_BY_PROJECT,
     ),
 }
 

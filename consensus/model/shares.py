@@ -14,6 +14,11 @@ def project_share(project: str) -> str:
     return f"project:{project}"
 
 
+def account_group(account: str) -> str:
+    """Return a name that all robots, or all CI identities, of one project have in common. Other accounts are alone."""
+    return account.partition("/")[0] if account.startswith(("robot:", "workload:")) else account
+
+
 def address_share(client: str) -> str:
     """Return the share of the anonymous requests from an IP address or an IPv6 network."""
     return f"address:{client}"

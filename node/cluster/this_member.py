@@ -22,6 +22,7 @@ import msgspec
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.projects import project_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
 from consensus.state.view import BlobMetadata, ReadTxn
@@ -52,6 +53,7 @@ from replication.reports import MemberReport, PullStatsReport, ReplicatorReport
 from replication.stores import BlobNotFound
 
 MAX_CONCURRENT_STATS = 8
+MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MAX_CONCURRENT_CONFIRMS = 2
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
@@ -245,8 +247,15 @@ class ThisMember:
     async def queue_copies(self, digests: Sequence[Digest]) -> None:
         """Queue blobs behind those that the policy requires, and under the same bandwidth limits."""
         requests = (await self.blob_requests(digests)).values()
+
+        def as_copy(txn: ReadTxn, request: BlobRequest) -> BlobRequest:
+            projects = set(map(project_of, txn.repositories_with(request.digest, MAX_COPY_REPOSITORIES)))
+            return replace(request, priority=Priority.POLICY, project=projects.pop() if len(projects) == 1 else "")
+
         if self._replicator:
-            await self._replicator.prefetch([replace(request, priority=Priority.POLICY) for request in requests])
+            await self._replicator.prefetch(
+                await self.read(lambda txn: [as_copy(txn, request) for request in requests])
+            )
 
     async def pull_stats(self, repository: str) -> MemberPullStats:
         """Return the local pull statistics for a repository. They exist only if the policy prefetches it."""

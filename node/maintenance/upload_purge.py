@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
 
 from consensus.system import clock, disk
 from consensus.system.clock import ClockJumps
 from node.config.schema import Config, LimitsConfig
 from node.telemetry import metrics
-from replication.stores import StoreError, UploadStore
+from replication.stores import StoreError, UploadStore, owner_of
 
 GAUGE_SECONDS = 5.0  # The interval between updates of the gauges.
 MAX_PURGE_INTERVAL_SECONDS = 60.0
@@ -29,10 +32,36 @@ async def run_upload_purge(uploads: UploadStore, config: Config) -> None:
                 purged_at = clock.monotonic()
                 if purged := await _purge(uploads, config.limits, jumps.steady_seconds()):
                     log.info("uploads_expired", extra={"uploads": purged})
+            if removed := await free_space_of_largest_owner(uploads, config):
+                log.warning("uploads_removed_for_space", extra={"uploads": removed})
             await _update_gauges(uploads, config)
         except (StoreError, OSError) as error:
             log.warning("maintenance_failed", extra={"reason": str(error)})
         await asyncio.sleep(min(GAUGE_SECONDS, interval_seconds))
+
+
+async def free_space_of_largest_owner(uploads: UploadStore, config: Config) -> int:
+    """Delete the open uploads of one owner if they are the reason why all uploads are refused. Return their number.
+
+    Uploads count towards no quota until they are complete, so this keeps one owner from holding the whole disk.
+    """
+    missing_bytes = config.storage.min_free_bytes - await asyncio.to_thread(disk.free_bytes, config.data)
+    if missing_bytes <= 0:
+        return 0
+
+    sizes = await asyncio.to_thread(_bytes_by_owner, config.data / "uploads")
+    for owner, size_bytes in sizes.most_common(1):
+        if size_bytes > missing_bytes + config.storage.min_free_bytes:
+            return await uploads.remove_expired(0, owner)
+    return 0
+
+
+def _bytes_by_owner(directory: Path) -> Counter[str]:
+    sizes = Counter[str]()
+    for file in directory.glob("*/*"):
+        with suppress(FileNotFoundError):
+            sizes[owner_of(file.parent.name)] += file.stat().st_size
+    return sizes
 
 
 async def _update_gauges(uploads: UploadStore, config: Config) -> None:

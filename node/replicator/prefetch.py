@@ -17,8 +17,10 @@ import msgspec
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy
+from consensus.model.projects import project_of
 from consensus.state.view import ReadTxn
 from consensus.system import atomic_file, clock
+from consensus.system.turns import in_turns
 from node.metadata.background_reads import BackgroundReader
 from node.storage.base import NodeStore
 from node.telemetry import metrics
@@ -110,7 +112,8 @@ class Prefetcher:
             if allows_prefetch(policy, event.pattern.repository, self._region):
                 self._model.record_push(*event)
 
-        due = self._model.due(clock.wall_ms())[-BATCH_SIZE:]
+        newest_first = reversed(self._model.due(clock.wall_ms()))
+        due = in_turns(newest_first, lambda scheduled: project_of(scheduled.pattern.repository))[:BATCH_SIZE]
         missing = await read(partial(self._missing_blobs, due)) if due else []
         for scheduled, blobs in zip(due, missing, strict=True):
             if blobs:

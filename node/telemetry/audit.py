@@ -19,6 +19,7 @@ from typing import Protocol
 
 import msgspec
 
+from consensus.model.shares import account_group
 from consensus.system import clock, disk
 from node.access import ANONYMOUS
 from node.config.schema import Config
@@ -29,21 +30,27 @@ from node.telemetry.metrics import metrics
 
 AUDIT_DIRECTORY = "audit"
 CATEGORIES = {  # The values are shares.
-    "access": 0.15,
-    "denials": 0.1,
-    "pushes": 0.1,
+    "access": 0.1,
+    "denials": 0.075,
+    "pushes": 0.075,
+    "busy": 0.1,
     "failed-logins": 0.05,
     "anonymous": 0.05,
     "anonymous-pulls": 0.15,
-    "pulls": 0.4,
+    "busy-pulls": 0.2,
+    "pulls": 0.2,
 }
+# An account, or the robots of one project, can fill about one file of these categories per day. Further records go to
+# the category that is named here, where they displace only those of other busy accounts.
+BUSY_CATEGORIES = {"access": "busy", "denials": "busy", "pushes": "busy", "pulls": "busy-pulls"}
+RECORD_OVERHEAD_BYTES = 200  # The approximate size of a record without the texts that its request determines.
 LIMITED_CATEGORIES = frozenset({"access", "denials"})  # Any account can cause these records.
 MAX_RECORDS_PER_WINDOW = 1000  # Per type and principal, in those categories.
 WINDOW_SECONDS = 60.0
 FILES_PER_CATEGORY = 32
 MAX_FILE_AGE_MS = 86_400_000  # A quiet node also starts new files, so that its old records can expire.
 MAX_TEXT = 255  # Characters per field.
-MAX_QUEUED_RECORDS = 50_000
+MAX_QUEUED_RECORDS = 100_000  # Busy and anonymous principals can use half, so that they cause no other drops.
 
 
 class AuditType(StrEnum):
@@ -144,6 +151,10 @@ class AuditLog:
         self._debounce = Debounce(self._submit)
         self._counts: Counter[tuple[AuditType, str]] = Counter()
         self._window = Debounce(self._end_window, WINDOW_SECONDS)
+        gateways = config.node.gateways or len(os.sched_getaffinity(0))
+        self._daily_bytes = config.audit.max_bytes / FILES_PER_CATEGORY / gateways  # Of all categories, per account.
+        self._bytes_today: Counter[tuple[str, str]] = Counter()  # By category and account group.
+        self._today = 0
         self._writer = ThreadPoolExecutor(1, thread_name_prefix=f"{process_name}-audit")
         self._submitted = 0  # A number of records.
         self._finished = 0  # Only the writer changes this.
@@ -160,7 +171,8 @@ class AuditLog:
         detail: str = "",
     ) -> None:
         """Record a request."""
-        if len(principal) + len(address) + len(repository) + len(tag) + len(digest) + len(detail) > MAX_TEXT:
+        characters = len(principal) + len(address) + len(repository) + len(tag) + len(digest) + len(detail)
+        if characters > MAX_TEXT:
             fields = (principal, address, repository, tag, digest, detail)
             principal, address, repository, tag, digest, detail = [text[:MAX_TEXT] for text in fields]
 
@@ -171,9 +183,12 @@ class AuditLog:
                 return
             self._window.trigger()
 
-        time = timestamp(clock.cluster_ms())
+        now_ms = clock.cluster_ms()
+        if category in BUSY_CATEGORIES and self._is_busy(category, principal, characters, now_ms):
+            category = BUSY_CATEGORIES[category]
+
         record = AuditRecord(
-            time, type_, principal, address, self._region, self._member, repository, tag, digest, detail
+            timestamp(now_ms), type_, principal, address, self._region, self._member, repository, tag, digest, detail
         )
         self._buffers[category].append(record)
         self._debounce.trigger()
@@ -183,6 +198,17 @@ class AuditLog:
         self._window.flush()
         self._debounce.flush()
         self._writer.shutdown()
+
+    def _is_busy(self, category: str, principal: str, characters: int, now_ms: int) -> bool:
+        """Count a record, and return whether the account has used up its daily part of the category."""
+        if now_ms // MAX_FILE_AGE_MS != self._today:
+            self._today = now_ms // MAX_FILE_AGE_MS
+            self._bytes_today.clear()
+
+        key = category, account_group(principal)
+        used_bytes = self._bytes_today[key]
+        self._bytes_today[key] = used_bytes + RECORD_OVERHEAD_BYTES + characters
+        return used_bytes > self._daily_bytes * CATEGORIES[category]
 
     def _end_window(self) -> None:
         for (type_, principal), count in self._counts.items():
@@ -197,7 +223,8 @@ class AuditLog:
     def _submit(self) -> None:
         while self._buffers:
             category, records = self._buffers.popitem()
-            if self._submitted - self._finished < MAX_QUEUED_RECORDS:
+            limit = MAX_QUEUED_RECORDS if category in BUSY_CATEGORIES else MAX_QUEUED_RECORDS / 2
+            if self._submitted - self._finished < limit:
                 with suppress(RuntimeError):  # The log has been closed.
                     self._writer.submit(self._write, category, records)
                     self._submitted += len(records)

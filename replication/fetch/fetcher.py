@@ -19,13 +19,14 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
+from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import ledbat, stripes
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
@@ -53,8 +54,8 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
 # Transfers that have readers or are fully received. The overall limit is BACKGROUND_TRANSFERS higher.
-MAX_TRANSFERS = 32
-MAX_SUBSCRIPTIONS = 4096
+MAX_TRANSFERS = 48  # One project can have two thirds of these, and of the subscriptions.
+MAX_SUBSCRIPTIONS = 6144
 MAX_TOTAL_REQUESTS = 48  # Across all transfers, although each running transfer gets at least one.
 MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
@@ -261,13 +262,30 @@ class Fetcher:
                 f"{MAX_SUBSCRIPTIONS} requests are already waiting for blobs; retry later", request.digest
             )
         transfer = self._transfers.get(request.digest)
+        is_first_reader = transfer is None or not transfer.subscriptions
+        self._check_share(request, is_first_reader=is_first_reader)
         if transfer is None:
             self._make_room(request.digest)
             transfer = self._start(request)
+        if is_first_reader:
+            transfer.project = request.project
         transfer.reader_sources.update(request.sources)
         subscription = transfer.subscribe(start, stop)
         self._rebalance()
         return subscription
+
+    def _check_share(self, request: BlobRequest, *, is_first_reader: bool) -> None:
+        """Raise TooManyTransfers if the request's project has used up its share of the transfers or subscriptions."""
+        busy = [transfer for transfer in self._transfers.values() if transfer.subscriptions]
+        own = [transfer for transfer in busy if request.project and transfer.project == request.project]
+        if not own:
+            return
+
+        own_readers = sum(len(transfer.subscriptions) for transfer in own)
+        has_transfer = not is_first_reader or may_take_more(len(own), len(busy), MAX_TRANSFERS)
+        if not has_transfer or not may_take_more(own_readers, self.status.subscriptions, MAX_SUBSCRIPTIONS):
+            message = f"{own_readers} requests are already waiting for {len(own)} blobs of project {request.project}"
+            raise TooManyTransfers(f"{message}; retry later", request.digest)
 
     async def acquire_bandwidth(self, store: StoreId, count: int) -> bool:
         """Wait for bandwidth to pass `count` bytes from `store` through to a client without storing them.
@@ -280,18 +298,18 @@ class Fetcher:
         return True
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs that will probably be requested soon. Blobs beyond MAX_PREFETCH_QUEUE are dropped.
+        """Queue blobs that will probably be requested soon. Projects take turns.
 
+        Beyond MAX_PREFETCH_QUEUE, blobs of the projects that have the most are dropped.
         Requests with the priority POLICY are queued separately, and wait until the work source has no more work.
         """
-        for request in requests:
-            if request.priority is Priority.POLICY and len(self._copy_queue) < MAX_PREFETCH_QUEUE:
-                self._copy_queue[request.digest] = request
+        if copies := {request.digest: request for request in requests if request.priority is Priority.POLICY}:
+            self._copy_queue = {request.digest: request for request in _queue_of((self._copy_queue | copies).values())}
 
         prefetches = [request for request in requests if request.priority is not Priority.POLICY]
         known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
-        room = MAX_PREFETCH_QUEUE - len(self._prefetch_queue)
-        self._prefetch_queue.extend(request for request in prefetches[:room] if request.digest not in known)
+        if added := [request for request in prefetches if request.digest not in known]:
+            self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added]))
         self.start_background()
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:
@@ -539,6 +557,10 @@ class Fetcher:
             self._stats.record_stored(digest, lag_seconds)
         source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
         self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
+
+
+def _queue_of(requests: Iterable[BlobRequest]) -> list[BlobRequest]:
+    return in_turns(requests, lambda request: request.project)[:MAX_PREFETCH_QUEUE]
 
 
 def _describe(span: Span, transfer: Transfer) -> None:

@@ -16,6 +16,7 @@ from typing import TypeVar
 from consensus.model.names import StoreId
 from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
 from replication.fetch.fetcher import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.scheduler import STALL_RATE, STALL_SECONDS
 from replication.fetch.sources import (
@@ -247,8 +248,8 @@ class PassthroughManager:
         self._acquire = acquire
         self._observe = observe
         self._blocklist = SourceBlocklist()
-        self._slots = asyncio.Semaphore(MAX_PASSTHROUGHS)
-        self._small_slots = asyncio.Semaphore(MAX_SMALL_PASSTHROUGHS)
+        self._slots = FairQueue(MAX_PASSTHROUGHS * 3 // 2, MAX_PASSTHROUGHS)  # The limits apply to each project.
+        self._small_slots = FairQueue(MAX_SMALL_PASSTHROUGHS * 3 // 2, MAX_SMALL_PASSTHROUGHS)
         self._closing: set[asyncio.Task[None]] = set()
 
     async def open(self, request: BlobRequest, start: int, stop: int) -> Passthrough:
@@ -262,13 +263,10 @@ class PassthroughManager:
         if digests is None:
             raise StoreFull("no space to store the blob, and it cannot be streamed because it has no part digests")
         request = self._blocklist.without_blocked(request, clock.monotonic())
-        try:
-            async with asyncio.timeout(QUEUE_SECONDS):
-                await self._slots_for(request).acquire()
-        except TimeoutError:
+        if not await self._slots_for(request).acquire(request.project, seconds=QUEUE_SECONDS):
             raise TooManyTransfers(
                 "too many blobs are already being streamed without storing; retry later", request.digest
-            ) from None
+            )
 
         parts_end = digests.stop(stop - 1) if start < stop else digests.start(start)
         part_stream = PartStream(self._source, request, digests, digests.start(start), parts_end, acquire=self._acquire)
@@ -286,11 +284,11 @@ class PassthroughManager:
         """Wait until the closed streams have released their source connections."""
         await asyncio.gather(*self._closing, return_exceptions=True)
 
-    def _slots_for(self, request: BlobRequest) -> asyncio.Semaphore:
+    def _slots_for(self, request: BlobRequest) -> FairQueue:
         return self._small_slots if request.size_bytes < MIN_MULTIPART_BYTES else self._slots
 
     def _on_close(self, started_at: float, passthrough: Passthrough) -> None:
-        self._slots_for(passthrough.request).release()
+        self._slots_for(passthrough.request).release(passthrough.request.project)
         task = asyncio.get_running_loop().create_task(passthrough.release())
         self._closing.add(task)
         task.add_done_callback(self._closing.discard)

@@ -78,6 +78,7 @@ class Transfer(TransferProgress):
     ) -> None:
         super().__init__(on_last_unsubscribe)
         self.blob_request = blob_request
+        self.project = blob_request.project  # The project whose share its readers use.
         self.started_at = clock.monotonic()
         self.hashed_bytes = 0  # Progress of the whole-blob hash.
         self.already_present = False  # The blob was already in the local store.

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
 from consensus.system.backoff import backoff_seconds
+from consensus.system.turns import in_turns
 
 MAX_BACKLOG_ENTRIES = 8192
 BATCH_SIZE = 64  # The usual number of fetches planned at a time.
@@ -170,7 +171,8 @@ class Backlog:
     def add(self, fetches: Iterable[PlannedFetch], now: float) -> None:
         """Add fetches, merging them with existing entries for the same blobs.
 
-        If the backlog overflows, failed entries are dropped first, followed by the least urgent ones.
+        If the backlog overflows, failed entries are dropped first, followed by those of the lowest priority. Of those,
+        the projects that have the most lose their oldest.
         """
         added = merge_fetches(fetches)
         known = [self._fetches[fetch.digest] for fetch in added if fetch.digest in self._fetches]
@@ -195,11 +197,13 @@ class Backlog:
     def _make_room(self, count: int) -> None:
         failing = self._failing
 
-        def importance(fetch: PlannedFetch) -> tuple[bool, int, int, str]:
-            return fetch.digest not in failing, fetch.priority, fetch.pushed_ms, fetch.digest.hex
+        def importance(fetch: PlannedFetch) -> tuple[bool, int]:
+            return fetch.digest not in failing, fetch.priority
 
         waiting = (fetch for digest, fetch in self._fetches.items() if digest not in self._in_flight)
-        dropped = [fetch.digest for fetch in heapq.nsmallest(count, waiting, key=importance)]
+        newest_first = sorted(waiting, key=lambda fetch: (fetch.pushed_ms, fetch.digest.hex), reverse=True)
+        least_urgent_first = reversed(in_turns(newest_first, lambda fetch: project_of(fetch.repository)))
+        dropped = [fetch.digest for fetch in heapq.nsmallest(count, least_urgent_first, key=importance)]
         for digest in dropped:
             if digest in failing:
                 self._dropped_failed = True

@@ -13,7 +13,7 @@ if only the last build of each day is pulled, at night, then waiting skips the b
 from __future__ import annotations
 
 import re
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -24,6 +24,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest
+from consensus.model.projects import project_of
 
 HISTORY_LENGTH = 10  # Pushes per tag pattern.
 MAX_PATTERNS = 4096
@@ -118,6 +119,7 @@ class PullModel:
         self._history: OrderedDict[TagPattern, deque[PushRecord]] = OrderedDict()
         self._pushes_by_config: dict[tuple[str, str], list[tuple[TagPattern, PushRecord]]] = {}
         self._scheduled: dict[TagPattern, ScheduledPrefetch] = {}
+        self._pattern_counts = Counter[str]()  # By project.
         self.useful = 0  # Prefetched images that were pulled.
         self.wasted = 0  # Prefetched images that were replaced without a pull.
 
@@ -126,6 +128,8 @@ class PullModel:
 
     def record_push(self, pattern: TagPattern, digest: Digest, config: Digest, at_ms: int) -> None:
         """Record the push of an image, which replaces the previous image of its tag pattern."""
+        if pattern not in self._history:
+            self._pattern_counts[project_of(pattern.repository)] += 1
         pushes = self._history.setdefault(pattern, deque())
         image = _digest_prefix(digest)
         self._history.move_to_end(pattern)
@@ -199,6 +203,7 @@ class PullModel:
         model = cls()
         for pattern, pushes in patterns[-MAX_PATTERNS:]:
             model._history[pattern] = deque()
+            model._pattern_counts[project_of(pattern.repository)] += 1
             for push in pushes:
                 model._add_push(pattern, push)
         model._scheduled = {entry.pattern: entry for entry in scheduled if model._history.get(entry.pattern)}
@@ -220,8 +225,11 @@ class PullModel:
             del self._pushes_by_config[key]
 
     def _evict_pattern(self) -> None:
-        """Evict one of the least recently used tag patterns, preferring one that was never pulled."""
-        oldest = [*islice(self._history, _EVICTION_CANDIDATES)]
+        """Evict one of the largest project's least recently used tag patterns, preferring one that was never pulled."""
+        ((project, _),) = self._pattern_counts.most_common(1)
+        self._pattern_counts -= Counter([project])
+        of_project = (pattern for pattern in self._history if project_of(pattern.repository) == project)
+        oldest = [*islice(of_project, _EVICTION_CANDIDATES)]
         never_pulled = (pattern for pattern in oldest if not self._was_pulled(pattern))
         pattern = next(never_pulled, oldest[0])
 

@@ -37,7 +37,7 @@ class JobKind(StrEnum):
 
 
 class JobPriority(IntEnum):
-    """The reason for a job. A member runs its jobs in this order."""
+    """The reason for a job. The jobs of one project run in this order."""
 
     REQUEST = 0
     PUSH = 1

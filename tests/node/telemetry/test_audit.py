@@ -183,3 +183,20 @@ def test_stalled_writer_blocks_no_caller_and_queues_a_bounded_number(
         os.close(lock)
     log(AuditType.BLOB_PULLED, "after the close", "")
     assert (len(records(tmp_path)), dropped() - before) == (3, 3)
+
+
+@pytest.mark.parametrize("type_", [AuditType.MANIFEST_PULLED, AuditType.BLOB_PUSHED, AuditType.REQUEST_DENIED])
+def test_robots_of_one_project_cannot_rotate_away_the_records_of_another(tmp_path: Path, type_: AuditType) -> None:
+    with closing(AuditLog(config_of(tmp_path), "gateway")) as log:
+
+        async def flood() -> None:
+            log(type_, "robot:quiet/ci", "10.0.0.1")
+            for number in range(3000):
+                log(type_, f"robot:flood/ci{number}", "10.0.0.2")
+                if number % 20 == 0:
+                    log._submit()
+
+        asyncio.run(flood())
+    principals = {record["principal"] for record in records(tmp_path)}
+    assert {"robot:quiet/ci", "robot:flood/ci2999"} <= principals
+    assert "robot:flood/ci100" not in principals

@@ -318,3 +318,29 @@ async def test_transfer_is_traced_only_if_its_own_request_is(store: FilesystemSt
     assert {(span.name, span.parent_id) for span in spans} == {("fetch blob", PARENT_ID)}
     errors = {span.attributes["meridian.blob.digest"]: span.error for span in spans}
     assert errors == {str(first.digest): "", str(second.digest): "", str(lost.digest): "blob_lost"}
+
+
+@on_virtual_time_with_threads
+async def test_one_project_leaves_transfers_and_queue_space_to_another(
+    store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetcher_module, "MAX_TRANSFERS", 3)
+    monkeypatch.setattr(fetcher_module, "MAX_PREFETCH_QUEUE", 4)
+    gate = GatedSource()
+    async with running_fetcher(store, gate) as (fetcher, _):
+        flood = [replace(gate.add(b"%d" % number), project="flood") for number in range(20)]
+        wanted, later = (replace(gate.add(content), project="quiet") for content in (b"wanted", b"later"))
+        readers = [asyncio.create_task(follow(fetcher, request)) for request in flood[:2]]
+        await asyncio.sleep(0)
+        with pytest.raises(TooManyTransfers, match="2 blobs of project flood"):
+            await follow(fetcher, flood[2])
+
+        fetcher.prefetch(flood[3:10])
+        fetcher.prefetch(flood[10:])
+        fetcher.prefetch([later])
+        readers.append(asyncio.create_task(follow(fetcher, wanted)))
+        await asyncio.sleep(0)
+        gate.open.set()
+        await asyncio.gather(*readers)
+        await until_idle(fetcher)
+        assert store.contains(later.digest)

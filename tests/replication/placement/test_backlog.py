@@ -234,3 +234,10 @@ def test_failed_fetches_are_dropped_first_and_rescanned_later() -> None:
     for fetch in available:
         backlog.on_finished(fetch.digest, stored=True, now=0.0)
     assert (len(backlog), backlog.take_rescan_request(), backlog.complete) == (4, True, True)
+
+
+def test_full_backlog_drops_the_fetches_of_the_largest_project() -> None:
+    backlog = Backlog(capacity=4)
+    backlog.add([PlannedFetch(DIGESTS[0], 1, pushed_ms=1, repository="quiet/app")], now=0)
+    backlog.add([PlannedFetch(digest, 1, pushed_ms=2, repository="flood/app") for digest in DIGESTS[1:]], now=0)
+    assert DIGESTS[0] in [fetch.digest for fetch in backlog.next(0, NOW_MS)]

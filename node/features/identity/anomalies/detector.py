@@ -7,7 +7,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from consensus.model.shares import account_group
 from consensus.state.events import Event
+from consensus.system.turns import in_turns, may_take_more
 from node.features.identity.anomalies.summary import ActivitySummary
 
 SIGNALS = ("mass-pull", "mass-delete", "denials", "new-network", "new-region", "release-moved")
@@ -31,6 +33,11 @@ class ActivityAlarm(NamedTuple):
     signal: str
     principal: str
     reason: str
+
+
+class _Report(NamedTuple):
+    group: str  # See `account_group`.
+    time_ms: int
 
 
 class _Rule(NamedTuple):
@@ -97,7 +104,7 @@ class ActivityDetector:
         self.learning_ms = learning_ms
         self.ignored: Sequence[str] = ()
         self._first_ms = min((profile.first_ms for profile in profiles.values()), default=None)
-        self._reports = defaultdict[str, deque[int]](lambda: deque(maxlen=MAX_REPORTS_PER_HOUR))
+        self._reports = defaultdict[str, list[_Report]](list)  # By signal.
         self._moves = defaultdict[str, deque[int]](lambda: deque(maxlen=FAILOVER_PRINCIPALS))
 
     def observe(self, summary: ActivitySummary, now_ms: int) -> list[ActivityAlarm]:
@@ -145,7 +152,7 @@ class ActivityDetector:
         profile.first_ms = min(profile.first_ms, now_ms)  # A fast clock must not extend the learning period.
         profile.new_network_ms = min(profile.new_network_ms, now_ms)
         if len(self.profiles) > MAX_PRINCIPALS:
-            del self.profiles[next(iter(self.profiles))]
+            del self.profiles[in_turns(reversed(self.profiles), account_group)[-1]]  # The largest group's oldest.
         return profile
 
     def _check_counts(self, profile: PrincipalProfile, new: ActivitySummary, now_ms: int) -> Iterator[tuple[str, str]]:
@@ -194,9 +201,12 @@ class ActivityDetector:
         is_repeated = abs(now_ms - reported_ms.get(signal, 0)) < DAY_MS
         if is_learning or is_repeated or principal in self.ignored:
             return []
-        if not _take_slot(self._reports[signal], now_ms, HOUR_MS):
+        recent = [report for report in self._reports[signal] if abs(now_ms - report.time_ms) < HOUR_MS]
+        group = account_group(principal)
+        if not may_take_more(sum(report.group == group for report in recent), len(recent), MAX_REPORTS_PER_HOUR):
             return []
 
+        self._reports[signal] = [*recent, _Report(group, now_ms)]
         reported_ms[signal] = now_ms
         return [ActivityAlarm(signal, principal, f"{principal} {text}")]
 

@@ -20,7 +20,14 @@ from node.features.identity.audit.files import START, Position
 from node.schemas.base import Schema
 from node.telemetry.audit import AUDIT_DIRECTORY, AuditRecord, audit_files
 
-MAX_BYTES = {"pulls": 8 * 1024**2, "access": 1024**2, "denials": 1024**2, "failed-logins": 1024**2}  # Per call.
+MAX_BYTES = {  # Per call. Busy accounts have their own categories, so they cannot make it skip the others' records.
+    "pulls": 8 * 1024**2,
+    "busy-pulls": 8 * 1024**2,
+    "access": 1024**2,
+    "denials": 1024**2,
+    "busy": 2 * 1024**2,
+    "failed-logins": 1024**2,
+}
 HASH_VALUES = 16_384  # Repositories are counted by their hashes, so a count of several hundred is about 1 % too low.
 MAX_SUMMARY_REPOSITORIES = 2000
 MAX_SUMMARY_NETWORKS = 32

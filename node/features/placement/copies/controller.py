@@ -36,7 +36,7 @@ STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies ar
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 3600.0
 PAUSE_FACTOR = 30.0  # Unless the layout changes, a report pauses for this multiple of the time that it took.
-MAX_PENDING = 4096  # Further changed blobs are left to a scan.
+MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
 
 log = logging.getLogger(__name__)
 
@@ -137,10 +137,9 @@ class _CopyController:
     async def _copy(self, cursor: int) -> None:
         while True:
             self._layout = await self._context.read(partial(read_layout, self._context.config, self._replies))
-            room = max(0, MAX_PENDING - len(self._copier.pending))
-            cursor, changed = await self._context.read(partial(changed_blobs, after=cursor, limit=room + 1))
-            self._copier.add(changed[:room])
-            if len(changed) > room:
+            cursor, changed = await self._context.read(partial(changed_blobs, after=cursor, limit=MAX_PENDING))
+            self._copier.add_changed(dict(changed), MAX_PENDING)
+            if len(changed) == MAX_PENDING:
                 self._copier.has_skipped = True
 
             await self._copier.step(self._layout)
@@ -167,7 +166,7 @@ class _CopyController:
         async for group in counts.find(self._context.read, self._may_need_copy):
             ids = group.ids
             for start in range(0, len(ids), BATCH_SIZE):
-                while len(self._copier.pending) >= BATCH_SIZE:
+                while self._copier.older_blobs >= BATCH_SIZE:
                     await self._next_step()
                 self._copier.add(ids[start : start + BATCH_SIZE])
                 self._copy_needed.wake()

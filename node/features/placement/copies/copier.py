@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Annotated, NamedTuple
@@ -14,6 +14,7 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
+from consensus.system.turns import in_turns
 from node.cluster.calls import MemberContext, peer_call
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
 from node.features.placement.copies.plan import Blob, Holder, Layout
@@ -56,10 +57,14 @@ async def keep_blobs(context: MemberContext, request: KeepRequest) -> StoreCopie
 
 
 class _Pending(NamedTuple):
-    """The monotonic times at which a blob was queued, and at which it is examined next."""
+    """The monotonic times at which a blob was queued, and at which it is examined next.
+
+    `project` is "" for the older blobs that a scan has found, which together take one turn.
+    """
 
     added_at: float
     due_at: float
+    project: str = ""
 
 
 class _Progress(NamedTuple):
@@ -82,10 +87,26 @@ class Copier:
         self._progress: dict[str, _Progress] = {}  # By member.
         self._stalled_at: dict[str, float] = {}
 
+    @property
+    def older_blobs(self) -> int:
+        """The number of pending blobs that came from `add`."""
+        return sum(not pending.project for pending in self.pending.values())
+
     def add(self, ids: Sequence[int]) -> None:
-        """Queue blobs by their row ids."""
+        """Queue blobs that a scan has found, by their row ids."""
         now = clock.monotonic()
         self.pending |= dict.fromkeys(ids, _Pending(added_at=now, due_at=now))
+
+    def add_changed(self, projects: Mapping[int, str], max_pending: int) -> None:
+        """Queue blobs, given their projects by row id. The largest projects' blobs beyond `max_pending` are skipped."""
+        now = clock.monotonic()
+        self.pending |= {blob_id: _Pending(now, now, project) for blob_id, project in projects.items()}
+        for blob_id in self._in_turns(self.pending)[max_pending:]:
+            del self.pending[blob_id]
+            self.has_skipped = True
+
+    def _in_turns(self, ids: Iterable[int]) -> list[int]:
+        return in_turns(ids, lambda blob_id: self.pending[blob_id].project)
 
     async def step(self, layout: Layout) -> None:
         """Request the next copy of each blob that is due, and record the copies that are complete."""
@@ -119,7 +140,7 @@ class Copier:
     def _take_due(self, now: float) -> dict[int, _Pending]:
         due_ids = [blob_id for blob_id, pending in self.pending.items() if pending.due_at <= now]
         due_ids.sort(key=lambda blob_id: (self.pending[blob_id].due_at, blob_id))
-        return {blob_id: self.pending.pop(blob_id) for blob_id in due_ids[:BATCH_SIZE]}
+        return {blob_id: self.pending.pop(blob_id) for blob_id in self._in_turns(due_ids)[:BATCH_SIZE]}
 
     async def _record_cached_copies(self, layout: Layout, unreadable: _Batch) -> None:
         """Record a cached copy of each blob, which may be all that is left of it. It is then never evicted."""

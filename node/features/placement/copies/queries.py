@@ -26,8 +26,14 @@ _GROUPS = (
 _BLOBS = f"SELECT id, digest, size_bytes, {_STORES} FROM blobs b WHERE id IN"  # noqa: S608
 # The blobs whose locations have changed, and those of new manifests, which may have been mounted.
 _CHANGED = (
-    "SELECT id FROM blobs WHERE mod_index > ?1 UNION ALL SELECT n.blob FROM manifests m CROSS JOIN manifest_blobs n"
-    " ON n.content = m.content AND n.repository = m.repository WHERE m.mod_index > ?1 LIMIT ?2"
+    "SELECT id AS blob, (SELECT repository FROM links WHERE blob = id) AS repository FROM blobs WHERE mod_index > ?1"
+    " UNION ALL SELECT n.blob, n.repository FROM manifests m CROSS JOIN manifest_blobs n"
+    " ON n.content = m.content AND n.repository = m.repository WHERE m.mod_index > ?1"
+)
+_CHANGED_IN_TURNS = (
+    "SELECT blob, project FROM (SELECT c.blob, substr(r.name, 1, instr(r.name || '/', '/') - 1) AS project"  # noqa: S608
+    f" FROM ({_CHANGED}) c CROSS JOIN repositories r ON r.id = c.repository)"
+    " ORDER BY row_number() OVER (PARTITION BY project) LIMIT ?2"
 )
 
 
@@ -84,9 +90,12 @@ def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
     return [blob_id for (blob_id,) in rows]
 
 
-def changed_blobs(txn: ReadTxn, after: int, limit: int) -> tuple[int, list[int]]:
-    """Return the applied index, and up to `limit` ids of blobs that have changed since the log index `after`."""
-    return txn.applied, [blob for (blob,) in txn.query(_CHANGED, after, limit)]
+def changed_blobs(txn: ReadTxn, after: int, limit: int) -> tuple[int, list[tuple[int, str]]]:
+    """Return the applied index, and the ids and projects of blobs that have changed since the log index `after`.
+
+    Beyond `limit`, blobs of the projects that have the most are left out.
+    """
+    return txn.applied, txn.query(_CHANGED_IN_TURNS, after, limit)
 
 
 def load_blobs(

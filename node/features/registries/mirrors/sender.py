@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Set
 from functools import partial
 from itertools import chain, islice
@@ -22,6 +23,7 @@ from consensus.state.resources import StoredResource
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all
+from consensus.system.turns import Turns
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.session import RegistrySession, RemoteError
@@ -67,6 +69,7 @@ class MirrorSender:
         self._failed = dict[MirroredTag, _Problem]()
         self._skipped = dict[MirroredTag, _Problem]()
         self._running = set[MirroredTag]()
+        self._turns = Turns()
         self._queues_changed = asyncio.Event()
         self._compare_at = 0.0
         self._is_listing = True
@@ -187,8 +190,7 @@ class MirrorSender:
 
     async def _copy_queued(self, target: MirrorTarget, *queues: dict[MirroredTag, None]) -> None:
         while True:
-            available = (tag for tag in chain(*queues) if tag not in self._running)
-            tag = next(available, None)
+            tag = next(filter(None, map(self._next_in, queues)), None)
             if tag is None:
                 await self._queues_changed.wait()
                 continue
@@ -196,11 +198,19 @@ class MirrorSender:
             for queue in queues:
                 queue.pop(tag, None)
             self._running.add(tag)
+            self._turns.record(_project_of_tag(tag))
             self._notify()
             try:
                 await self._copy(target, tag)
             finally:
                 self._running.remove(tag)
+
+    def _next_in(self, queue: dict[MirroredTag, None]) -> MirroredTag | None:
+        """Return the oldest tag of the project that has the fewest running copies, and has waited the longest."""
+        busy = Counter(map(_project_of_tag, self._running))
+        oldest = {_project_of_tag(tag): tag for tag in reversed(queue) if tag not in self._running}
+        project = min(oldest, key=lambda project: (busy[project], self._turns.last_turn(project)), default=None)
+        return None if project is None else oldest[project]
 
     def _notify(self) -> None:
         """Wake the tasks that are waiting for work or for room in a queue."""
@@ -263,6 +273,10 @@ async def _wait_for_target(target: MirrorTarget, failure: CopyError) -> None:
             failure = CopyError("target", error)
         await asyncio.sleep(backoff.next_delay())
     return None
+
+
+def _project_of_tag(tag: MirroredTag) -> str:
+    return project_of(tag.repository.value)
 
 
 def _next_problem(reason: str, previous: _Problem | None) -> _Problem:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.proposer import current_actor
 from consensus.state.view import ManifestView, ReadTxn
 from consensus.system import clock
 from node.cluster.calls import peer_call
@@ -241,7 +242,7 @@ class UpstreamCache(UpstreamAccess):
         Raises:
             UpstreamUnavailable: the job has failed, or has no result after `seconds`.
         """
-        request = replace(key.request, accepts_early=accepts_early)
+        request = replace(key.request, accepts_early=accepts_early, share=current_actor.get().share)
         call_key = key._replace(request=request)
         task = self._calls.get(call_key)
         if task is None:

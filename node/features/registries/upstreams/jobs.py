@@ -24,6 +24,7 @@ from consensus.model.projects import project_of
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
+from consensus.system.turns import may_take_more
 from node.errors import (
     ContentTooLarge,
     RegionDenied,
@@ -43,7 +44,7 @@ from node.features.registries.upstreams.messages import (
     JobRequest,
 )
 from node.features.registries.upstreams.metrics import FETCHES
-from node.features.registries.upstreams.transfer import UpstreamTransfers
+from node.features.registries.upstreams.transfer import UpstreamTransfers, job_share
 from node.health.checks import Check
 from node.health.effects import faults, public_reason
 from node.http.errors import RequestError
@@ -53,7 +54,7 @@ from node.runtime.ipc_calls import ipc_call
 from replication.stores import DigestMismatch, StoreError, StoreFull
 
 EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
-MAX_RUNNING = 512  # Per upstream.
+MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
 MAX_FINISHED = 200_000  # Each tag of a list counts as one.
 MAX_LIST_SECONDS = 30.0
 
@@ -74,6 +75,7 @@ class _Key(NamedTuple):
 @dataclass(eq=False, slots=True)
 class _Job:
     route: UpstreamRoute
+    share: str
     id: str = field(default_factory=entropy.new_uuid)
     started_at: float = field(default_factory=clock.monotonic)
     fresh_until: float = 0.0
@@ -157,8 +159,8 @@ class UpstreamJobs:
             return finished
 
         if key not in self._running:
-            running_jobs = sum(other.upstream == route.name for other in self._running)
-            if running_jobs >= MAX_RUNNING:
+            shares = [job.share for job in self._running.values() if job.route.name == route.name]
+            if not may_take_more(shares.count(request.share), len(shares), MAX_RUNNING):
                 return None
         return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
 
@@ -177,13 +179,14 @@ class UpstreamJobs:
         if key in self._running:
             return self._running[key]
 
-        job = _Job(route)
+        job = _Job(route, request.share or job_share.get())  # The blobs of an image use the share of its job.
         self._running[key] = job
         job.task = asyncio.create_task(self._run(job, route, request))
         job.task.add_done_callback(lambda _: self._retire(key, job))
         return job
 
     async def _run(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> None:
+        job_share.set(job.share)
         current_actor.set(Actor(ACTOR, share=f"cache:{project_of(request.repository)}"))
         try:
             job.fresh_until = job.started_at + await self._perform(job, route, request)

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -21,6 +22,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group
 from node.access import SystemCaller
 from node.errors import RegistryError, TagConflict
@@ -38,7 +40,7 @@ from node.registry.purposes import Purpose, Requester
 from node.registry.rules import Addition, ArrivingBlob, limits_of
 from node.telemetry.audit import AuditType
 
-MAX_DOWNLOADS = 16  # Blobs per upstream.
+MAX_DOWNLOADS = 24  # Blobs per upstream. One share can have two thirds of them.
 MAX_PARALLEL = 8  # The blobs, platforms or attachments of one manifest.
 MAX_ATTACHMENTS = 100  # Per subject.
 MAX_MANIFESTS = 1000  # Per job.
@@ -51,6 +53,7 @@ MAX_DELIVERED = 20_000  # The number of downloads that other repositories can sh
 Publish = Callable[[EarlyContent], None]
 FetchBlob = Callable[[RepositoryName, Digest], Awaitable[None]]
 
+job_share = ContextVar("job_share", default="")  # The share of the client that started the current job.
 log = logging.getLogger(__name__)
 
 
@@ -77,7 +80,7 @@ class UpstreamTransfers:
         self.unstored: dict[tuple[RepositoryName, Digest], RemoteManifest] = {}
         self._stack = AsyncExitStack()
         self._client: RegistryClient | None = None
-        self._slots = asyncio.Semaphore(MAX_DOWNLOADS)
+        self._slots = FairQueue(MAX_DOWNLOADS)
         self._downloads = WeakValueDictionary[Digest, _Download]()
         self._delivered: dict[Digest, RepositoryName] = {}  # The repository into which each blob was downloaded.
         self._quota_locks = WeakValueDictionary[str, asyncio.Lock]()
@@ -141,7 +144,7 @@ class UpstreamTransfers:
             source = self._delivered.get(digest) if is_shared else None
             if source and await mount(source):
                 return
-            async with self._quota_turn(repository, digest), self._slots:
+            async with self._quota_turn(repository, digest), self._slots.turn(job_share.get()):
                 try:
                     await self._download(client, repository, digest, download)
                 except BaseException:

@@ -41,6 +41,7 @@ WAIT_SECONDS = 8.0  # How long a request waits for a verification or scan that c
 PROPOSE_SECONDS = 2.0
 MAX_WAITING = 2000  # One project can have half of them.
 THREADS = 3
+MAX_REQUESTED_JOBS = 32  # Per verdict. The next verdict requests more once these have results.
 MAX_CACHED = 20_000
 MAX_REASON_CHARACTERS = 1500
 
@@ -167,7 +168,7 @@ class AdmissionGate:
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             retry_ms = clock.cluster_ms() + int(1000 * WAIT_SECONDS)
             verdict = verdict._replace(expires_ms=min(verdict.expires_ms, retry_ms))
-            await self._request_jobs(verdict.missing)
+            await self._request_jobs(verdict.missing[:MAX_REQUESTED_JOBS])
 
         if len(self._verdicts) >= MAX_CACHED:
             oldest = next(iter(self._verdicts))

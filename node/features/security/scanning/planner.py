@@ -56,7 +56,7 @@ from replication.placement.queries import ProjectPosition, project_manifests
 
 SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
-MAX_BACKLOG = 1000  # The examination of all manifests pauses while the queue is longer.
+MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
 _SWEEP_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, FEED_KIND, *SIGNER_KINDS)
 JOB_QUEUE = writes_while(has_jobs)
@@ -148,7 +148,7 @@ class _Planner:
         await self._carry_out(work, JobPriority.BACKLOG)
 
         await throttle(started)
-        await self._context.until(lambda txn: not queries.has_more_jobs_than(txn, MAX_BACKLOG))
+        await self._context.until(lambda txn: not queries.has_longer_backlog_than(txn, MAX_BACKLOG))
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)

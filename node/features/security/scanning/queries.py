@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from typing import NamedTuple
 
+from consensus.db.upgrades import PROJECT_OF_JOB
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 
 _CONTENTS_OF = "SELECT content FROM manifests WHERE repository IN (SELECT value FROM json_each(?))"
+_QUEUE = "FROM jobs WHERE member = ? AND kind = ? AND priority = ?"
+_NEXT_PROJECT = f"SELECT {PROJECT_OF_JOB} {_QUEUE} AND {PROJECT_OF_JOB} > ? ORDER BY 1 LIMIT 1"
+_OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {PROJECT_OF_JOB} = ? ORDER BY time_ms LIMIT ?"
 
 
 class ResultRow(NamedTuple):
@@ -89,9 +94,9 @@ def job_queues(txn: ReadTxn) -> list[JobQueue]:
     return [JobQueue(*row) for row in txn.query(query, JobPriority.BACKLOG.value)]
 
 
-def has_more_jobs_than(txn: ReadTxn, count: int) -> bool:
-    """Return whether all members together have more than `count` jobs."""
-    return bool(txn.query("SELECT 1 FROM jobs LIMIT 1 OFFSET ?", count))
+def has_longer_backlog_than(txn: ReadTxn, count: int) -> bool:
+    """Return whether all members together have more than `count` jobs with the priority BACKLOG."""
+    return bool(txn.query("SELECT 1 FROM jobs WHERE priority = ? LIMIT 1 OFFSET ?", JobPriority.BACKLOG.value, count))
 
 
 def jobs_of(txn: ReadTxn, member: str, limit: int) -> list[Job]:
@@ -100,13 +105,20 @@ def jobs_of(txn: ReadTxn, member: str, limit: int) -> list[Job]:
     return [_decode_job(*row) for row in txn.query(query, member, limit)]
 
 
-def next_jobs(txn: ReadTxn, member: str, kind: JobKind, limit: int) -> list[Job]:
-    """Return up to `limit` of a member's jobs of one kind, by priority and then by age."""
-    query = (
-        "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? AND kind = ?"
-        " ORDER BY priority, time_ms LIMIT ?"
-    )
-    return [_decode_job(*row) for row in txn.query(query, member, kind.value, limit)]
+def next_jobs(
+    txn: ReadTxn, member: str, kind: JobKind, priority: JobPriority, limit_of: Callable[[str], int]
+) -> list[Job]:
+    """Return the oldest jobs of each project that a member has of one kind and priority.
+
+    `limit_of` gives the number for a project. The time taken does not depend on how many more jobs a project has.
+    """
+    key = (member, kind.value, priority.value)
+    jobs = []
+    project = ""
+    while rows := txn.query(_NEXT_PROJECT, *key, project):
+        ((project,),) = rows
+        jobs += [_decode_job(*row) for row in txn.query(_OLDEST_JOBS, *key, project, limit_of(project))]
+    return jobs
 
 
 def queued_priority(txn: ReadTxn, job: Job) -> JobPriority | None:

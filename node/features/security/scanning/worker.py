@@ -8,28 +8,36 @@ import math
 import os
 import sqlite3
 from collections import Counter
+from collections.abc import Container, Mapping, Set
 from functools import partial
+from itertools import product
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError
+from consensus.model.projects import project_of
 from consensus.state.cluster import get_membership
-from consensus.state.scans.commands import Job, JobKind
+from consensus.state.rules import quotas
+from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
+from consensus.system.turns import Turns
 from node.errors import RegistryError
 from node.features.security.scanning import queries
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
 from node.features.security.scanning.planner import JOB_QUEUE
 from node.management.controllers import Controller, ControllerContext
+from node.registry.rules import limits_of
 from node.runtime.disk_space import SpaceLimit, missing_bytes
 from replication.stores import StoreError
 
 CONCURRENCY = {JobKind.SCAN: max(1, (os.cpu_count() or 1) // 4), JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
 MAX_RETRY_SECONDS = 60.0
 FULL_DISK_RETRY_SECONDS = 5.0
-LOOKAHEAD = 4  # The jobs of each kind to read in addition to those that are running or have failed.
+LOOKAHEAD = 4  # The jobs of each project, kind and priority to read beyond those that are running or have failed.
+BACKLOG_TURN = 4  # One start in this many goes to the backlog or to a retry, so that urgent jobs cannot stop those.
+RESULTS_FACTOR = 2  # A result is never refused, so no job runs while the metadata exceeds its limit by this factor.
 GIVE_UP_SECONDS = 3600.0  # A job that has kept failing for this long gets a failure as its result.
 
 
@@ -43,18 +51,58 @@ class _Failure(NamedTuple):
     retry_at: float
 
 
+class JobScheduler:
+    """The choice of the next job of one kind. Projects take turns, and each runs its own jobs by priority and age.
+
+    A project without a running job may use one slot beyond the concurrency, so that it need not wait for long jobs.
+    """
+
+    def __init__(self, kind: JobKind) -> None:
+        self._kind = kind
+        self._turns = Turns()
+        self._started = 0
+
+    def choose(self, waiting: Mapping[Job, JobPriority], running: Set[Job], failed: Container[Job]) -> Job | None:
+        """Return the job to start now, or None. `waiting` has the oldest jobs of each project first."""
+        busy = Counter(_project_of_job(job) for job in running if job.kind is self._kind)
+        if busy.total() > CONCURRENCY[self._kind]:
+            return None
+
+        has_free_slot = busy.total() < CONCURRENCY[self._kind]
+        candidates = [job for job in waiting if has_free_slot or not busy[_project_of_job(job)]]
+        prefers_backlog = self._started % BACKLOG_TURN == BACKLOG_TURN - 1
+
+        def order(job: Job) -> tuple[bool, int, int, bool, int]:
+            project = _project_of_job(job)
+            is_backlog = waiting[job] is JobPriority.BACKLOG or job in failed  # Failing jobs must not hold up others.
+            return (
+                is_backlog != prefers_backlog,
+                busy[project],
+                self._turns.last_turn(project),
+                job in failed,
+                waiting[job],
+            )
+
+        job = min(candidates, key=order, default=None)
+        if job:
+            self._started += 1
+            self._turns.record(_project_of_job(job))
+        return job
+
+
 class _Worker:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
         self._changes = context.watch(JOB_QUEUE)
         self._running: set[Job] = set()
         self._failed: dict[Job, _Failure] = {}
+        self._schedulers = {kind: JobScheduler(kind) for kind in JobKind}
 
     async def run(self) -> None:
         async with task_group() as group:
             while True:
-                limit = len(self._failed) + len(self._running) + LOOKAHEAD
-                queued = await self._context.read(partial(self._queued, limit))
+                taken = Counter(map(_project_of_job, {*self._failed, *self._running}))
+                queued = await self._context.read(partial(self._queued, taken))
                 self._failed = {job: self._failed[job] for job in queued if job in self._failed}
 
                 now = clock.monotonic()
@@ -63,23 +111,25 @@ class _Worker:
                 retry_delays = [failure.retry_at - now for failure in self._failed.values() if failure.retry_at > now]
                 await self._changes.wait(min(retry_delays, default=math.inf))
 
-    def _start_due_jobs(self, group: asyncio.TaskGroup, queued: list[Job], now: float) -> None:
-        first_attempts = [job for job in queued if job not in self._failed]
-        retries = [job for job in queued if job in self._failed and self._failed[job].retry_at <= now]
-
-        busy = Counter(job.kind for job in self._running)
-        for job in first_attempts + retries:  # Failing jobs must not hold up others.
-            if job not in self._running and busy[job.kind] < CONCURRENCY[job.kind]:
-                busy[job.kind] += 1
+    def _start_due_jobs(self, group: asyncio.TaskGroup, queued: dict[Job, JobPriority], now: float) -> None:
+        for kind, scheduler in self._schedulers.items():
+            waiting = {job: priority for job, priority in queued.items() if job.kind is kind and self._is_due(job, now)}
+            while job := scheduler.choose(waiting, self._running, self._failed):
+                del waiting[job]
                 self._running.add(job)
                 group.create_task(self._attempt(job))
 
-    def _queued(self, limit: int, txn: ReadTxn) -> list[Job]:
+    def _is_due(self, job: Job, now: float) -> bool:
+        return job not in self._running and (job not in self._failed or self._failed[job].retry_at <= now)
+
+    def _queued(self, taken: Counter[str], txn: ReadTxn) -> dict[Job, JobPriority]:
+        """Return the next jobs of each project. `taken` counts each project's jobs that are running or have failed."""
         member = self._context.config.node.name if get_membership(txn) else NO_MEMBER
-        jobs = []
-        for kind in JobKind:
-            jobs += queries.next_jobs(txn, member, kind, limit)
-        return jobs
+        queued = {}
+        for kind, priority in product(JobKind, JobPriority):
+            for job in queries.next_jobs(txn, member, kind, priority, lambda project: taken[project] + LOOKAHEAD):
+                queued[job] = priority
+        return queued
 
     async def _attempt(self, job: Job) -> None:
         failing_since = self._failed[job].since if job in self._failed else clock.monotonic()
@@ -88,6 +138,10 @@ class _Worker:
             if await asyncio.to_thread(missing_bytes, self._context.config, SpaceLimit.GROWTH):
                 failing_since = clock.monotonic()  # A full disk is no fault of the image, so the job keeps waiting.
                 self._failed[job] = _Failure(failing_since, retry_at=failing_since + FULL_DISK_RETRY_SECONDS)
+                return
+            if await self._context.read(partial(_is_far_above_limit, job)):
+                log.warning("scan_job_dropped", extra={"repository": job.repository.value, "digest": str(job.digest)})
+                await self._context.propose(FinishJob(job, None))
                 return
             await JobRun(self._context, job).run(is_last_attempt=is_last_attempt)
         except Exception as error:
@@ -101,6 +155,20 @@ class _Worker:
         finally:
             self._running.remove(job)
             self._changes.wake()
+
+
+def _project_of_job(job: Job) -> str:
+    return project_of(job.repository.value)
+
+
+def _is_far_above_limit(job: Job, txn: ReadTxn) -> bool:
+    """Return whether results have taken the job's project to RESULTS_FACTOR times its limit on metadata."""
+    repository = job.repository.value
+    for name, limits in limits_of(txn, repository).items():
+        used_bytes = txn.inspect(partial(quotas.usage, name=name)).metadata_bytes
+        if limits.max_metadata_bytes is not None and used_bytes > RESULTS_FACTOR * limits.max_metadata_bytes:
+            return True
+    return False
 
 
 async def run_jobs(context: ControllerContext) -> None:

@@ -253,3 +253,11 @@ async def test_console_lists_the_reports(api: ManagedNode) -> None:
     assert "No recent activity was unusual" in Document(await browser.get("/ui/security/activity")).text
     await controller_context(api).propose(RecordNotices((notice,)))
     assert "<b> pulled" in Document(await browser.get("/ui/security/activity")).text
+
+
+def test_robots_of_one_project_displace_neither_profiles_nor_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.features.identity.anomalies.detector.MAX_PRINCIPALS", 10)
+    subject = trained(activity("robot:quiet/ci"))
+    for number in range(50):
+        subject.observe(activity(f"robot:flood/ci{number}", denials=1000), LATER)
+    assert [alarm.signal for alarm in subject.observe(activity("robot:quiet/ci", denials=40), LATER)] == ["denials"]

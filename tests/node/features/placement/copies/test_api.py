@@ -64,8 +64,11 @@ async def test_changed_blobs_are_found_without_a_scan(tmp_path: Path) -> None:
         await record_elsewhere(node, b"old")
         cursor, changed = read(partial(queries.changed_blobs, after=0, limit=10))
         await record_elsewhere(node, b"new")
-        assert (changed, read(partial(queries.changed_blobs, after=cursor, limit=10))[1]) == ([1], [2])
-        plan = read(lambda txn: txn.rows(f"EXPLAIN QUERY PLAN {queries._CHANGED}", cursor, 10))
+        assert (changed, read(partial(queries.changed_blobs, after=cursor, limit=10))[1]) == (
+            [(1, "team")],
+            [(2, "team")],
+        )
+        plan = read(lambda txn: txn.rows(f"EXPLAIN QUERY PLAN {queries._CHANGED}", cursor))
         assert [step for *_, step in plan if step.startswith("SCAN")] == []
 
 

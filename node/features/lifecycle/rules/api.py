@@ -112,14 +112,14 @@ async def list_quotas(services: Services, query: QuotaQuery) -> Page[QuotaStatus
     if query.project and not services.caller.allows(Action.INSPECT):
         services.caller.authorize(Action.PULL, repositories_of(query.project))
 
-    selectors = await services.read(partial(_selectors, query.project))
+    selectors = await services.read(partial(quota_selectors, query.project))
     later_names = (name for name in sorted(selectors) if name > query.after)
     names = [name async for name in services.paced(later_names) if is_visible(selectors[name])]
     statuses = await services.read(lambda txn: list(quota_statuses(txn, names[: query.limit + 1])))
     return page_of(statuses, query.limit, lambda status: status.name)
 
 
-def _selectors(project: str, txn: ReadTxn) -> dict[str, tuple[str, ...]]:
+def quota_selectors(project: str, txn: ReadTxn) -> dict[str, tuple[str, ...]]:
     """Return the repository globs of the quotas to list, by name."""
     selectors = {name: quota.repositories for name, quota in txn.rules().quotas.all.items()}
     if project:

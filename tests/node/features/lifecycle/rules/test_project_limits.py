@@ -13,6 +13,7 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model import project_limits
 from consensus.model.manifest import OCI_INDEX
+from node.features.lifecycle.rules import controller
 from tests.support.access import secured_node
 from tests.support.content import noise
 from tests.support.gateway.node import image
@@ -152,6 +153,10 @@ async def test_default_quota_applies_to_each_project_and_counts_earlier_content(
     assert (await promote(api, "other/app:v1", "team/app:v2")).status_code == 409
     assert [item["name"] for item in await api.items("/quotas")] == ["other/**", "team/**"]
     assert (await project_status(api, "team"))["max_bytes"] == 10_240
+    assert {status.name for status in api.services.state.read(controller._statuses_to_report)} == {
+        "other/**",
+        "team/**",
+    }
 
 
 @pytest.mark.parametrize(

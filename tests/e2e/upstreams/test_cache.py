@@ -285,6 +285,17 @@ def test_quota_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, o
     assert (response.status_code, "uota" in message_of(response)) == (403, True), response.text
 
 
+def test_required_project_refuses_the_first_pull(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
+    origin.apply(node)
+    origin.publish("v1")
+    apply_resource(node, "ClusterSettings", "default", require_project=True)
+    try:
+        response = get_manifest(client, origin.cached, "v1")
+    finally:
+        apply_resource(node, "ClusterSettings", "default", require_project=False)
+    assert (response.status_code, "meridian project create" in message_of(response)) == (403, True), response.text
+
+
 def test_private_addresses_are_refused_and_shown(node: NodeProcess, origin: Origin, tmp_path: Path) -> None:
     origin.apply(node)
     apply_resource(node, "Upstream", "metadata", url="http://169.254.169.254", prefix="metadata")

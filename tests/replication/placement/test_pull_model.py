@@ -181,3 +181,12 @@ def test_decoded_model_behaves_like_original(
 def test_decode_rejects_invalid_data(invalid: bytes) -> None:
     with pytest.raises(ValueError, match="invalid pull model"):
         PullModel.decode(invalid)
+
+
+def test_patterns_of_one_project_do_not_evict_those_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pull_model, "MAX_PATTERNS", 4)
+    model = PullModel()
+    push(model, 0, 0)
+    for number in range(1, 20):
+        push(model, number, number, tag_pattern_of(f"flood/app{number}", "v1"))
+    assert (model.patterns_of("team/app"), len(model)) == ([RELEASES], 4)

@@ -8,11 +8,13 @@ import pytest
 from consensus.model.names import RepositoryName
 from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
 from consensus.state.scans.queries import has_jobs
+from node.features.security.admission import gate
 from node.features.security.scanning import queries, worker
 from node.features.security.scanning.jobs import JobRun
 from tests.support.content import numbered_digest
 from tests.support.management import document
-from tests.support.security.images import python_image
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import index_of, python_image
 from tests.support.security.node import scanning_node
 from tests.support.waiting import until
 
@@ -69,3 +71,20 @@ async def test_no_more_results_are_stored_far_above_the_limit_on_metadata(
         await node.api.post("/scans/team/app", reference="v1")
         await until(lambda: not node.api.services.state.read(has_jobs))
         assert node.api.services.state.read(lambda txn: txn.rows("SELECT 1 FROM job_results")) == []
+
+
+async def test_one_pull_requests_a_bounded_number_of_jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hang(*_: object, **options: bool) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(JobRun, "run", hang)
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        monkeypatch.setattr(gate, "MAX_REQUESTED_JOBS", 2)
+        monkeypatch.setattr(gate, "WAIT_SECONDS", 0)
+        platforms = [python_image(flask=f"1.{number}") for number in range(5)]
+        await node.push("team/app", index_of(*platforms), "v1")
+        await node.api.apply(document("AdmissionPolicy", "scans", {"repositories": ["**"], "vulnerabilities": {}}))
+        await node.advise(osv_record("PYSEC-0", "PyPI", "other"))
+        assert (await node.pull("team/app", "v1")).status_code != 200
+        query = "SELECT count(*) FROM jobs WHERE priority = ?"
+        assert node.api.services.state.read(lambda txn: txn.rows(query, JobPriority.REQUEST.value)) == [(2,)]

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from consensus.errors import LogFull
 from consensus.state import commands
+from consensus.state.usage.commands import RecordUsage
 from node.config.schema import Config
 from node.runtime.disk_space import SpaceLimit, missing_bytes
 
@@ -19,6 +20,7 @@ _ADDING_COMMANDS = (
     commands.PutStagedManifest,
     commands.PromoteImages,
     commands.RestoreImages,
+    RecordUsage,
 )
 
 

@@ -79,8 +79,8 @@ _OPERATION_GROUPS = {
     "preview_admission": MAINTAINERS | INSPECTORS,
     "preview_admission_draft": MAINTAINERS,
     "list_quotas": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
-    "list_usage": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
-    "get_project_usage list_project_pulls": PULLERS | INSPECTORS,
+    "list_usage get_project_usage list_project_pulls": holders("reader writer maintainer admin", ALL, OWN, OTHER)
+    | INSPECTORS,
     "list_pins": holders("reader writer maintainer admin", ALL, OWN, OTHER),
     "preview_retention run_retention undo_retention_run": holders("maintainer admin", ALL, OWN, OTHER),
     "list_retention_runs": MAINTAINERS | INSPECTORS,

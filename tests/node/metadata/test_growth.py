@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from consensus.errors import LogFull
 from consensus.model.names import Tag
 from consensus.state.commands import Command, DeleteTag, MoveTags, ResourceWrite, SweepBlobs, TagMove, WriteResources
+from consensus.state.usage.commands import RecordUsage
 from consensus.system import disk
 from node.config.schema import Config, StorageConfig
 from node.metadata.growth import require_space
@@ -23,6 +24,7 @@ TAG = Tag("v1")
     "command",
     [
         record(1),
+        RecordUsage("file", 1, "eu-1", "eu", "store", 0, 0, ()),
         MoveTags((TagMove(REPOSITORY, TAG, None, numbered_digest(1)),), "rollback"),
         WriteResources((ResourceWrite("Group", "new", LARGE_SPEC, expected=0),)),
     ],

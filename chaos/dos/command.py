@@ -6,12 +6,15 @@ import resource
 import shutil
 import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import click
 
+from chaos.dos import projects
 from chaos.dos.attacks import all_attacks
-from chaos.dos.run import run_attack
+from chaos.dos.run import AttackResult, run_attack
 from chaos.harness.node import NodeNotReady
 from chaos.harness.oci import UnexpectedStatus
 from node.client.options import Duration, Size
@@ -37,21 +40,31 @@ def dos_command(only: str, scale: float, size_bytes: int, hold_seconds: float, w
 
     The node's processes must use less than 100 MB more memory than when idle (200 to 600 MB for floods of 4 MiB
     manifests), must release their file descriptors afterwards, and must not exit. The legitimate client must be served
-    throughout. The exit status is 1 if any check fails.
+    throughout.
+
+    Finally, a hostile project attacks a cluster of three regions with authentication in ten ways at once. Another
+    project's requests and an administrator's revocation must succeed, and that project's p95 latency is compared with
+    the idle cluster's. The exit status is 1 if any check fails.
     """
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     directory = work or Path(tempfile.mkdtemp(prefix="meridian-dos-"))
     failed = False
-    attacks = [attack for attack in all_attacks(scale, size_bytes) if only in attack.name]
-    if not attacks:
+    runs: dict[str, Callable[[Path], AttackResult | projects.HostileProjectResult]] = {
+        f"{attack.count} {attack.name}": partial(run_attack, attack, hold_seconds=hold_seconds)
+        for attack in all_attacks(scale, size_bytes)
+        if only in attack.name
+    }
+    if only in projects.NAME:
+        runs[projects.NAME] = partial(projects.run_hostile_project, scale=scale, seconds=hold_seconds)
+    if not runs:
         raise click.UsageError(f"no attack has {only!r} in its name")
 
-    for number, attack in enumerate(attacks):
+    for number, (name, run) in enumerate(runs.items()):
         try:
-            result = run_attack(attack, directory / str(number), hold_seconds)
+            result = run(directory / str(number))
         except (NodeNotReady, UnexpectedStatus, OSError) as error:
-            click.echo(f"FAIL: {attack.count} {attack.name}: {error}")
+            click.echo(f"FAIL: {name}: {error}")
             failed = True
             continue
         click.echo(str(result))

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from chaos.cli import chaos
-from chaos.dos import run
+from chaos.dos import hostile, projects, run
 from chaos.dos.attackers import Attackers
 from chaos.dos.attacks import Attack, SustainAttack, all_attacks
 
@@ -23,6 +23,13 @@ def short_settle_time(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_node_withstands_attack(attack: Attack, tmp_path: Path) -> None:
     result = run.run_attack(attack, tmp_path, 0.1)
     assert result.passed, (str(result), result.errors)
+
+
+def test_hostile_project_does_not_stop_another_project(tmp_path: Path) -> None:
+    result = projects.run_hostile_project(tmp_path, scale=0.1, seconds=3)
+    assert result.passed, (str(result), result.errors)
+    assert all(statuses.keys() - {hostile.NO_RESPONSE, 401, 404} for statuses in result.statuses.values()), str(result)
+    assert "times the idle" in str(result)
 
 
 def test_command_reports_pass_and_removes_work_directory(tmp_path: Path) -> None:

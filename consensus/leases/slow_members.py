@@ -83,7 +83,8 @@ class Penalty:
             self._was_suspended_in_overload = self._was_suspended_in_overload or self.is_suspended(now)
         elif self._was_suspended_in_overload:
             self._was_suspended_in_overload = False
-            self.suspended_until = min(self.suspended_until, self._penalty_times[-1] + MIN_SUSPENSION_SECONDS)
+            if self._penalty_times:  # Otherwise the end of an earlier overload has shortened this suspension already.
+                self.suspended_until = min(self.suspended_until, self._penalty_times[-1] + MIN_SUSPENSION_SECONDS)
             self._suspensions.reset()
             self._penalty_times.clear()
 

@@ -56,3 +56,12 @@ def test_suspension_ends_with_an_overload_but_lasts_ten_seconds() -> None:
     penalty.on_load(101, is_overloaded=False)
     penalty.penalize(110)
     assert penalty.suspended_until == 130
+
+
+def test_overload_can_end_twice_during_one_suspension() -> None:
+    penalty = Penalty()
+    penalty.penalize(100)
+    for now in (101, 103):
+        penalty.on_load(now, is_overloaded=True)
+        penalty.on_load(now + 1, is_overloaded=False)
+    assert penalty.suspended_until == 110

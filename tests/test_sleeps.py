@@ -14,6 +14,7 @@ FEATURES = Path(__file__).parent.parent / "node" / "features"
 
 # For each feature, what each of its timers waits for. That must be real time, or something outside the state.
 TIMERS = {
+    "content/history": ["the pause between the reads of one share's streams"],
     "identity/access": ["the age of the signing key", "the uses of keys in files"],
     "identity/anomalies": ["the end of a sampling interval"],
     "identity/audit": [

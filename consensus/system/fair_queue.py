@@ -40,6 +40,10 @@ class FairQueue:
         """The capacity that all shares hold together."""
         return self._used
 
+    def waiting(self, share: str) -> int:
+        """Return the number of the share's requests that are waiting."""
+        return len(self._waiting.get(share, ()))
+
     def try_acquire(self, share: str, cost: int = 1) -> bool:
         """Acquire capacity if that needs no waiting, and return whether it was acquired."""
         if share in self._waiting or not self._fits(share, cost):

@@ -9,6 +9,8 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── InvalidPolicy           503 UNAVAILABLE, Retry-After: the policy in the state database was edited by hand
     ├── StateRejected           503 UNAVAILABLE, Retry-After: the state database was edited by hand
     └── LogError                503 UNAVAILABLE, Retry-After
+        ├── LogBusy             429 TOOMANYREQUESTS, Retry-After: the caller's share of the log is used up
+        │   └── HistoryFull     429 TOOMANYREQUESTS, Retry-After
         └── LogFull             507 STORAGE_FULL
     StoreError                  replication.stores; 503 UNAVAILABLE, Retry-After
     ├── BlobNotFound            404 BLOB_UNKNOWN

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -15,9 +17,10 @@ from consensus import proposer
 from consensus.fairness import queue
 from consensus.state import reachability
 from consensus.state.codec import decode
+from consensus.state.commands import Actor
 from consensus.system import clock
 from node.api.management import slots
-from node.features.content.history import rollback
+from node.features.content.history import events, rollback
 from node.features.content.history.trimming import plan_trim
 from tests.support.access import Credentials, SecuredNode, headers_of, secured_node, set_throttle_clock
 from tests.support.gateway.node import in_process_node
@@ -189,6 +192,28 @@ async def test_robots_of_a_project_have_one_share_of_the_streams(
     node.services.stop_streams()
     streams.append(follow(other))
     assert sorted(response.status_code for response in await asyncio.gather(*streams)) == [200, 200, 200, 429, 429]
+
+
+async def test_streams_of_one_share_wait_for_each_other_but_not_for_another_share(
+    node: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(events, "clock", SimpleNamespace(thread_cpu_seconds=itertools.count(step=1000).__next__))
+    monkeypatch.setattr(events, "MAX_PAUSE_SECONDS", 1000)
+    reads = []
+
+    async def read(share: str) -> None:
+        proposer.current_actor.set(Actor("someone", share=share))
+        async with events._turn_to_read(node.services):
+            reads.append(share)
+
+    streams = [asyncio.create_task(read("project:a")) for _ in range(10)]
+    for _ in range(20):
+        await asyncio.create_task(read("project:b"))
+    assert reads.count("project:a") == 1
+
+    for stream in streams:
+        stream.cancel()
+    await asyncio.wait(streams)
 
 
 async def test_robots_of_a_project_have_one_rate_limit(node: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated
@@ -16,8 +16,12 @@ from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.shares import is_limited
+from consensus.proposer import current_actor
 from consensus.state import events
 from consensus.state.view import ReadTxn
+from consensus.system import clock
+from consensus.system.fair_queue import FairQueue
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited
 from node.errors import Gone, InvalidRequest, NotFound, Problem, RegistryError
 from node.features.content.catalog.api import require_repository
@@ -32,7 +36,10 @@ from node.telemetry.logs import timestamp
 
 LATEST = "latest"
 HEARTBEAT_SECONDS = 5.0
+MAX_PAUSE_RATIO = 50  # Many streams of one share together take 2% of a gateway's time.
+MAX_PAUSE_SECONDS = 0.5
 
+_stream_turns = FairQueue(1024, share_limit=1)
 _Filter = Annotated[str, Meta(max_length=255)]
 
 
@@ -227,8 +234,29 @@ async def _follow(services: Services, query: EventQuery, page: EventPage) -> Asy
                 await changes.wait(HEARTBEAT_SECONDS)
 
             query = msgspec.structs.replace(query, after=page.cursor)
-            caller = await services.reauthenticate()
-            page = await _read_page(replace(services, caller=caller), query)
+            async with _turn_to_read(services):
+                caller = await services.reauthenticate()
+                page = await _read_page(replace(services, caller=caller), query)
+
+
+@asynccontextmanager
+async def _turn_to_read(services: Services) -> AsyncIterator[None]:
+    """Let the streams of a share read one at a time, with pauses that grow with the number that are waiting.
+
+    Every event wakes every stream, so a share could otherwise multiply the cost of all changes by its streams.
+    """
+    share = current_actor.get().share
+    if not is_limited(share):
+        yield
+        return
+
+    async with _stream_turns.turn(share):
+        await asyncio.sleep(0)  # The other streams that the same event has woken start to wait.
+        started_at = clock.thread_cpu_seconds()
+        yield
+        cpu_seconds = clock.thread_cpu_seconds() - started_at
+        ratio = 0 if services.stopping.is_set() else min(_stream_turns.waiting(share), MAX_PAUSE_RATIO)
+        await asyncio.sleep(min(ratio * cpu_seconds, MAX_PAUSE_SECONDS))
 
 
 def _encode_messages(page: EventPage) -> bytes:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.proposer import current_actor
 from consensus.state.commands import Promotion, RecordBlobs, ResultReason, ResultStatus
 from consensus.state.view import ReadTxn
 from node import errors
@@ -212,12 +213,13 @@ def _resolve(pairs: list[_Pair], txn: ReadTxn) -> tuple[Promotion, ...]:
 async def _wait_for_copies(services: Services, preview: PromotionPreview) -> list[RecordBlobs]:
     """Wait for the copies that durability rules require, and return the commands that record them."""
     ensure_copies = services.registry.ensure_copies
+    share = current_actor.get().share
     locations = list[RecordBlobs]()
     try:
         async with asyncio.timeout(COPY_WAIT_SECONDS):
             for addition in preview.additions:
                 blobs = tuple(addition.blobs)
-                locations += await ensure_copies(addition.repository, blobs, preview.policy, services.address)
+                locations += await ensure_copies(addition.repository, blobs, preview.policy, share)
     except (TimeoutError, errors.WriteQuorumNotMet) as error:
         raise NotDurable(
             f"nothing was promoted: the blobs are not yet in as many regions as the durability rule of "

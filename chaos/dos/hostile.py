@@ -136,7 +136,8 @@ class HostileProject:
         for number in range(self._scaled(300)):
             self._send(put_index(f"{PROJECT}/{'a' * 230}{number}", self._leaf_index), 0)
         for number in range(self._scaled(210)):
-            spec = {"subjects": ["anonymous"], "role": "reader", "repositories": [f"{PROJECT}/{'*a' * 100}z{number}"]}
+            stars = 100 if number % 2 else 18  # The shorter glob is the longest that a maintainer may write.
+            spec = {"subjects": ["anonymous"], "role": "reader", "repositories": [f"{PROJECT}/{'*a' * stars}z{number}"]}
             self._maintainer.send(apply(resource("RoleBinding", f"glob-{number}", spec, PROJECT)))
 
         token = json.loads(self._anonymous.call(oci.Request("GET", "/token?scope=registry:catalog:*", 200)))["token"]

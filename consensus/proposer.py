@@ -156,6 +156,9 @@ class Proposer:
             except LogPartitioned:
                 raise
             except LogUnavailable:
+                if not maybe_applied and is_limited(actor.share):
+                    # Only a retry can tell the outcome, so it must not wait behind the share's other commands.
+                    actor = replace(actor, share=f"{actor.share} (retry)")
                 maybe_applied = True
             else:
                 return result, maybe_applied

@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from consensus.errors import InvalidCommand, LogFull, LogPartitioned, LogUnavailable
+from consensus.fairness import queue
 from consensus.log.standalone import StandaloneLog
-from consensus.proposer import DEFAULT_DEADLINE_SECONDS, MAX_IN_FLIGHT, Proposer
+from consensus.proposer import DEFAULT_DEADLINE_SECONDS, MAX_IN_FLIGHT, Proposer, current_actor
 from consensus.replica import Replica
 from consensus.state.commands import (
     MAX_COMMAND_BYTES,
@@ -22,11 +23,13 @@ from consensus.state.commands import (
     Actor,
     Command,
     CommandResult,
+    RaiseClusterVersion,
     ResultReason,
     ResultStatus,
     StageContent,
 )
 from consensus.state.machine import StateMachine
+from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.content import numbered_digest
 from tests.support.seeds import examples
@@ -210,6 +213,17 @@ async def test_proposal_without_response_fails_at_the_deadline(tmp_path: Path, f
         assert acknowledged == sequence - 1
         late = await replica.propose(proposer_id, sequence - 1, 0, record(1))
         assert late.reason in (ResultReason.ALREADY_ACKNOWLEDGED, ResultReason.NONE)
+
+
+async def test_outcome_of_a_lost_response_is_found_although_the_share_has_to_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue, "FREE_SECONDS", -1000)
+    monkeypatch.setattr(queue, "MAX_DELAY_SECONDS", 1000)
+    async with open_replica(tmp_path) as replica:
+        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
+        current_actor.set(Actor("someone", share="project:a"))
+        assert (await Proposer(FaultyChannel(replica, (OK, RESPONSE_LOST)), "test").propose(record(1))).created
 
 
 async def test_expired_session_is_registered_again(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from node.config.loader import (
     section_types,
     unreachable_listeners,
 )
-from node.config.schema import Config, ListenConfig, Section
+from node.config.schema import Config, ConfigSection, ListenConfig
 from node.pki.credentials import check_credentials
 
 _NEXT_STEPS = """\
@@ -187,5 +187,5 @@ def key_description(key_type: Any) -> str:
     return str((schema or {})["description"])
 
 
-def _summary(section_type: type[Section]) -> str:
+def _summary(section_type: type[ConfigSection]) -> str:
     return (section_type.__doc__ or "").partition("\n")[0]

@@ -7,10 +7,10 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.members import MAX_ETCD_ENDPOINTS, EtcdEndpoint, EtcdPrefix
-from node.config.section import Section
+from node.config.section import ConfigSection
 
 
-class EtcdConfig(Section, frozen=True):
+class EtcdConfig(ConfigSection, frozen=True):
     """The etcd that orders the cluster's log in place of the embedded Raft.
 
     A new cluster uses it from the start. An existing one uses it after `meridian cluster migrate`.

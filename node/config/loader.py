@@ -22,7 +22,7 @@ from typing import Any, get_type_hints
 import msgspec
 
 from node.config.addresses import is_loopback, split_address
-from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, Section
+from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, ConfigSection
 from node.config.unit_fields import unit_of
 
 # These helpers derive the accepted values of a key from its type annotation.
@@ -118,12 +118,12 @@ def export(name: str, value: str | None) -> None:
         os.environ[name] = value
 
 
-def section_types() -> dict[str, type[Section]]:
+def section_types() -> dict[str, type[ConfigSection]]:
     """Return the type of each section, in file order."""
     return {field.name: field.type for field in msgspec.structs.fields(Config)}
 
 
-def key_types(section: type[Section]) -> dict[str, Any]:
+def key_types(section: type[ConfigSection]) -> dict[str, Any]:
     """Return the annotated type of each key of a section, in file order."""
     return get_type_hints(section, include_extras=True)
 
@@ -214,7 +214,7 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
         yield section, key, _convert(name, kind, key, value, strict=False), name
 
 
-def _convert(source: str, kind: type[Section], key: str, value: Any, *, strict: bool = True) -> Any:
+def _convert(source: str, kind: type[ConfigSection], key: str, value: Any, *, strict: bool = True) -> Any:
     expected = key_types(kind).get(key)
     if expected is None:
         raise ConfigError(f"{source}: unknown key; valid keys are {', '.join(key_types(kind))}")

@@ -14,7 +14,7 @@ from msgspec import Meta
 from consensus.model.members import MAX_MEMBERS, JoinRole
 from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
 from node.config.etcd import EtcdConfig
-from node.config.section import Section as Section  # noqa: PLC0414
+from node.config.section import ConfigSection as ConfigSection  # noqa: PLC0414
 
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
 _MEMBER = rf"^[a-z0-9][a-z0-9.-]{{0,62}}={MEMBER_ADDRESS}\Z"
@@ -28,7 +28,7 @@ MIN_PASSWORD_CHARACTERS = 12
 MAX_PASSWORD_CHARACTERS = 1024
 
 
-class NodeConfig(Section, frozen=True):
+class NodeConfig(ConfigSection, frozen=True):
     """The node's name, region and directories."""
 
     region: Annotated[
@@ -60,7 +60,7 @@ class NodeConfig(Section, frozen=True):
     ] = 0
 
 
-class ListenConfig(Section, frozen=True):
+class ListenConfig(ConfigSection, frozen=True):
     """The listen addresses (host:port), and TLS for the registry address."""
 
     address: Annotated[HostPort, Meta(description="The address on which clients reach the registry.")] = (
@@ -107,7 +107,7 @@ class ListenConfig(Section, frozen=True):
     ] = ""
 
 
-class HttpConfig(Section, frozen=True):
+class HttpConfig(ConfigSection, frozen=True):
     """Load balancers and reverse proxies in front of the registry address, and access from web pages."""
 
     external_url: Annotated[
@@ -151,7 +151,7 @@ class HttpConfig(Section, frozen=True):
     console: Annotated[bool, Meta(description="Whether to serve the web console at /ui/.")] = True
 
 
-class RegistryConfig(Section, frozen=True):
+class RegistryConfig(ConfigSection, frozen=True):
     """The operations that the registry allows."""
 
     delete_tags: Annotated[
@@ -177,7 +177,7 @@ class RegistryConfig(Section, frozen=True):
     ] = 86400.0
 
 
-class AuthConfig(Section, frozen=True):
+class AuthConfig(ConfigSection, frozen=True):
     """Authentication and authorization."""
 
     mode: Annotated[
@@ -204,7 +204,7 @@ class AuthConfig(Section, frozen=True):
     ] = ""
 
 
-class AuditConfig(Section, frozen=True):
+class AuditConfig(ConfigSection, frozen=True):
     """The audit files, which record pulls, logins and denials, and the export of all audit records."""
 
     enabled: Annotated[bool, Meta(description="Whether this node writes audit files under <data_dir>/audit.")] = True
@@ -232,7 +232,7 @@ class AuditConfig(Section, frozen=True):
 _Networks = Annotated[tuple[str, ...], Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8")]
 
 
-class OutboundConfig(Section, frozen=True):
+class OutboundConfig(ConfigSection, frozen=True):
     """Connections to the hosts that resources name, such as identity providers. Public addresses are always allowed."""
 
     allowed_networks: Annotated[
@@ -243,7 +243,7 @@ class OutboundConfig(Section, frozen=True):
     ] = ()
 
 
-class LimitsConfig(Section, frozen=True):
+class LimitsConfig(ConfigSection, frozen=True):
     """Limits on the resources that clients can use."""
 
     manifest_bytes: Annotated[
@@ -301,7 +301,7 @@ class LimitsConfig(Section, frozen=True):
     ] = 32 * 1024 * 1024
 
 
-class StorageConfig(Section, frozen=True):
+class StorageConfig(ConfigSection, frozen=True):
     """Free space, the blob cache and scrubbing on this node's disk."""
 
     min_free_bytes: Annotated[
@@ -336,7 +336,7 @@ class StorageConfig(Section, frozen=True):
     ] = ()
 
 
-class GcConfig(Section, frozen=True):
+class GcConfig(ConfigSection, frozen=True):
     """Garbage collection of unreferenced blobs."""
 
     grace_seconds: Annotated[
@@ -350,7 +350,7 @@ class GcConfig(Section, frozen=True):
     ] = 86400.0
 
 
-class S3Config(Section, frozen=True):
+class S3Config(ConfigSection, frozen=True):
     """Blob storage in an S3 bucket instead of on this node's disk."""
 
     bucket: Annotated[
@@ -423,7 +423,7 @@ class S3Config(Section, frozen=True):
     ] = ""
 
 
-class WalConfig(Section, frozen=True):
+class WalConfig(ConfigSection, frozen=True):
     """The write-ahead log (WAL) that stores metadata changes."""
 
     segment_bytes: Annotated[
@@ -444,7 +444,7 @@ class WalConfig(Section, frozen=True):
     ] = 256 * 1024 * 1024
 
 
-class ClusterConfig(Section, frozen=True):
+class ClusterConfig(ConfigSection, frozen=True):
     """The cluster that this node belongs to. Without members, the node runs standalone."""
 
     id: Annotated[
@@ -521,7 +521,7 @@ class ClusterConfig(Section, frozen=True):
         return peer_api_addresses(self.members)
 
 
-class SupervisorConfig(Section, frozen=True):
+class SupervisorConfig(ConfigSection, frozen=True):
     """Process restarts and graceful shutdown."""
 
     drain_seconds: Annotated[
@@ -545,7 +545,7 @@ class SupervisorConfig(Section, frozen=True):
     ] = 10.0
 
 
-class TelemetryConfig(Section, frozen=True):
+class TelemetryConfig(ConfigSection, frozen=True):
     """Settings for logs, metrics and traces."""
 
     log_level: Annotated[
@@ -571,7 +571,7 @@ class TelemetryConfig(Section, frozen=True):
     ] = 0.01
 
 
-class Config(Section, frozen=True):
+class Config(ConfigSection, frozen=True):
     """The complete configuration of a node."""
 
     node: NodeConfig = NodeConfig()

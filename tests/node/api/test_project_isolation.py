@@ -253,7 +253,9 @@ async def test_each_kind_is_confined_to_the_own_project(world: World) -> None:
     for kind in PROJECT_KINDS:
         spec = PROJECT_SPECS[kind.name]
         attempts = [document(kind.name, name, spec, project=VICTIM) for name in ("target", "new")]
-        for glob in ("**", f"{VICTIM}/**", f"{OWN}**", f"{OWN}*/**") if "repositories" in kind.schema["properties"] else ():
+        for glob in (
+            ("**", f"{VICTIM}/**", f"{OWN}**", f"{OWN}*/**") if "repositories" in kind.schema["properties"] else ()
+        ):
             attempts.append(document(kind.name, "new", spec | {"repositories": [glob]}))
             if kind.has_selector:
                 attempts.append(document(kind.name, "new", spec | {"repositories": [glob]}, project=OWN))

@@ -113,7 +113,7 @@ nav:
       - Resources: reference/resources.md
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
-      - reference/fair-shares.md
+      - Fair shares: reference/fair-shares.md
       - Audit records: reference/audit.md
       - Signature formats: reference/signature-formats.md
       - HTTP API: reference/http-api.md
@@ -211,3 +211,4 @@ nav:
           - decisions/0058-work-follows-changes.md
           - decisions/0059-one-table-of-health-checks.md
           - decisions/0060-a-member-repairs-its-database.md
+          - decisions/0061-a-project-is-a-namespace-of-resources.md

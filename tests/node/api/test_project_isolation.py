@@ -53,6 +53,7 @@ PROJECT_KINDS = [kind for kind in KINDS if kind.max_per_project]
 # The required fields that do not select what an operation acts on.
 OTHER_FIELDS: Json = {
     "action": "pull",
+    "after": "latest",
     "password": "a new and long password",
     "role": "maintainer",
     "seconds": 60,
@@ -151,6 +152,7 @@ def aimed_at(world: World, operation: Operation[Any, Any]) -> dict[str, list[Any
         "digests": [world.digest],
         "to": [world.digest],
         "text": [VICTIM],
+        "package": ["flask"],
         "id": [world.key_id],
         "principal": [f"robot:{VICTIM}/target"],
         "user": ["colleague"],
@@ -208,7 +210,7 @@ async def test_no_operation_reads_or_changes_another_project(world: World) -> No
             response = await world.send(operation, fields, world.lead)
             description = f"{operation.name} {fields}: {response.status_code} {response.text}"
             statuses.add(response.status_code)
-            assert response.status_code not in (401, 429) and response.status_code < 500, description
+            assert response.is_success or response.status_code in (400, 403, 404, 409), description
             assert HIDDEN not in response.text, description
             if operation.path.startswith("/api/v1/tokens"):  # These answers repeat the names that the maintainer chose.
                 continue
@@ -248,7 +250,8 @@ async def test_each_kind_is_confined_to_the_own_project(world: World) -> None:
 
     created = await apply(*resources_of(OWN, "target"))
     assert created.status_code == 200, created.text
-    assert HIDDEN not in created.text and VICTIM not in created.text
+    assert HIDDEN not in created.text
+    assert VICTIM not in created.text
 
     for kind in PROJECT_KINDS:
         spec = PROJECT_SPECS[kind.name]

@@ -38,7 +38,7 @@ FREE_SECONDS = 0.002  # Of each command's time to apply. An ordinary push takes 
 RECOMPILE_SECONDS = 0.01  # The charge for a change to resources, which every process has to compile.
 IDLE_FRACTION = 0.5
 CONTENDED_FRACTION = 0.05
-BURST_SECONDS = 5.0  # A share may run this far ahead of its fraction.
+BURST_SECONDS = 2.0  # A share may run this far ahead of its fraction.
 MAX_DELAY_SECONDS = 10.0  # This bounds the effect of a member that applies a long backlog at once.
 
 log = logging.getLogger(__name__)

@@ -330,6 +330,8 @@ class StateMachine:
 
     def _open_generation(self, path: Path) -> None:
         self._connection = files.open_writer(path, self._cluster_id)
+        # Each addition runs in a savepoint, whose journal would otherwise spill into a temporary file.
+        self._connection.execute("PRAGMA temp_store = MEMORY")
         self._checker.reset()
         self._compiled = CompiledCache()
         self._generation = files.generation_number(path)

@@ -298,9 +298,8 @@ class Fetcher:
         return True
 
     def prefetch(self, requests: Sequence[BlobRequest]) -> None:
-        """Queue blobs that will probably be requested soon. Projects take turns.
+        """Queue blobs that will probably be requested soon. Projects take turns for the MAX_PREFETCH_QUEUE places.
 
-        Beyond MAX_PREFETCH_QUEUE, blobs of the projects that have the most are dropped.
         Requests with the priority POLICY are queued separately, and wait until the work source has no more work.
         """
         if copies := {request.digest: request for request in requests if request.priority is Priority.POLICY}:

@@ -113,15 +113,15 @@ class ResourceService:
             caller.authorize(Action.GRANT, repositories_of(request.project))
 
         cluster_version = await self._read(lambda txn: txn.cluster_version)
-        wanted = self._validate(request, path, cluster_version)
+        wanted = await self._validate(request, path, cluster_version)
         wanted |= {Key.of(document): _deletion(Key.of(document), document.version) for document in deletions}
         pruning = Pruning(request.owner, request.project, _lacks_owner(request)) if request.prune else None
         return await self._change(wanted, pruning, caller, dry_run=request.dry_run)
 
-    def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[Key, Wanted]:
+    async def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[Key, Wanted]:
         wanted: dict[Key, Wanted] = {}
         problems: list[Problem] = []
-        for position, given in enumerate(request.resources):
+        async for position, given in paced(enumerate(request.resources), current_actor.get().share):
             project = given.project or (NO_PROJECT if given.kind == PROJECT_KIND else request.project)
             document = msgspec.structs.replace(given, owner=given.owner or request.owner, project=project)
             key = Key.of(document)
@@ -180,7 +180,9 @@ class ResourceService:
     async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
         pruned_sections = self._pruned_sections(pruning)
         sections = set(pruned_sections)
-        for key, entry in wanted.items():
+        async for key, entry in paced(wanted.items(), current_actor.get().share):
+            if key.project and not caller.allows(Action.GRANT, repositories_of(key.project)):
+                self._authorize(caller, key, entry, None)  # A stranger must not make the gateway read many projects.
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
         plan = await self._read(partial(read_plan, sections))
 

@@ -23,6 +23,7 @@ from consensus.model.spec import QualifiedName, ResourceSpec
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
+_MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
 MAX_REGIONS = 32
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
@@ -270,7 +271,8 @@ def build_policy(resources: Iterable[tuple[str, str, bytes]]) -> ReplicationPoli
 
         lowest_priority = min([0, *(rule.priority for rule in rules)])
         for name, spec in project_specs[REPLICATION_KIND].items():
-            if rule := _project_rule(name, spec, lowest_priority, pull_only):
+            decode = _project_rule if len(spec) <= _MAX_CACHED_SPEC_BYTES else _project_rule.__wrapped__
+            if rule := decode(name, spec, lowest_priority, pull_only):
                 rules.append(rule)
 
         return ReplicationPolicy(
@@ -304,8 +306,13 @@ def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str
     )
 
 
-@lru_cache(maxsize=16_384)
 def _project_durability(encoded: bytes) -> DurabilityRule:
+    decode = _decode_durability if len(encoded) <= _MAX_CACHED_SPEC_BYTES else _decode_durability.__wrapped__
+    return decode(encoded)
+
+
+@lru_cache(maxsize=16_384)
+def _decode_durability(encoded: bytes) -> DurabilityRule:
     return msgspec.json.decode(encoded, type=DurabilityRule)
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
@@ -311,7 +311,13 @@ class Rules:
         return None
 
 
-def pin_expiries(rows: Sequence[tuple[str, str, bytes]]) -> Mapping[tuple[str, bytes], int]:
-    """Return the latest `expires_ms` of the pins of each repository and packed digest."""
-    pins = sorted((msgspec.json.decode(spec, type=Pin) for _, _, spec in rows), key=lambda pin: pin.expires_ms)
-    return {(pin.repository, Digest.parse(pin.digest).packed): pin.expires_ms for pin in pins}
+PINS = ResourceIndex(
+    PIN_KIND,
+    lambda stored: msgspec.json.decode(stored.spec, type=Pin),
+    lambda pin: [(pin.repository, Digest.parse(pin.digest).packed)],
+)
+
+
+def pinned_until_ms(pins: ResourceIndex[Pin], repository: str, packed_digest: bytes) -> int:
+    """Return the latest `expires_ms` of an image's pins in the filled index PINS, or 0 if it has none."""
+    return max((pin.expires_ms for pin in pins.group((repository, packed_digest)).values()), default=0)

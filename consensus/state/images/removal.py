@@ -10,7 +10,13 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import project_of
-from consensus.model.rules import DIGEST_TAG_VERSION, PIN_KIND, RETENTION_KIND, attachment_subject, pin_expiries
+from consensus.model.rules import (
+    DIGEST_TAG_VERSION,
+    PINS,
+    RETENTION_KIND,
+    attachment_subject,
+    pinned_until_ms,
+)
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
 from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
@@ -93,8 +99,8 @@ class _Remover:
         return tags.check_tag(self._ctx, self._repository.name.value, tag.value, "delete") is not None
 
     def is_pinned(self, digest: Digest) -> bool:
-        expiries = self._ctx.compiled((PIN_KIND,), pin_expiries)
-        return expiries.get((self._repository.name.value, digest.packed), 0) > self._ctx.proposed_ms
+        pins = self._ctx.indexed(PINS)
+        return pinned_until_ms(pins, self._repository.name.value, digest.packed) > self._ctx.proposed_ms
 
     def is_used_since_plan(self, manifest: _Manifest, command: RemoveImages) -> bool:
         """Return whether a manifest was changed or pulled after the removal was planned."""

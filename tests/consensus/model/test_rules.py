@@ -8,6 +8,7 @@ from consensus.model.rules import (
     IMMUTABILITY_KIND,
     NAMING_KIND,
     PIN_KIND,
+    PINS,
     ImmutabilityRule,
     Pin,
     Quota,
@@ -18,7 +19,7 @@ from consensus.model.rules import (
     Violation,
     attachment_subject,
     parse_version,
-    pin_expiries,
+    pinned_until_ms,
 )
 
 DIGEST = Digest("sha256", "ab" * 32)
@@ -93,4 +94,5 @@ def test_invalid_spec_is_rejected(spec_type: type, spec: dict[str, object], mess
 def test_pin_that_expires_last_counts() -> None:
     times = ("0001-01-01T00:00:00+23:00", "9999-12-31T23:59:59-01:00", "2030-01-01T00:00:00Z")
     rows = [(PIN_KIND, time, msgspec.json.encode(PIN | {"expires": time})) for time in times]
-    assert pin_expiries(rows) == {("app", DIGEST.packed): 253_402_304_399_000}
+    assert pinned_until_ms(PINS.filled(rows), "app", DIGEST.packed) == 253_402_304_399_000
+    assert pinned_until_ms(PINS.filled(rows), "other", DIGEST.packed) == 0

@@ -18,7 +18,7 @@ from typing import Literal
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.rules import PIN_KIND, RETENTION_KIND, pin_expiries
+from consensus.model.rules import PINS, RETENTION_KIND, pinned_until_ms
 from consensus.state.view import ReadTxn, StateReader
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
@@ -154,7 +154,7 @@ def _circumstances(
     if not active:
         return None
 
-    expiries = txn.compiled((PIN_KIND,), pin_expiries)
+    pins = txn.indexed(PINS)
     has_rules = bool(txn.rules())
 
     def protecting_rule(tag: str) -> str:
@@ -170,7 +170,7 @@ def _circumstances(
         tracked_since_ms=timeline.tracked_since_ms,
         pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
         unknown_regions=request.unknown_regions,
-        is_pinned=lambda digest: expiries.get((name, digest), 0) > request.now_ms,
+        is_pinned=lambda digest: pinned_until_ms(pins, name, digest) > request.now_ms,
         protecting_rule=protecting_rule,
         deleted_ms=partial(queries.deleted_ms, txn, repository),
         is_stored=partial(queries.is_in_any_repository, txn),

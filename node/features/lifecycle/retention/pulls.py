@@ -12,7 +12,7 @@ import logging
 import sqlite3
 import statistics
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -27,7 +27,7 @@ from consensus.system import clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.features.lifecycle.retention import queries
-from node.features.lifecycle.retention.kinds import ignored_principals, retention_policies
+from node.features.lifecycle.retention.kinds import RetentionPolicy, ignored_principals, retention_policies
 from node.features.lifecycle.retention.queries import PendingPull
 from node.management.controllers import Controller, ControllerContext
 from node.management.hooks import GatewayHooks, HookContext
@@ -86,7 +86,7 @@ class PullRecorder:
     def _without_ignored(self, buffer: _Buffer) -> _Buffer:
         """Leave out the pulls by principals that a policy of the repository lists in `ignore_pulls_by`."""
         policies = self._state.read(retention_policies)
-        if not any(policy.ignore_pulls_by for policy in policies.all.values()):
+        if not policies.all.compiled(_ignores_any_pulls):
             return buffer
 
         return {
@@ -225,3 +225,7 @@ def gateway_hooks(context: HookContext) -> GatewayHooks:
     recorder = PullRecorder(context.launch.config.data, context.state)
     context.stack.callback(recorder.close)
     return GatewayHooks(on_pull=recorder.record)
+
+
+def _ignores_any_pulls(policies: Mapping[str, RetentionPolicy]) -> bool:
+    return any(policy.ignore_pulls_by for policy in policies.values())

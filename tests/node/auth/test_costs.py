@@ -11,6 +11,7 @@ from chaos.harness.access import binding
 from consensus.model import globs
 from node.auth import authenticator, kinds, rules, tokens
 from node.auth.principal import Principal
+from node.resources import service
 from node.resources.glob_limits import MAX_COSTLY_GLOBS
 from node.runtime import pacing
 from tests.support.access import SecuredNode, headers_of
@@ -173,3 +174,11 @@ async def test_many_tokens_do_not_evict_those_of_others(secured: SecuredNode, mo
 
     monkeypatch.setattr(tokens, "decode", lambda *_: pytest.fail("the token was verified again"))
     assert (await secured.client.get("/v2/", headers=quiet)).status_code == 200
+
+
+async def test_stranger_is_refused_before_the_resources_of_a_project_are_read(
+    secured: SecuredNode, lead: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "read_plan", lambda *_: pytest.fail("the sections were read"))
+    response = await secured.call(lead, "POST", "/apply", resources=[document("Robot", "x", project="other")])
+    assert response.status_code == 403

@@ -214,10 +214,8 @@ def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], i
     """
     start = anchor(txn).cursor if after is None else after
     until = min(latest_cursor(txn), start + MAX_SCANNED)
-    rows = txn.rows(
-        "SELECT DISTINCT +repository FROM events WHERE cursor > ? AND cursor <= ?", min(start, until), until
-    )
-    return [name for (name,) in rows], until
+    rows = txn.rows("SELECT repository FROM events WHERE cursor > ? AND cursor <= ?", min(start, until), until)
+    return list(dict.fromkeys(name for (name,) in rows)), until
 
 
 def recent_events(

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
+from consensus.model.resource_index import StoredResource
 from node.auth import authenticator, kinds, rules, tokens
 from node.auth.principal import Principal
 from node.resources import service
@@ -139,7 +140,12 @@ async def test_decision_ignores_the_globs_of_other_projects(
 ) -> None:
     await secured.admin.apply(*(grant(f"old-{number}", f"{LONG_GLOB}{number}") for number in range(210)))
     matched: list[str] = []
-    monkeypatch.setattr(globs._Automaton, "matching", lambda _, name: matched.append(name) or [])
+
+    def record_match(_: object, name: str) -> list[str]:
+        matched.append(name)
+        return []
+
+    monkeypatch.setattr(globs._Automaton, "matching", record_match)
     assert [await secured.pull(repository, None) for repository in ("other/app", "team/app")] == [401, 401]
     assert set(matched) == {"team/app"}
 
@@ -153,9 +159,14 @@ async def test_change_keeps_the_other_bindings_and_verified_tokens(
 
     monkeypatch.setattr(tokens, "decode", lambda *_: pytest.fail("the token was verified again"))
     decoded: list[str] = []
-    monkeypatch.setattr(
-        rules, "_Binding", lambda *fields, make=rules._Binding: decoded.append(fields[0]) or make(*fields)
-    )
+    decode = rules.BINDINGS._decode
+
+    def record_decoding(stored: StoredResource) -> object:
+        decoded.append(stored.name)
+        return decode(stored)
+
+    bindings = await secured.services.read(lambda txn: txn.indexed(rules.BINDINGS))
+    monkeypatch.setattr(bindings, "_decode", record_decoding)
     await secured.admin.apply(grant("new", "team/**", project="team"), document("Robot", "new", project="team"))
     assert await secured.pull("other/app", token) == 200
     assert decoded == ["team/new"]

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -38,6 +39,12 @@ WRITES = st.dictionaries(st.sampled_from(NAMES), st.none() | SPECS, min_size=1, 
 PUSHES = st.sampled_from([put(b"first", "v1"), put(b"second", "v1")])
 COMMANDS = st.one_of(WRITES, WRITES, PUSHES, st.just(RaiseClusterVersion(MAX_CLUSTER_VERSION)))
 STEPS = st.tuples(st.lists(COMMANDS, min_size=1, max_size=3), st.sampled_from(["apply", "apply", "fail", "snapshot"]))
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[StateNode]:
+    with closing(StateNode(tmp_path / "state")) as node:
+        yield node
 
 
 def entries_for(node: StateNode, commands: list[Command]) -> list[Entry]:

@@ -58,6 +58,7 @@ nav:
       - Manage certificates: how-to/manage-certificates.md
       - Turn on authentication: how-to/turn-on-authentication.md
       - Log in: how-to/log-in.md
+      - Onboard a team: how-to/onboard-a-team.md
       - Grant access: how-to/grant-access.md
       - Robots and personal access tokens: how-to/robots-and-personal-access-tokens.md
       - Set up single sign-on: how-to/set-up-single-sign-on.md

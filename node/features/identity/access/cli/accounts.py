@@ -87,16 +87,16 @@ def _new_account(
         warn(warning)
 
 
-def _delete_binding(client: ApiClient, name: str) -> None:
-    """Delete the role binding that `create` made for a user, unless it now has other subjects or is a deny rule."""
-    query = api.ResourceQuery(kind="RoleBinding", name=f"user-{name}")
+def _delete_binding(client: ApiClient, kind: str, name: str) -> None:
+    """Delete the role binding that `create` made for an account, unless it now has other subjects or is a deny rule."""
+    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}")
     try:
         binding = client.call(api.get_resource, query)
     except ApiError as error:
         if error.problems[0].code in (NotFound.code, InvalidRequest.code):  # The name can be too long for a resource.
             return
         raise
-    if binding.spec["subjects"] == [f"user:{name}"] and binding.spec.get("effect") != "deny":
+    if binding.spec["subjects"] == [f"{kind}:{name}"] and binding.spec.get("effect") != "deny":
         deletion = api.ResourceDeletion(kind=query.kind, name=query.name, version=binding.version)
         client.call(api.delete_resource, deletion)
         click.echo(f"RoleBinding/{query.qualified_name} deleted")
@@ -238,7 +238,7 @@ def delete_user(client: ApiClient, name: str) -> None:
     client.call(accounts.delete_user, accounts.UserDeletion(user=name))
     click.echo(f"user:{name} deleted")
     if "/" not in name:
-        _delete_binding(client, name)
+        _delete_binding(client, "user", name)
 
 
 @click.group("robot")
@@ -389,6 +389,8 @@ def delete_robot(client: ApiClient, name: str, project: str) -> None:
     project, name = resolve_name(name, project)
     result = client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name, project=project))
     click.echo(f"robot:{qualified_name(project, name)} deleted")
+    if not project:  # A server of release 0.10 keeps the binding.
+        _delete_binding(client, "robot", name)
     for warning in result.warnings:
         warn(warning)
 

@@ -14,7 +14,7 @@ from node.features.lifecycle.rules.kinds import MAX_RULES
 
 PAGES = PageGroup(
     __file__,
-    Tab("Tag rules", "/policies/tags", position=20, actions=("inspect",)),
+    Tab("Tag rules", "/policies/tags", position=20, actions=("inspect", "grant")),
     Tab("Quotas", "/policies/quotas", position=30),
 )
 

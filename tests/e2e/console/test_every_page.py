@@ -42,6 +42,7 @@ PATHS = {
     "project-members": "/projects/demo",
     "project-robots": "/projects/demo/robots",
     "project-rules": "/projects/demo/rules",
+    "project-webhooks": "/projects/demo/webhooks",
     "project-settings": "/projects/demo/settings",
     "repositories": "/repositories",
     "search": "/repositories?q=1.",

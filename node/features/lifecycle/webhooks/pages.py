@@ -12,6 +12,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.history.events import LATEST
+from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.webhooks import api
 from node.schemas.resources import ProjectRequest
 
@@ -25,6 +26,14 @@ async def show_webhooks(view: View) -> Response:
     """List the webhooks."""
     listing = await view.api.call(api.list_webhooks, ProjectRequest(project=view["project"]))
     return view.render("webhooks", webhooks=listing.items, attempts=None)
+
+
+@PAGES.get("/projects/{project}/webhooks")
+async def show_project_webhooks(view: View) -> Response:
+    """List a project's webhooks on a tab of the project's page."""
+    project = await find_project(view)
+    listing = await view.api.call(api.list_webhooks, ProjectRequest(project=project.name))
+    return view.render("webhooks", project=project, webhooks=listing.items, attempts=None)
 
 
 @PAGES.get(_PATH + "/{webhook}")

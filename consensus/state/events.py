@@ -33,12 +33,12 @@ _COLUMNS = (
 )
 _SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
 _CANDIDATES = (
-    "SELECT cursor, repository, type FROM events WHERE cursor > ? AND cursor <= ?"
+    "SELECT cursor, repository, type, resource FROM events WHERE cursor > ? AND cursor <= ?"
     " AND instr(repository, ?) = 1 AND instr(type, ?) = 1"
 )
 # One JSON value is faster than many rows in a thread, where each row takes the global interpreter lock.
 _CANDIDATES_AS_JSON = (
-    "SELECT json_group_array(json_array(cursor, repository, type, actor)) FROM events"
+    "SELECT json_group_array(json_array(cursor, repository, type, actor, resource)) FROM events"
     " WHERE cursor > ? AND cursor <= ? AND instr(repository, ?) = 1 AND instr(type, ?) = 1 AND ? IN ('', actor)"
 )
 _INSERT = f"INSERT INTO events ({_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
@@ -169,13 +169,15 @@ def read_events(
     repositories: str = "",
     types: str = "",
     is_visible: Callable[[str], bool] | None = None,
+    is_own_resource: Callable[[str], bool] = lambda _: False,
     until: int | None = None,
 ) -> EventBatch:
     """Return up to `limit` events that follow the cursor `after`, or the oldest ones if it is None.
 
     `repositories` and `types` are optional globs, and `is_visible` is an optional test of an event's repository, or
     of a glob. At most MAX_SCANNED rows are examined, so a filtered batch can be empty although `more` is true.
-    Events beyond the cursor `until` are left for the next batch.
+    Events beyond the cursor `until` are left for the next batch. The changes to a resource are also visible if its
+    `KIND/NAME` passes `is_own_resource`.
 
     Raises:
         CursorExpired: some of the events that follow `after` have been trimmed.
@@ -197,8 +199,14 @@ def read_events(
         prefixes = (globs.literal_prefix(repositories), globs.literal_prefix(types))
         rows = txn.rows(_CANDIDATES, after, upto, *_query_filters(prefixes, is_visible))
         if is_visible:
-            rows = [(cursor, name, type_) for cursor, name, type_ in rows if is_visible(name)]
-        selected = [cursor for cursor, name, type_ in rows if _matches(repositories, name) and _matches(types, type_)]
+            rows = [
+                (cursor, name, type_, resource)
+                for cursor, name, type_, resource in rows
+                if is_visible(name) or (type_.startswith("resource.") and is_own_resource(resource))
+            ]
+        selected = [
+            cursor for cursor, name, type_, _ in rows if _matches(repositories, name) and _matches(types, type_)
+        ]
         if len(selected) > limit:
             upto = selected[limit - 1]
         found = txn.rows_in(f"{_SELECT} WHERE cursor IN", selected[:limit])
@@ -227,6 +235,7 @@ def recent_events(
     types: str,
     actor: str,
     is_visible: Callable[[str], bool],
+    is_own_resource: Callable[[str], bool] = lambda _: False,
 ) -> tuple[list[Event], int | None]:
     """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
 
@@ -239,14 +248,16 @@ def recent_events(
     selected = list[int]()
     filters = _query_filters((globs.literal_prefix(repositories), globs.literal_prefix(types), actor), is_visible)
     is_wanted = cache(lambda name: is_visible(name) and _matches(repositories, name))
+    is_wanted_resource = cache(lambda resource: not repositories and is_own_resource(resource))
     for _ in range(10):
         start = max(oldest, upto - MAX_SCANNED)
         ((encoded,),) = txn.rows(_CANDIDATES_AS_JSON, start, upto, *filters)
         rows = sorted(msgspec.json.decode(encoded), reverse=True)
         matches = (
             cursor
-            for cursor, name, type_, event_actor in rows
-            if is_wanted(name) and actor in ("", event_actor) and _matches(types, type_)
+            for cursor, name, type_, event_actor, resource in rows
+            if is_wanted(name) or (type_.startswith("resource.") and is_wanted_resource(resource))
+            if actor in ("", event_actor) and _matches(types, type_)
         )
         selected += islice(matches, limit + 1)
         upto = start

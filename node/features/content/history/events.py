@@ -16,6 +16,7 @@ from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.globs import END
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.projects import project_of_resource, repositories_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
 from consensus.state import events
@@ -141,8 +142,8 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
     is a cursor, and the `Last-Event-ID` header takes precedence over `after`. Every region has the same events in the
     same order, so a client can resume from its last cursor anywhere.
 
-    A caller sees the events of the repositories that it may pull or audit. The other events need the permission
-    inspect.
+    A caller sees the events of the repositories that it may pull or audit, and those of the resources of the projects
+    that it maintains. The other events need the permission inspect.
     """
     return await _read_page(services, query)
 
@@ -158,6 +159,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         types=query.types,
         actor=query.actor,
         is_visible=partial(_is_visible, services.caller),
+        is_own_resource=partial(_is_own_resource, services),
     )
     found, cursor = await read_in_background(services, read)
     items = [_to_record(services.caller, event) async for event in services.paced(found)]
@@ -197,6 +199,8 @@ async def _read_page(services: Services, query: EventQuery) -> EventPage:
         names, until = await services.read(partial(events.upcoming_repositories, after=after))
         wanted = {name async for name in services.paced(names) if _is_wanted(services.caller, query, name)}
         read = partial(read, is_visible=wanted.__contains__, until=until)
+        if not query.repositories:
+            read = partial(read, is_own_resource=partial(_is_own_resource, services))
 
     try:
         batch = await services.read(read)
@@ -221,6 +225,16 @@ def _is_visible(caller: Caller, repository: str) -> bool:
     if not repository:
         return caller.allows(Action.INSPECT)
     return caller.allows(Action.PULL, repository) or caller.allows(Action.AUDIT, repository)
+
+
+def _is_own_resource(services: Services, resource: str) -> bool:
+    """Return whether `KIND/NAME` is a project that the caller maintains, or a resource of one."""
+    kind_name, _, name = resource.partition("/")
+    kind = services.resources.kinds.get(kind_name)
+    if kind is None:  # The name of an internal resource can have a slash too.
+        return False
+    project = project_of_resource(kind_name, name)
+    return bool(project) and services.caller.allows(Action.GRANT, repositories_of(project))
 
 
 async def _follow(services: Services, query: EventQuery, page: EventPage) -> AsyncIterator[bytes]:

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
+from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.features.content.resources.visibility import RULE_KINDS, can_match_project
 from tests.support.management import document
@@ -75,6 +76,20 @@ async def test_maintainer_of_a_prefix_without_a_project_sees_its_rules(team: Tea
     rule = document("RetentionPolicy", "all", {"repositories": ["**"], "keep_last": 3})
     await team.node.admin.apply(rule, binding("legacy", "user:bob", "maintainer", "old/**"))
     assert [found["name"] for found in await team.json("bob", "get RetentionPolicy")] == ["all"]
+
+
+@pytest.mark.parametrize("path", ["/events", "/events/recent"])
+async def test_maintainer_sees_the_changes_to_the_projects_own_resources(team: Team, path: str) -> None:
+    await team.node.admin.post("/projects", name="hr", public=True, maintainers=["user:root"])
+    await team.node.services.proposer.propose(WriteResources((ResourceWrite("ExternalUser", "pay/alice", b"{}"),)))
+
+    async def changed(user: str, **query: str) -> list[str]:
+        response = await team.node.call(team.users[user], "GET", path, **query)
+        return sorted(event["resource"] for event in response.json()["items"])
+
+    assert await changed("carol") == await changed("carol", types="resource.*")
+    assert await changed("carol") == ["Project/pay", "RoleBinding/pay/user-carol"]
+    assert await changed("carol", repositories="**") == await changed("bob") == []
 
 
 async def test_listing_reads_no_resources_of_other_projects(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:

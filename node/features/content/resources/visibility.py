@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from consensus.model import globs
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of, project_of_resource, repositories_of
+from consensus.model.rules import SETTINGS_KIND
 from consensus.state.resources import Section, StoredResource, list_resources, list_section
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
@@ -32,6 +33,7 @@ RULE_KINDS = (
     "RetentionPolicy",
     "TagNamingRule",
 )
+_VIEWED_KINDS = (*RULE_KINDS, SETTINGS_KIND)
 _DELEGATED_KINDS = ("Robot", "RoleBinding")  # A maintainer can manage some cluster-wide resources of these kinds.
 _ACCOUNT_FIELDS = ("ignore_pulls_by",)  # These can name the robots of other projects.
 
@@ -77,7 +79,7 @@ class VisibleResources:
     def of_kind(self, kind: str) -> list[ResourceDocument]:
         """Return the resources of a kind for a maintainer. It reads none that belong to other projects."""
         projects = sorted(self._maintained)
-        if kind in RULE_KINDS or kind in _DELEGATED_KINDS:
+        if kind in _VIEWED_KINDS or kind in _DELEGATED_KINDS:
             projects.append(NO_PROJECT)
         return [document for project in projects for document in self.of_project(kind, project)]
 
@@ -90,7 +92,7 @@ class VisibleResources:
 
     def cluster_rules(self, kind: str, project: str) -> list[ResourceDocument]:
         """Return read-only views of the cluster-wide rules of a kind that apply to a project."""
-        if kind not in RULE_KINDS or not self._may_read(project):
+        if kind not in _VIEWED_KINDS or not self._may_read(project):
             return []
         views = (self._view_of_rule(stored, [project]) for stored in list_section(self._txn, Section(kind, NO_PROJECT)))
         return [view for view in views if view]
@@ -100,6 +102,8 @@ class VisibleResources:
 
     def _view_of_rule(self, stored: StoredResource, projects: Collection[str]) -> ResourceDocument | None:
         """Return a cluster-wide rule without the globs of other projects, or None if it applies to none of these."""
+        if stored.kind == SETTINGS_KIND:
+            return self._view_of_default_quota(stored, projects)
         if stored.kind not in RULE_KINDS:
             return None
 
@@ -112,3 +116,10 @@ class VisibleResources:
 
         spec: dict[str, Any] = {name: value for name, value in document.spec.items() if name not in _ACCOUNT_FIELDS}
         return replace(document, spec=spec | {"repositories": relevant}, read_only=True)
+
+    def _view_of_default_quota(self, stored: StoredResource, projects: Collection[str]) -> ResourceDocument | None:
+        """Return the cluster's settings with only the default quota, or None if it applies to none of the projects."""
+        document = self._service.to_document(stored)
+        if "default_quota" not in document.spec or all(map(self._txn.project_limits().has_own_quota, projects)):
+            return None
+        return replace(document, spec={"default_quota": document.spec["default_quota"]}, read_only=True)

@@ -63,6 +63,18 @@ async def test_maintainer_sees_only_the_part_of_each_rule_that_applies(team: Tea
     assert await team.json("carol", "get Quota --project secret") == []
 
 
+async def test_maintainer_sees_the_default_quota_while_it_applies(team: Team) -> None:
+    async def rules() -> list[Any]:
+        return [rule["spec"] for rule in (await team.json("carol", "project show pay"))["cluster_rules"]]
+
+    await team.node.admin.apply(
+        document("ClusterSettings", "default", {"default_quota": {"max_tags": 5}, "default_copies": 1})
+    )
+    assert await rules() == [{"default_quota": {"max_tags": 5}}]
+    await team.node.admin.apply(document("Quota", "pay", {"repositories": ["pay/**"]}))
+    assert await rules() == [{"repositories": ["pay/**"]}]
+
+
 async def test_partial_view_is_neither_exported_nor_applied(team: Team) -> None:
     await team.node.admin.apply(document("ImmutabilityRule", "all", {"repositories": ["hr/**", "pay/**"]}))
     assert await team.run("carol", "export ImmutabilityRule") == ""

@@ -367,7 +367,7 @@ def _pipeline_warnings(result: ApplyResult) -> list[str]:
 
 def _subject_warnings(state: AccessState, caller: Caller, project: str, subjects: Iterable[str]) -> list[str]:
     warnings = {subject: members.subject_warning(state, caller, project, subject) for subject in subjects}
-    return [f"{subject} was added, but check its name: {warning}" for subject, warning in warnings.items() if warning]
+    return [f"check the name {subject}: {warning}" for subject, warning in warnings.items() if warning]
 
 
 def _remaining_access(state: AccessState, project: str, subject: str) -> list[str]:

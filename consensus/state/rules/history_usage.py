@@ -8,6 +8,7 @@ share alone can therefore use most of the table, but it cannot take another shar
 from __future__ import annotations
 
 import sqlite3
+from collections import Counter
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -26,8 +27,8 @@ _ADD = (
     "INSERT INTO event_counts VALUES (?1, ?2, ?3, ?4)"
     " ON CONFLICT DO UPDATE SET events = events + ?3, last_ms = max(last_ms, ?4)"
 )
-_COUNTS = "SELECT share, sum(events) FROM event_counts WHERE day >= ? AND last_ms BETWEEN ? AND ? GROUP BY share"
-_FORGET = "DELETE FROM event_counts WHERE day < (SELECT time_ms / ? FROM events ORDER BY cursor LIMIT 1)"
+_COUNTS = "SELECT share, events FROM event_counts WHERE day >= ? AND last_ms BETWEEN ? AND ?"
+_FIRST_EVENT_TIME = "SELECT time_ms FROM events ORDER BY cursor LIMIT 1"
 
 
 class HistoryUsage(NamedTuple):
@@ -45,7 +46,8 @@ def add_events(ctx: ApplyContext, count: int) -> None:
 
 def forget_trimmed(ctx: ApplyContext) -> None:
     """Delete the counts of the days whose events have all been trimmed."""
-    ctx.write(_FORGET, _DAY_MS)
+    (first_ms,) = ctx.row(_FIRST_EVENT_TIME)
+    ctx.write("DELETE FROM event_counts WHERE day < ?", first_ms // _DAY_MS)
 
 
 def read_policy(connection: sqlite3.Connection) -> HistoryPolicy:
@@ -60,7 +62,9 @@ def read_policy(connection: sqlite3.Connection) -> HistoryPolicy:
 def read_usage(connection: sqlite3.Connection, policy: HistoryPolicy, now_ms: int) -> HistoryUsage:
     """Return the usage at a Unix time in milliseconds. The first day of the window may count in full."""
     start_ms = now_ms - 1000 * policy.rollback_window_seconds
-    counts = dict(connection.execute(_COUNTS, (start_ms // _DAY_MS, start_ms, now_ms + MAX_CLOCK_SKEW_MS)))
+    counts = Counter[str]()
+    for share, events in connection.execute(_COUNTS, (start_ms // _DAY_MS, start_ms, now_ms + MAX_CLOCK_SKEW_MS)):
+        counts[share] += events
     return HistoryUsage(policy, sum(counts.values()), slowed_shares(counts, policy))
 
 

@@ -16,11 +16,12 @@ MAX_TRIMMED_ROWS = 2000  # Per command.
 
 _KEY = "day, kind, project, subject, detail"
 _LIMITED_KINDS = (UsageKind.REPOSITORY_PULLS, UsageKind.IMAGE_PULLS)
+_STORED_BYTES = int(UsageKind.STORED_BYTES)
 _COUNT_NAMES = "SELECT count(*) FROM usage_counts WHERE day = ? AND kind = ? AND project = ?"
 _EXISTS = "SELECT 1 FROM usage_counts WHERE day = ? AND kind = ? AND project = ? AND subject = ? AND detail = ?"
 _ADD = (
     f"INSERT INTO usage_counts ({_KEY}, amount) VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT DO UPDATE SET"  # noqa: S608
-    f" amount = iif(kind = {UsageKind.STORED_BYTES:d}, excluded.amount, min(amount + excluded.amount, {MAX_AMOUNT}))"
+    f" amount = iif(kind = {_STORED_BYTES}, excluded.amount, min(amount + excluded.amount, {MAX_AMOUNT}))"
 )
 _TRIM = (
     f"DELETE FROM usage_counts WHERE ({_KEY}) IN"  # noqa: S608

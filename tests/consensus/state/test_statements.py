@@ -22,7 +22,7 @@ from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import create_state
 
 # These tables may be scanned, because they have one row or a small size limit.
-BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks"}
+BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks", "usage_sources"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
 # The tables, indexes and columns that cluster version 11 adds.
 _LATER_NAMES = re.findall(r"(?:CREATE TABLE|CREATE INDEX|ADD COLUMN) (\w+)", " ".join(UPGRADES[11]))
@@ -37,7 +37,8 @@ def strings(module: ModuleType) -> Iterator[str]:
     pieces = {piece for node in f_strings for piece in node.values}
     texts = {name: text for name, text in vars(module).items() if isinstance(text, str)}
     found = [*texts.values(), *(each.value for each in nodes if isinstance(each, ast.Constant) and each not in pieces)]
-    found += ["".join(expand(piece, texts) for piece in node.values) for node in f_strings]
+    numbers = {name: str(value) for name, value in vars(module).items() if type(value) is int}
+    found += ["".join(expand(piece, texts | numbers) for piece in node.values) for node in f_strings]
     yield from (text for text in found if isinstance(text, str) and text != texts.get("_SELECT"))
 
 

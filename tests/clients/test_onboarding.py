@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from node.cli.main import cli
-from tests.support.onboarding import GUIDE, HOST, Company, Credentials
-from tests.support.onboarding import company as company
+from tests.support.identity.onboarding import GUIDE, HOST, Company, Credentials
+from tests.support.identity.onboarding import company as company
 from tests.support.runbooks import Runbook, runbook
 from tests.support.waiting import eventually
 

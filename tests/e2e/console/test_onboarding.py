@@ -11,8 +11,8 @@ from playwright.sync_api import Locator, Page, expect
 
 from tests.e2e.console.conftest import NARROW, WIDE, accessibility_problems, log_in, submit
 from tests.support.cli import succeeds
-from tests.support.onboarding import HOST, Company, Credentials
-from tests.support.onboarding import company as company
+from tests.support.identity.onboarding import HOST, Company, Credentials
+from tests.support.identity.onboarding import company as company
 from tests.support.waiting import eventually
 
 

@@ -12,9 +12,9 @@ from consensus.model import globs
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.features.content.resources.visibility import RULE_KINDS, can_match_project
+from tests.support.identity.team import Team
+from tests.support.identity.team import team as team
 from tests.support.management import document
-from tests.support.projects import Team
-from tests.support.projects import team as team
 from tests.support.terminal import terminal as terminal
 
 SPECS: dict[str, dict[str, Any]] = {

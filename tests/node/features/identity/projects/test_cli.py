@@ -11,9 +11,9 @@ from click.shell_completion import ShellComplete
 
 from chaos.harness.access import binding
 from node.cli.main import cli
+from tests.support.identity.team import Team, push
+from tests.support.identity.team import team as team
 from tests.support.management import document
-from tests.support.projects import Team, push
-from tests.support.projects import team as team
 from tests.support.terminal import terminal as terminal
 
 

@@ -13,6 +13,7 @@ import msgspec
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.shares import project_share
+from consensus.state.commands import MAX_TIME_MS
 from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -358,7 +359,7 @@ def _account(stored: StoredResource) -> Account:
 
 def robot_expiry_ms(robot: Robot) -> int:
     """Return the Unix time from which a robot is refused, or 0 if it does not expire."""
-    return max(1, int(1000 * robot.expires.timestamp())) if robot.expires else 0
+    return min(max(1, int(1000 * robot.expires.timestamp())), MAX_TIME_MS) if robot.expires else 0
 
 
 _ACCOUNTS = [ResourceIndex(kind, _account, _account_keys) for kind in _ACCOUNT_KINDS]

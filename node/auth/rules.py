@@ -15,14 +15,13 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model import globs
-from consensus.model.projects import repositories_of
+from consensus.model.projects import repositories_of, split_name
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, PROJECT, ROLE_BINDING, Project, Role, RoleBinding
 
 ANONYMOUS_ACTIONS = frozenset({Action.LIST, Action.PULL, Action.PUSH, Action.DELETE})
-WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
 WRITING_ACTIONS = frozenset({Action.PUSH, Action.DELETE, Action.GRANT})
 MAX_CACHED_DECISIONS = 64  # For each principal.
 
@@ -174,6 +173,11 @@ class Policy:
         is_public = bool(separator) and project in self._public_projects
         return f"the public project {project}" if is_public and _is_public_action(subjects, action) else ""
 
+    def has_cluster_wide_grant(self, subjects: frozenset[str], action: Action, target: str) -> bool:
+        """Return whether a binding outside all projects grants the action on `target`, whatever the deny rules."""
+        grants = self._covering("allow", subjects, action, target)
+        return any(not split_name(binding.name)[0] for _, binding in grants)
+
     def find_denial(self, subjects: frozenset[str], action: Action, target: str) -> str:
         """Describe a binding that may deny the action on some of `target` to one of the subjects, or return ""."""
         if action in CLUSTER_ACTIONS or not globs.has_wildcard(target):
@@ -213,6 +217,13 @@ class Policy:
             yield from (granted for role, granted in globs_by_role.items() if action in self._actions(role, subject))
 
     def _find_covering(self, effect: str, subjects: frozenset[str], action: Action, target: str) -> str:
+        for subject, binding in self._covering(effect, subjects, action, target):
+            return _describe(binding, subject)
+        return ""
+
+    def _covering(
+        self, effect: str, subjects: frozenset[str], action: Action, target: str
+    ) -> Iterator[tuple[str, _Binding]]:
         if action in CLUSTER_ACTIONS:
             target = ALL_REPOSITORIES  # No other glob covers this one.
         for segment in dict.fromkeys((globs.ANY_SEGMENT, globs.first_segment(target))):
@@ -221,8 +232,7 @@ class Policy:
                 continue
             for subject, binding in group.compiled(_Segment).covering(subjects, target):
                 if action in self._actions(binding.role, subject):
-                    return _describe(binding, subject)
-        return ""
+                    yield subject, binding
 
     def _actions(self, role: str, subject: str) -> frozenset[Action]:
         actions = self.roles.get(role, frozenset())

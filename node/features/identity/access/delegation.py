@@ -93,6 +93,8 @@ def _common_networks(limits: Sequence[tuple[str, ...]]) -> tuple[str, ...]:
 def authorize_changes(caller: Caller, changes: Sequence[ResourceChange]) -> None:
     """Refuse changes with which a program gives itself access, or that give access beyond the caller's lifetime.
 
+    A caller whose role comes from a project can give access only in that project's resources.
+
     Raises:
         Forbidden: one of the changes does so.
     """
@@ -110,17 +112,40 @@ def authorize_changes(caller: Caller, changes: Sequence[ResourceChange]) -> None
             reason = _why_not_bind(caller, before, after, robot_specs)
         else:
             reason = _why_not_outlast(caller, change.kind, before, after)
+        if not reason and not change.project:
+            reason = _why_not_cluster_wide(caller, change.kind, before, after)
         if reason:
             name = qualified_name(change.project, change.name)
             raise Forbidden(f"access denied: {caller.name} may not change {change.kind} {name}: {reason}")
 
 
-def _why_not_bind(caller: Principal, before: _Spec | None, after: _Spec, robots: Mapping[str, _Spec | None]) -> str:
+def _gaining_subjects(caller: Principal, before: _Spec | None, after: _Spec) -> set[str]:
+    """Return the subjects to which a change of a role binding may give something new."""
     roles = caller.state.policy.roles
     actions = roles[after["role"]]
     gaining = set(after["subjects"])
     if before and actions <= roles[before["role"]] and set(after["repositories"]) <= set(before["repositories"]):
         gaining -= set(before["subjects"])
+    return gaining
+
+
+def _why_not_cluster_wide(caller: Principal, kind: str, before: _Spec | None, after: _Spec) -> str:
+    """Refuse new access that the project's list of members would omit, and that would survive its deletion."""
+    is_new_robot = kind == ROBOT.name and before is None
+    is_new_grant = kind == ROLE_BINDING.name and bool(_gaining_subjects(caller, before, after))
+    if not is_new_robot and not is_new_grant:
+        return ""
+
+    subjects = frozenset(caller.grants.subjects)
+    for glob in after["repositories"]:
+        if not caller.state.policy.has_cluster_wide_grant(subjects, Action.GRANT, glob):
+            return f"your role on {glob} comes from its project, so add --project (the field `project`)"
+    return ""
+
+
+def _why_not_bind(caller: Principal, before: _Spec | None, after: _Spec, robots: Mapping[str, _Spec | None]) -> str:
+    actions = caller.state.policy.roles[after["role"]]
+    gaining = _gaining_subjects(caller, before, after)
 
     # Such a binding would keep a program's access alive after the binding that it came from has been removed.
     assert caller.credential

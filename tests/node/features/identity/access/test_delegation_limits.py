@@ -222,3 +222,27 @@ async def test_answers_do_not_show_which_programs_exist(
         in_project("other", {**IDENTITY, "spec": {**IDENTITY["spec"], "claims": {"sub": ["another"]}}}),
     )
     assert await answers() == without
+
+
+async def test_a_robot_that_expires_after_the_year_9999_gets_an_ordinary_refusal(
+    secured: SecuredNode, lead: Credentials
+) -> None:
+    late = robot("late", expires="9999-12-31T23:59:59-23:59")
+    await secured.admin.apply(late, member("late", "robot:team/late"), project="team")
+    key = await new_key(secured, lead, "team/late")
+    response = await secured.call(key, "POST", "/apply", resources=[robot("lasting")], project="team")
+    assert response.status_code == 403
+
+
+async def test_a_member_of_a_project_gives_no_access_that_outlasts_the_project(secured: SecuredNode) -> None:
+    carol = await secured.user("carol")
+    older = binding("older", "user:bob", "reader", "team/**")
+    await secured.admin.post("/projects", name="team", maintainers=["user:carol"])
+    await secured.admin.apply(older)
+
+    with_carol = {**older, "spec": {**older["spec"], "subjects": ["user:bob", "user:carol"]}}
+    for hidden in (member("hidden", "user:carol"), robot("hidden", repositories=["team/app"]), with_carol):
+        response = await secured.call(carol, "POST", "/apply", resources=[hidden])
+        assert response.status_code == 403
+        assert "--project" in response.text
+    assert (await secured.call(carol, "DELETE", "/resources/RoleBinding/older")).status_code == 200

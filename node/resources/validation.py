@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, PROJECTS_VERSION, is_within, repositories_of
 from consensus.model.spec import ResourceSpec
 from node.config.unit_fields import convert_with_units
@@ -61,6 +62,9 @@ def validate(
     if document.kind == PROJECT_KIND and not re.fullmatch(PROJECT_PATTERN, document.name):
         message = "the name of a project starts the names of its repositories, so use lowercase letters and digits"
         raise InvalidRequest(Problem(f"{message}, with single separators between them", "name"))
+    if document.kind == PROJECT_KIND and is_within(ADVISORY_REPOSITORY, document.name):
+        message = f"this name is reserved, because the cluster stores its advisories in {ADVISORY_REPOSITORY}"
+        raise InvalidRequest(Problem(message, "name"))
     _check_version(kind, typed_spec, spec, cluster_version)
 
     encoded = msgspec.json.encode(spec)

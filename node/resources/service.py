@@ -113,17 +113,22 @@ class ResourceService:
             caller.authorize(Action.GRANT, repositories_of(request.project))
 
         cluster_version = await self._read(lambda txn: txn.cluster_version)
-        wanted = await self._validate(request, path, cluster_version)
+        wanted = await self._validate(request, path, cluster_version, caller)
         wanted |= {Key.of(document): _deletion(Key.of(document), document.version) for document in deletions}
         pruning = Pruning(request.owner, request.project, _lacks_owner(request)) if request.prune else None
         return await self._change(wanted, pruning, caller, dry_run=request.dry_run)
 
-    async def _validate(self, request: ApplyRequest, path: str, cluster_version: int) -> dict[Key, Wanted]:
+    async def _validate(
+        self, request: ApplyRequest, path: str, cluster_version: int, caller: Caller
+    ) -> dict[Key, Wanted]:
         wanted: dict[Key, Wanted] = {}
         problems: list[Problem] = []
         async for position, given in paced(enumerate(request.resources), current_actor.get().share):
             project = given.project or (NO_PROJECT if given.kind == PROJECT_KIND else request.project)
-            document = msgspec.structs.replace(given, owner=given.owner or request.owner, project=project)
+            owner = given.owner or request.owner
+            if given.kind == PROJECT_KIND and not caller.allows(Action.MANAGE):
+                owner = ""  # This keeps the stored owner, which decides which pipeline deletes the project.
+            document = msgspec.structs.replace(given, owner=owner, project=project)
             key = Key.of(document)
             entry = Wanted(document, None, path.format(position))
             if request.project and key.project != request.project:
@@ -180,6 +185,8 @@ class ResourceService:
     async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
         pruned_sections = self._pruned_sections(pruning)
         sections = set(pruned_sections)
+        if pruning and not pruning.project:
+            sections |= {Section(kind, None) for kind in self.kinds}
         async for key, entry in paced(wanted.items(), current_actor.get().share):
             if key.project and not caller.allows(Action.GRANT, repositories_of(key.project)):
                 self._authorize(caller, key, entry, None)  # A stranger must not make the gateway read many projects.
@@ -201,7 +208,9 @@ class ResourceService:
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
         self._check_globs(plan, wanted, caller)
-        plan.relied_on = pruned_sections or self._relied_on(plan, wanted, caller)
+        for section in pruned_sections | self._relied_on(plan, wanted, caller):
+            is_read = section in plan.mod_indexes  # Pruning in all projects reads whole kinds instead.
+            plan.relied_on.add(section if is_read else Section(section.kind, None))
         return plan
 
     def _sections_of(self, project: str) -> set[Section]:
@@ -210,11 +219,11 @@ class ResourceService:
         return {Section(kind, project) for kind in (PROJECT_KIND, *kinds)}
 
     def _pruned_sections(self, pruning: Pruning | None) -> set[Section]:
-        """Return every section that pruning can delete from, or that its deletions depend on."""
+        """Return the sections that must not change during pruning. No project can delay that of the whole cluster."""
         if pruning is None:
             return set()
         if not pruning.project:
-            return {Section(kind, None) for kind in self.kinds}
+            return {Section(kind, NO_PROJECT) for kind in self.kinds}
 
         sections = self._sections_of(pruning.project)
         for kind, _ in list(sections):
@@ -234,8 +243,14 @@ class ResourceService:
 
     def _relied_on(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> set[Section]:
         is_administrator = caller.allows(Action.MANAGE)
-        # A document that needs no write must still be unchanged when the others are written.
-        sections = {key.section for key in wanted if key not in plan.writes}
+        # A document that needs no write must still be unchanged when the others are written. A project must not delay
+        # an administrator, though, so its change counts as the later one unless the document states a version.
+        sections = set()
+        for key, entry in wanted.items():
+            may_change = is_administrator and bool(key.project) and entry.document.version is None
+            if key not in plan.writes and not may_change:
+                sections.add(key.section)
+
         for key, write in plan.writes.items():
             dependencies = self._dependencies(key, is_deletion=write.spec is None)
             if is_administrator and self.kinds[key.kind].is_independent:

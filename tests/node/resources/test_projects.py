@@ -112,3 +112,38 @@ async def test_revocation_is_not_delayed_by_other_changes(
     monkeypatch.setattr(proposer, "propose", propose_after_another_change)
     response = await node.admin.client.delete("/resources/RoleBinding/lead", params={"project": "pay"})
     assert (response.status_code, len(attempts)) == (200, 1)
+
+
+@pytest.mark.parametrize("prune", [False, True])
+async def test_pipeline_of_administrators_is_not_delayed_by_a_project(
+    node: SecuredNode, monkeypatch: pytest.MonkeyPatch, prune: bool
+) -> None:
+    files = [document("Project", "pay"), member("pay", "lead", "user:lead", "maintainer")]
+    await node.admin.apply(*files, member("pay", "former", "user:former", "reader"), owner="platform")
+    proposer = node.services.proposer
+    propose = proposer.propose
+    attempts = []
+
+    async def propose_after_another_change(command: Command) -> CommandResult:
+        attempts.append(command)
+        with monkeypatch.context() as patch:
+            patch.setattr(proposer, "propose", propose)
+            name = f"noise-{len(attempts)}"
+            await node.admin.apply(member("pay", name, "user:noise", "reader"), rule(name, project="pay"))
+        return await propose(command)
+
+    monkeypatch.setattr(proposer, "propose", propose_after_another_change)
+    response = await node.admin.try_apply(*files, document("User", "new"), owner="platform", prune=prune)
+    assert (response.status_code, len(attempts)) == (200, 1)
+
+
+async def test_maintainer_cannot_make_another_pipeline_prune_the_project(node: SecuredNode, lead: Credentials) -> None:
+    response = await node.call(lead, "PUT", "/resources/Project/pay", spec={"public": True}, owner="platform")
+    assert response.status_code == 200
+
+    await node.admin.apply(document("User", "new"), owner="platform", prune=True)
+    assert (await node.admin.get("/resources/Project/pay"))["spec"] == {"public": True}
+
+
+async def test_no_project_can_own_the_internal_repositories(node: SecuredNode) -> None:
+    assert list(problems(await node.admin.try_apply(document("Project", "meridian")))) == ["resources[0].name"]

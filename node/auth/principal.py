@@ -165,6 +165,9 @@ class Principal(Caller):
             return "an account cannot manage the account that created its credentials"
 
         project = project_of_resource(kind, name)
+        if project and not self.allows(Action.GRANT, repositories_of(project)):
+            return f"you do not maintain the project {project}"
+
         if project and kind != ROLE_BINDING.name:
             needed = REPOSITORY_ACTIONS
             repositories: tuple[str, ...] = (repositories_of(project),)
@@ -172,11 +175,9 @@ class Principal(Caller):
             needed = REPOSITORY_ACTIONS
             repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
             if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
-                return "the robot must be confined to your repositories; add --repository (spec.repositories)"
+                return "the robot must be confined to your repositories; add --project, or add --repository"
         elif kind != ROLE_BINDING.name:
             return "without a project, that needs the permission manage; add --project (the field `project`)"
-        elif project and not self.allows(Action.GRANT, repositories_of(project)):
-            return f"you do not maintain the project {project}"
         elif spec.get("effect") == "deny":
             return "a deny rule needs the permission manage"
         elif spec["role"] not in self.state.policy.roles:

@@ -320,6 +320,10 @@ class ResourceService:
         if caller.allows(Action.MANAGE):
             return
 
+        refusal = f"access denied: {caller.name} may not change {key.kind} {key.name}"
+        if key.kind != PROJECT_KIND and not self.kinds[key.kind].max_per_project:
+            raise Forbidden(f"{refusal}: only an administrator can change resources of this kind")
+
         stored_spec = self.kinds[key.kind].without_secrets(stored.spec) if stored else None
         is_in_own_project = bool(key.project) and caller.allows(Action.GRANT, repositories_of(key.project))
         keeps_owner = stored is not None and entry.document.owner in ("", stored.owner)
@@ -337,7 +341,7 @@ class ResourceService:
         if not reason and not is_creation:
             reason = _why_not_replace(caller, key, stored_spec, is_in_own_project=is_in_own_project)
         if reason:
-            raise Forbidden(f"access denied: {caller.name} may not change {key.kind} {key.name}: {reason}")
+            raise Forbidden(f"{refusal}: {reason}")
 
     def _limit_delegation(self, plan: Plan, caller: Caller) -> None:
         for authorize in dict.fromkeys(self.kinds[key.kind].authorize for key in plan.writes):
@@ -489,7 +493,9 @@ def _why_not_replace(caller: Caller, key: Key, spec: dict[str, Any] | None, *, i
         return "" if spec is None else caller.why_not_manage(key.kind, key.name, spec)
     if spec is not None and caller.may_manage(key.kind, key.name, spec):
         return ""
-    return "it does not belong to a project or to repositories that you maintain"
+    if key.project:
+        return f"you do not maintain the project {key.project}"
+    return "it does not belong to repositories that you maintain; for a project's resource, add --project"
 
 
 def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:

@@ -54,6 +54,10 @@ def validate(
         typed_spec = convert_with_units(given_spec, kind.spec_type)
     except msgspec.ValidationError as error:
         message, path = explain(error, kind.schema)
+        if kind.max_per_project and path == "project":
+            message += "; put `project` next to `kind` and `name`, outside the spec"
+        elif kind.max_per_project and path == "repositories" and path not in given_spec:
+            message += ", unless the document names a project"
         raise InvalidRequest(Problem(message, f"spec.{path}".rstrip("."))) from error
 
     spec: dict[str, Any] = msgspec.to_builtins(typed_spec, order="deterministic")

@@ -60,10 +60,16 @@ def to_mapping(document: msgspec.Struct) -> dict[str, Any]:
 
 def describe_spec(document: ResourceDocument) -> list[str]:
     """Return one short text for each field of a spec, such as "keep_last: 10". Sizes and durations have units."""
+    return _describe_fields(document.spec)
+
+
+def _describe_fields(fields: dict[str, Any]) -> list[str]:
     texts = []
-    for name, value in document.spec.items():
+    for name, value in fields.items():
         if isinstance(value, list) and all(isinstance(entry, str) for entry in value):
             text = ", ".join(value)
+        elif isinstance(value, dict):
+            text = "{" + ", ".join(_describe_fields(value)) + "}"
         elif isinstance(value, int) and name.endswith("_bytes"):
             text = format_size(value)
         elif isinstance(value, int | float) and name.endswith("_seconds"):

@@ -59,7 +59,8 @@ def create_project(
 ) -> None:
     """Create a project with its first maintainers.
 
-    NAME must be new. Repositories whose names already start with NAME/ become part of the project.
+    NAME must be new, and consists of lowercase letters and digits, which dots, underscores or hyphens can separate.
+    Repositories whose names already start with NAME/ become part of the project.
 
     \b
     Examples:
@@ -151,7 +152,8 @@ def update_project(
 def delete_project(client: ApiClient, name: str, *, force: bool, dry_run: bool, as_json: bool) -> None:
     """Delete a project with its members, robots, rules and webhooks.
 
-    Images are never deleted. The command fails if the project has any, unless you give --force.
+    Images are never deleted. The command fails if the project has any, unless you give --force. Cluster-wide
+    resources that name its repositories, such as quotas, are kept.
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(api.delete_project, api.ProjectDeletion(name, force, dry_run))

@@ -97,6 +97,8 @@ def subject_warning(state: AccessState, caller: Caller, project: str, subject: s
 
     if is_external and provider not in state.providers:
         return f"there is no identity provider named {provider}"
+    if kind == "user" and f"robot:{project}/{name}" in state.accounts:
+        return f"there is no such user; the project's robot is robot:{project}/{name}"
     if kind == "user":
         return "this user has never logged in" if is_external else "there is no such user"
     if is_external or any(subject in groups for groups in state.memberships.values()):

@@ -310,7 +310,10 @@ def create_robot(
 @pass_client
 @json_option
 def list_robots(client: ApiClient, project: str, as_json: bool) -> None:
-    """List the robots that you may see."""
+    """List the robots that you may see.
+
+    REPOSITORIES is the limit on what role bindings can grant to a robot, and does not itself give any access.
+    """
     defaults = {"repositories": [ALL_REPOSITORIES], "expires": None, "disabled": False, "description": ""}
     robots = client.items(api.list_resources, api.ResourcesQuery(kind="Robot", project=project))
     rows = [{"name": document.name, "project": document.project, **defaults, **document.spec} for document in robots]

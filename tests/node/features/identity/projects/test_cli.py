@@ -99,12 +99,37 @@ async def test_last_maintainer_cannot_leave_by_accident(team: Team) -> None:
         ("group:crop/devs", "there is no identity provider named crop"),
         ("robot:pay/cj", "there is no such robot"),
         ("robot:ci", "which is robot:pay/ci"),
+        ("ci", "the project's robot is robot:pay/ci"),
     ],
 )
 async def test_mistyped_member_is_reported(team: Team, subject: str, warning: str) -> None:
     await team.node.admin.apply(document("Robot", "ci", project="pay"))
     assert warning in await team.run("carol", f"project add-member pay {subject} --role reader")
     assert warning in await team.run("carol", "project show pay")
+
+
+async def test_forgotten_project_option_is_suggested(team: Team) -> None:
+    await team.run("carol", "apply -f - --project pay", stdin="{kind: ImmutabilityRule, name: v, spec: {}}")
+    for command in ("robot create ci --role writer", "get ImmutabilityRule v", "delete ImmutabilityRule v"):
+        assert "add --project" in await team.run("carol", command, code=1)
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [
+        ("{kind: ImmutabilityRule, name: v, spec: {}}", "required, unless the document names a project"),
+        ("{kind: ImmutabilityRule, name: v, spec: {project: pay}}", "outside the spec"),
+        ("{kind: ImmutabilityRule, project: pya, name: v, spec: {}}", "you do not maintain the project pya"),
+        ("{kind: Quota, name: pay, spec: {repositories: [pay/**]}}", "only an administrator can change"),
+    ],
+)
+async def test_refused_document_gets_advice_that_a_maintainer_can_follow(team: Team, source: str, advice: str) -> None:
+    assert advice in await team.run("carol", "apply -f -", stdin=source, code=1)
+
+
+async def test_default_quota_is_shown_with_units(team: Team) -> None:
+    await team.node.admin.apply(document("ClusterSettings", "default", {"default_quota": {"max_bytes": "100GiB"}}))
+    assert "default_quota: {max_bytes: 100.0 GiB}" in await team.run("carol", "project show pay")
 
 
 async def test_members_do_not_reveal_the_robots_of_others(team: Team) -> None:

@@ -43,7 +43,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.project_limits import is_creator_quota, is_project_quota
 from consensus.model.projects import project_of
 from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
-from node.units import format_size
+from node.units import format_duration, format_size
 from replication.durability.quorum import MissingCopies
 
 
@@ -276,6 +276,24 @@ class TooManyPendingBlobs(RuleViolated):
             f"Quota {self.violation.rule} has no room for another blob without a manifest: its repositories have "
             f"{format_size(self.violation.usage)} of those. Push their manifests, delete them, wait for garbage "
             "collection, or ask an administrator to raise the quota."
+        )
+
+
+class TooManyDeletedBlobs(RuleViolated):
+    """The deleted blobs that are still stored have exceeded their limit under a quota."""
+
+    def __init__(self, violation: Violation, rollback_window_seconds: int) -> None:
+        super().__init__(violation)
+        self.rollback_window_seconds = rollback_window_seconds
+
+    def __str__(self) -> str:
+        return (
+            f"Quota {self.violation.rule} has no room for new blobs: its deleted images and blobs still take "
+            f"{format_size(self.violation.usage)}, and the limit for those is {format_size(self.violation.limit)}. "
+            "The space of an image returns when garbage collection erases it, which is the rollback window "
+            f"({format_duration(self.rollback_window_seconds)}) plus gc_grace_seconds after its deletion. Deleting "
+            "more images does not help. An administrator can raise max_bytes, shorten rollback_window_seconds in the "
+            "HistoryPolicy, or erase deleted images with `meridian purge`."
         )
 
 

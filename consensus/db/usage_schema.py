@@ -3,6 +3,9 @@
 Each project gets a row in `quotas` that is named `PROJECT/**`, so the triggers of quotas count its bytes and tags too.
 Metadata is charged to `repositories.metadata_bytes` at fixed prices, which approximate the size of a row together with
 its index entries. The prices are part of the state, and must never change after their release.
+
+A row of `quota_items` without uses is a deleted blob: no manifest of the quota references it, but it is still stored.
+`quotas.deleted_bytes` is the size of those rows. A push that references such a blob again only increments its uses.
 """
 
 # ruff: noqa: S608
@@ -51,6 +54,7 @@ _COLUMNS = (
     "ALTER TABLE repositories ADD COLUMN pending_blobs INTEGER NOT NULL DEFAULT 0",  # Its rows in `pending_links`.
     "ALTER TABLE quotas ADD COLUMN used_repositories INTEGER NOT NULL DEFAULT 0",
     "ALTER TABLE quotas ADD COLUMN metadata_bytes INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE quotas ADD COLUMN deleted_bytes INTEGER NOT NULL DEFAULT 0",
     # The usage of a project at the upgrade. The built-in limits are in addition to it.
     "ALTER TABLE quotas ADD COLUMN initial_repositories INTEGER NOT NULL DEFAULT 0",
     "ALTER TABLE quotas ADD COLUMN initial_metadata_bytes INTEGER NOT NULL DEFAULT 0",
@@ -101,6 +105,45 @@ _TOTALS = (
     " WHERE name = new.creator_quota; END",
 )
 
+_IS_LINKED = "EXISTS (SELECT 1 FROM links WHERE blob = old.blob)"
+_IS_STORED = "EXISTS (SELECT 1 FROM blob_locations WHERE blob = old.blob)"
+_BLOB_SIZE = "(SELECT size_bytes FROM blobs WHERE id = old.blob)"
+_USE_CHANGE = "((new.uses > 0) - (old.uses > 0)) * new.size_bytes"
+# The first two triggers replace those of `schema.sql`. The upper limits only prevent an integer overflow.
+_DELETED_BLOBS = (
+    "DROP TRIGGER quota_item_added",
+    "CREATE TRIGGER quota_item_added AFTER INSERT ON quota_items WHEN new.uses > 0 BEGIN"
+    " UPDATE quotas SET size_bytes = min(size_bytes + new.size_bytes, 1 << 62),"
+    " logical_bytes = min(logical_bytes + new.size_bytes, 1 << 62) WHERE id = new.quota; END",
+    "DROP TRIGGER quota_item_changed",
+    "CREATE TRIGGER quota_item_changed AFTER UPDATE OF uses ON quota_items BEGIN"
+    f" UPDATE quotas SET size_bytes = max(min(size_bytes + {_USE_CHANGE}, 1 << 62), 0),"
+    f" deleted_bytes = max(min(deleted_bytes - (new.item > 0) * {_USE_CHANGE}, 1 << 62), 0),"
+    " logical_bytes = max(min(logical_bytes + (new.uses - old.uses) * new.size_bytes, 1 << 62), 0)"
+    " WHERE id = new.quota; END",
+    # A deleted manifest counts as metadata.
+    "CREATE TRIGGER quota_manifest_unused AFTER UPDATE OF uses ON quota_items WHEN new.uses = 0 AND new.item < 0 BEGIN"
+    " DELETE FROM quota_items WHERE quota = new.quota AND item = new.item; END",
+    "CREATE INDEX deleted_quota_items ON quota_items (item) WHERE uses = 0",
+    "CREATE TRIGGER deleted_blob_forgotten AFTER DELETE ON quota_items WHEN old.uses = 0 AND old.item > 0 BEGIN"
+    " UPDATE quotas SET deleted_bytes = max(deleted_bytes - old.size_bytes, 0) WHERE id = old.quota; END",
+    # The quotas of a blob's last repository are charged for it, even if no manifest has ever referenced it.
+    f"CREATE TRIGGER last_link_removed AFTER DELETE ON links WHEN NOT {_IS_LINKED} AND {_IS_STORED} BEGIN"
+    f" UPDATE quotas SET deleted_bytes = min(deleted_bytes + {_BLOB_SIZE}, 1 << 62)"
+    " WHERE id IN (SELECT quota FROM quota_repositories WHERE repository = old.repository)"
+    " AND NOT EXISTS (SELECT 1 FROM quota_items WHERE quota = quotas.id AND item = old.blob);"
+    f" INSERT OR IGNORE INTO quota_items SELECT quota, old.blob, 0, {_BLOB_SIZE}"
+    " FROM quota_repositories WHERE repository = old.repository; END",
+    # A quota is not charged for a blob that only other quotas keep, or that no store has.
+    f"CREATE TRIGGER other_link_removed AFTER DELETE ON links WHEN {_IS_LINKED} OR NOT {_IS_STORED} BEGIN"
+    " DELETE FROM quota_items WHERE quota IN (SELECT quota FROM quota_repositories WHERE repository = old.repository)"
+    " AND item = old.blob AND uses < 1 AND NOT EXISTS (SELECT 1 FROM links l CROSS JOIN quota_repositories k"
+    " ON k.repository = l.repository AND k.quota = quota_items.quota WHERE l.blob = old.blob); END",
+    # The first store that erases a blob ends the charge, because a store that is down or lost would never do so.
+    f"CREATE TRIGGER deleted_blob_erased AFTER DELETE ON blob_locations WHEN NOT {_IS_LINKED} BEGIN"
+    " DELETE FROM quota_items WHERE uses = 0 AND item = old.blob; END",
+)
+
 
 def _charge_existing_rows(charge: _Charge) -> str:
     price = charge.price.format(row="t")
@@ -133,5 +176,6 @@ PROJECT_USAGE = (
     *map(_charge_existing_rows, _CHARGES),
     *_COUNT_PROJECTS,
     *_TOTALS,
+    *_DELETED_BLOBS,
     *(trigger for charge in _CHARGES for trigger in _triggers(charge)),
 )

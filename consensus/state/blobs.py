@@ -62,7 +62,7 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
 
     known_ids = [blob.id for blob in known.values()]
     _add_location(ctx, command.store, blobs, known_ids)
-    gc.touch_unlinked(ctx, known_ids)
+    gc.prepare_relinking(ctx, known_ids)
     repository = get_or_create_repository(ctx, command.repository)
     before = ctx.connection.total_changes
     ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, blob, ctx.index) for blob in blobs])

@@ -48,6 +48,9 @@ _STORED_ELSEWHERE = (
     "SELECT b.id FROM blobs b CROSS JOIN blob_locations h ON h.blob = b.id AND h.store = ?"
     " WHERE EXISTS (SELECT 1 FROM blob_locations o WHERE o.blob = b.id AND o.store <> h.store) AND b.digest IN"
 )
+_FORGET_DELETED = (
+    "DELETE FROM quota_items WHERE uses = 0 AND NOT EXISTS (SELECT 1 FROM links WHERE blob = item) AND item IN"
+)
 _CLEAR_PARTS = "UPDATE blobs SET parts = x'' WHERE NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = id) AND id IN"
 
 
@@ -100,13 +103,21 @@ def unmark(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
 
 
 def touch_unlinked(ctx: ApplyContext, blobs: Sequence[int]) -> None:
-    """Advance the mod index of those blobs that belong to no repository.
-
-    Call this after removing links, and before adding what may be the first link of a known blob.
-    """
+    """Advance the mod index of those blobs that belong to no repository. Call this after removing links."""
     if blobs and ctx.cluster_version >= LINK_CHANGES_VERSION:
         query = "UPDATE blobs SET mod_index = ? WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
         ctx.write_in(query, (ctx.index,), blobs)
+
+
+def prepare_relinking(ctx: ApplyContext, blobs: Sequence[int]) -> None:
+    """Call this before adding what may be the first link of known blobs.
+
+    No store will erase them now, so the quotas that had them last stop counting them as deleted.
+    """
+    changes_before = ctx.connection.total_changes
+    touch_unlinked(ctx, blobs)
+    if ctx.connection.total_changes > changes_before:
+        ctx.write_in(_FORGET_DELETED, (), blobs)
 
 
 def _select_blob_ids(ctx: ApplyContext, query: str, prefix: Sequence[int], digests: Sequence[Digest]) -> list[int]:

@@ -6,7 +6,7 @@ import asyncio
 import math
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -16,13 +16,15 @@ from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, project_of, repositories_of
 from consensus.model.rules import TagChange, Violation
 from consensus.state.resources import get_resource
-from consensus.state.rules import quotas
+from consensus.state.rules import history_usage, quotas
 from consensus.state.rules.limits import LimitSource
 from consensus.state.view import ReadTxn, StateReader
-from node.errors import RuleViolated, TooManyPendingBlobs
+from node.errors import RuleViolated, TooManyDeletedBlobs, TooManyPendingBlobs
 from node.registry import queries
 
 PENDING_QUOTA_FACTOR = 2  # The layers that a refused push leaves behind must not block the next push.
+# By default, deleted layers stay for 15 days. This lets a project replace all of its content every day.
+DELETED_QUOTA_FACTOR = 20
 MAX_PENDING_BLOBS = 20_000  # Per quota. This bounds the time of a check.
 
 
@@ -86,6 +88,8 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
             if quota.max_bytes is not None:
                 new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
                 new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
+                if addition.copies:  # A push was checked when its blobs arrived, and a rollback adds none.
+                    _check_deleted(txn, name, quota.max_bytes, addition.blobs)
 
     for name in sorted(limits):
         new_bytes = sum(new_manifests[name].values()) + sum(new_blobs[name].values())
@@ -147,7 +151,8 @@ def allowed_blob_bytes(
 
     A blob uses quota only once a manifest references it. Until then, such blobs together may have PENDING_QUOTA_FACTOR
     times the quota's size. Without `expects_manifest`, they must fit in the quota's free space. The blobs in
-    `reserved` count too, although the state may not have them yet.
+    `reserved` count too, although the state may not have them yet. No new blob is allowed while the deleted ones that
+    are still stored exceed DELETED_QUOTA_FACTOR times the quota's size.
     """
     allowed_bytes = math.inf
     for addition in additions:
@@ -176,6 +181,20 @@ def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, li
         violation = quotas.excess(name, quota, old, new)
         if violation and not (blob.digest and txn.blob(repository, blob.digest)):
             raise RuleViolated(violation)
+
+
+def _check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Digest | None]) -> None:
+    """Raise TooManyDeletedBlobs if a quota's deleted blobs exceed their limit, and one of `blobs` may be new to it."""
+    deleted_bytes = txn.inspect(partial(quotas.usage, name=quota)).deleted_bytes
+    limit_bytes = DELETED_QUOTA_FACTOR * max_bytes
+    if deleted_bytes <= limit_bytes:
+        return
+
+    for blob in blobs:
+        if blob is None or txn.inspect(partial(quotas.references, name=quota, blob=blob)) is None:
+            window_seconds = txn.inspect(history_usage.read_policy).rollback_window_seconds
+            violation = Violation("bytes", quota, usage=deleted_bytes, needed=1, limit=limit_bytes)
+            raise TooManyDeletedBlobs(violation, window_seconds)
 
 
 def is_under_quota(txn: ReadTxn, repository: str, quota: str) -> bool:
@@ -210,6 +229,8 @@ def _allowed_bytes(
     allowed_bytes = max(max_bytes - used_bytes, 0 if blob.digest or blob.is_start else used_bytes)
     if blob.size_bytes > allowed_bytes:
         raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
+    if blob.digest or blob.is_start:
+        _check_deleted(txn, quota, max_bytes, [blob.digest])
     if blob.digest is None or txn.cluster_version < quotas.PENDING_BLOBS_VERSION:
         return allowed_bytes  # An upload is checked again with its digest before it is committed.
 

@@ -2,7 +2,7 @@
 
 `quota_items` counts the references to each manifest and blob. Triggers keep it and the totals in `quotas` up to date
 (see `consensus/db/schema.sql`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
-Gateways limit those blobs separately, with `pending_blobs`.
+Gateways limit their blobs separately, with `pending_blobs` and `Usage.deleted_bytes`.
 
 From cluster version 11 on, a quota also counts repositories and metadata (see `consensus.db.usage_schema`), and every
 project is counted like a quota with the name `PROJECT/**`.
@@ -36,17 +36,22 @@ _ADD_MANIFESTS = (
 
 
 class Usage(NamedTuple):
-    """The usage of a quota. `logical_bytes` is what `size_bytes` would be if no manifests shared any content."""
+    """The usage of a quota. `logical_bytes` is what `size_bytes` would be if no manifests shared any content.
+
+    `deleted_bytes` is the size of the blobs that its manifests no longer reference, or that were deleted from its
+    repositories, and that garbage collection has not erased yet.
+    """
 
     size_bytes: int = 0
     logical_bytes: int = 0
     tags: int = 0
     repositories: int = 0
     metadata_bytes: int = 0
+    deleted_bytes: int = 0
 
 
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
-    """Return the usage of a quota. Before cluster version 11, its repositories and its metadata are 0."""
+    """Return the usage of a quota. Before cluster version 11, its repositories, metadata and deleted bytes are 0."""
     row = connection.execute("SELECT * FROM quotas WHERE name = ?", (name,)).fetchone()
     if row is None:
         return Usage()
@@ -61,11 +66,17 @@ def project_usage(connection: sqlite3.Connection, project: str) -> Usage:
 
 def is_counted(connection: sqlite3.Connection, name: str, blob: Digest) -> bool:
     """Return whether a blob is already part of a quota's usage, so that another reference to it is free."""
+    return bool(references(connection, name, blob))
+
+
+def references(connection: sqlite3.Connection, name: str, blob: Digest) -> int | None:
+    """Return the number of references to a blob in a quota. It is 0 for a deleted blob, and None for any other."""
     query = (
-        "SELECT 1 FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
+        "SELECT i.uses FROM quotas q CROSS JOIN blobs b CROSS JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
         " WHERE q.name = ? AND b.digest = ?"
     )
-    return connection.execute(query, (name, blob.packed)).fetchone() is not None
+    row = connection.execute(query, (name, blob.packed)).fetchone()
+    return row[0] if row else None
 
 
 def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Digest) -> bool:
@@ -84,7 +95,7 @@ def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list
     at least PENDING_BLOBS_VERSION.
     """
     query = (
-        "SELECT b.digest, iif(i.item IS NULL, b.size_bytes, 0) FROM quotas q"
+        "SELECT b.digest, iif(i.uses > 0, 0, b.size_bytes) FROM quotas q"
         " CROSS JOIN quota_repositories r ON r.quota = q.id CROSS JOIN pending_links p ON p.repository = r.repository"
         " CROSS JOIN blobs b ON b.id = p.blob LEFT JOIN quota_items i ON i.quota = q.id AND i.item = b.id"
         " WHERE q.name = ? LIMIT ?"

@@ -137,7 +137,8 @@ _QUOTA_CONTENT = """
     JOIN repositories r ON r.id = n.repository"""
 _ORPHANS = """
     SELECT quota FROM quota_items UNION SELECT quota FROM quota_repositories EXCEPT SELECT id FROM quotas
-    UNION ALL SELECT item FROM quota_items WHERE uses < 1
+    UNION ALL SELECT item FROM quota_items
+    WHERE uses < iif(item > 0 AND (SELECT cluster_version FROM meta) >= 11, 0, 1)
     UNION ALL SELECT content FROM deleted_attachments
     WHERE (content, repository) NOT IN (SELECT content, repository FROM deleted_manifests)"""
 
@@ -161,6 +162,13 @@ _USAGE_VIOLATIONS = {
         SELECT * FROM quotas q WHERE name NOT GLOB 'projects of *' AND (used_repositories, metadata_bytes) <> (
             SELECT total(r.manifests > 0 OR r.pending_blobs > 0), total(r.metadata_bytes) FROM quota_repositories k
             JOIN repositories r ON r.id = k.repository WHERE k.quota = q.id)""",
+    "a quota counts its deleted blobs": """
+        SELECT * FROM quotas q
+        WHERE deleted_bytes <> (SELECT total(size_bytes) FROM quota_items WHERE quota = q.id AND uses = 0)""",
+    "a deleted blob counts only while its quota has a link to it, or while it waits to be erased": """
+        SELECT * FROM quota_items i WHERE uses = 0
+        AND item NOT IN (SELECT blob FROM links JOIN quota_repositories USING (repository) WHERE quota = i.quota)
+        AND item NOT IN (SELECT blob FROM blob_locations EXCEPT SELECT blob FROM links)""",
     "an account is charged for the projects that it created": """
         SELECT * FROM quotas q WHERE name GLOB 'projects of *'
         AND metadata_bytes <> (SELECT total(metadata_bytes) FROM quotas WHERE creator_quota = q.name)""",

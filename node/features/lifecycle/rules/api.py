@@ -30,7 +30,7 @@ from node.errors import describe_naming_rule
 from node.features.lifecycle.rules import queries
 from node.management.operation import operation
 from node.management.services import Services
-from node.registry.rules import limit_source
+from node.registry.rules import DELETED_QUOTA_FACTOR, limit_source
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, Repository, page_of
 from node.schemas.base import Schema
 from node.units import format_size
@@ -54,6 +54,8 @@ class QuotaStatus(Schema, frozen=True):
         saved_bytes: The difference, which deduplication saves.
         used_repositories: The number of repositories that have a manifest, or a blob that waits for one.
         metadata_bytes: The approximate space that the repositories take in every member's database.
+        deleted_bytes: The size of the deleted layers and other blobs that garbage collection has not erased yet.
+        max_deleted_bytes: The size of those above which new blobs are refused. It is a multiple of `max_bytes`.
     """
 
     name: str
@@ -68,6 +70,8 @@ class QuotaStatus(Schema, frozen=True):
     max_repositories: int | None = None
     metadata_bytes: int = 0
     max_metadata_bytes: int | None = None
+    deleted_bytes: int = 0
+    max_deleted_bytes: int | None = None
 
 
 class RulesQuery(ApiRequest, frozen=True):
@@ -181,6 +185,8 @@ def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[Quo
             tags=usage.tags,
             used_repositories=usage.repositories,
             metadata_bytes=usage.metadata_bytes,
+            deleted_bytes=usage.deleted_bytes,
+            max_deleted_bytes=None if limits.max_bytes is None else DELETED_QUOTA_FACTOR * limits.max_bytes,
             logical_bytes=usage.logical_bytes,
             saved_bytes=usage.logical_bytes - usage.size_bytes,
             **limits._asdict(),

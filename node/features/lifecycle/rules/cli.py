@@ -23,8 +23,8 @@ def list_quotas(client: ApiClient, project: str, as_json: bool) -> None:
 
     SIZE counts shared layers once, and SAVED is how much more they would need if each image had its own copy. USED
     counts the repositories that are not empty. METADATA is the space in every member's database, including deleted
-    images that can still be restored. A row named PROJECT/** has a project's default quota and built-in limits. Create
-    quotas with `meridian apply`.
+    images that can still be restored. DELETED is the size of the deleted layers that are still stored. A row named
+    PROJECT/** has a project's default quota and built-in limits. Create quotas with `meridian apply`.
 
     \b
     Examples:
@@ -44,11 +44,12 @@ def list_quotas(client: ApiClient, project: str, as_json: bool) -> None:
             "tags": _usage(quota.tags, quota.max_tags, str),
             "used": _usage(quota.used_repositories, quota.max_repositories, str),
             "metadata": _usage(quota.metadata_bytes, quota.max_metadata_bytes, format_size),
+            "deleted": _usage(quota.deleted_bytes, quota.max_deleted_bytes, format_size),
             "saved": format_size(quota.saved_bytes),
         }
         for quota in items
     ]
-    show_table(["quota", "repositories", "size", "tags", "used", "metadata", "saved"], rows)
+    show_table(["quota", "repositories", "size", "tags", "used", "metadata", "deleted", "saved"], rows)
 
 
 @click.command("rules")

@@ -1,0 +1,78 @@
+"""Tests that a quota counts a deleted blob from its deletion until garbage collection erases it."""
+
+import pytest
+
+from consensus.model.names import RepositoryName
+from consensus.model.rules import QUOTA_KIND
+from consensus.state import commands as c
+from consensus.state.rules import quotas
+from tests.support.consensus import invariants
+from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, steps
+from tests.support.consensus.state_node import STORES
+
+APP = RepositoryName("team/app")
+COPY = RepositoryName("team/copy")
+OTHER = RepositoryName("other/app")
+LAYER = digest("layer")
+DELETE = c.DeleteManifest(APP, digest("a"))
+ERASE = c.DropBlobLocations(STORES[0], (LAYER,), denied=False)
+
+
+def upload(repository: RepositoryName, store: int = 0) -> c.RecordBlobs:
+    return c.RecordBlobs(repository, STORES[store], (c.BlobDescriptor(LAYER, BLOB_BYTES),))
+
+
+def deleted_after(images: ImageNode, *commands: c.Command) -> int:
+    """Apply commands, and return the deleted bytes of the project, which must equal those of its Quota."""
+    images.run(*commands)
+    invariants.check(images.connection)
+    deleted_bytes = quotas.project_usage(images.connection, "team").deleted_bytes
+    assert quotas.usage(images.connection, "rule").deleted_bytes == deleted_bytes
+    return deleted_bytes
+
+
+@pytest.fixture(autouse=True)
+def _quota(images: ImageNode) -> None:
+    images.run(resource(QUOTA_KIND, repositories=["team/**"]))
+
+
+@pytest.mark.parametrize("by_retention", [False, True])
+def test_layer_counts_through_every_step_of_garbage_collection(images: ImageNode, by_retention: bool) -> None:
+    assert deleted_after(images, manifest("a", into=APP.value, blobs=["layer"])) == 0
+    removal = c.RemoveImages(APP, steps("a"), images.state.applied, 10**6, 0, "retention")
+    assert deleted_after(images, removal if by_retention else DELETE) == BLOB_BYTES
+    assert not quotas.is_counted(images.connection, "rule", LAYER)
+    assert deleted_after(images, c.ExpireManifests(10**6, 0)) == BLOB_BYTES
+    mark = c.MarkBlobs(APP, (LAYER,), images.state.applied)
+    assert deleted_after(images, mark, c.SweepBlobs(APP, (LAYER,), 10**6)) == BLOB_BYTES
+    assert deleted_after(images, ERASE) == 0
+
+
+def test_restored_layer_counts_as_used_again(images: ImageNode) -> None:
+    images.run(manifest("a", into=APP.value, blobs=["layer"]))
+    before = quotas.usage(images.connection, "rule")
+    assert deleted_after(images, DELETE, c.RestoreImages(APP, steps("a"), "undo")) == 0
+    assert quotas.usage(images.connection, "rule") == before
+
+
+def test_layer_counts_once_and_only_when_no_image_of_the_quota_has_it(images: ImageNode) -> None:
+    images.run(manifest("a", into=APP.value, blobs=["layer"]), manifest("b", into=COPY.value, blobs=["layer"]))
+    assert deleted_after(images, DELETE) == 0
+    assert deleted_after(images, c.DeleteManifest(COPY, digest("b"))) == BLOB_BYTES
+    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == BLOB_BYTES
+    assert deleted_after(images, c.DeleteBlob(COPY, LAYER)) == BLOB_BYTES
+
+
+def test_blob_without_a_manifest_counts_until_the_first_store_erases_it(images: ImageNode) -> None:
+    assert deleted_after(images, upload(APP), upload(APP, store=1)) == 0
+    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == BLOB_BYTES
+    assert deleted_after(images, ERASE) == 0
+
+
+def test_layer_that_only_another_project_keeps_does_not_count(images: ImageNode) -> None:
+    assert deleted_after(images, upload(OTHER), manifest("a", into=APP.value, blobs=["layer"]), DELETE) == BLOB_BYTES
+    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == 0
+
+
+def test_blob_that_is_uploaded_again_before_it_is_erased_stops_counting(images: ImageNode) -> None:
+    assert deleted_after(images, upload(APP), c.DeleteBlob(APP, LAYER), upload(OTHER)) == 0

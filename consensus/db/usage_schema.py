@@ -25,11 +25,13 @@ class _Charge(NamedTuple):
     """The price of a table's rows, as an SQL expression in which {row} stands for the row.
 
     `replaced_by` is the primary key of a table that is written with INSERT OR REPLACE, which fires no delete trigger.
+    With `is_charged_by_handler`, the handler that inserts rows charges for all of them at once, which is faster.
     """
 
     table: str
     price: str
     replaced_by: tuple[str, ...] = ()
+    is_charged_by_handler: bool = False
 
 
 _MANIFEST = f"{MANIFEST_BYTES} + (SELECT size_bytes FROM contents WHERE id = {{row}}.content)"
@@ -37,7 +39,7 @@ _MANIFEST = f"{MANIFEST_BYTES} + (SELECT size_bytes FROM contents WHERE id = {{r
 _CHARGES = (
     _Charge("links", str(LINK_BYTES)),
     _Charge("manifests", _MANIFEST),
-    _Charge("manifest_blobs", str(REFERENCE_BYTES)),
+    _Charge("manifest_blobs", str(REFERENCE_BYTES), is_charged_by_handler=True),
     _Charge("manifest_children", str(CHILD_BYTES)),
     _Charge("referrers", "length({row}.annotations)", ("repository", "subject", "digest")),
     _Charge(
@@ -158,11 +160,14 @@ def _triggers(charge: _Charge) -> list[str]:
     table = charge.table
     change = "BEGIN UPDATE repositories SET metadata_bytes = metadata_bytes"
     triggers = [
-        f"CREATE TRIGGER {table}_charged AFTER INSERT ON {table}"
-        f" {change} + ({charge.price.format(row='new')}) WHERE id = new.repository; END",
         f"CREATE TRIGGER {table}_refunded AFTER DELETE ON {table}"
         f" {change} - ({charge.price.format(row='old')}) WHERE id = old.repository; END",
     ]
+    if not charge.is_charged_by_handler:
+        triggers.append(
+            f"CREATE TRIGGER {table}_charged AFTER INSERT ON {table}"
+            f" {change} + ({charge.price.format(row='new')}) WHERE id = new.repository; END"
+        )
     if charge.replaced_by:
         same_key = " AND ".join(f"{column} = new.{column}" for column in charge.replaced_by)
         triggers.append(

@@ -109,9 +109,9 @@ class ApplyContext:
         assert row_id is not None
         return row_id
 
-    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> None:
-        """Run a statement once for each row of parameters."""
-        self.connection.executemany(query, rows)
+    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> int:
+        """Run a statement once for each row of parameters, and return the number of rows that it changed."""
+        return self.connection.executemany(query, rows).rowcount
 
     def write_in(self, query: str, prefix: Sequence[Any], values: Sequence[Any]) -> None:
         """Run a statement that ends in `IN` for any number of values (see `in_chunks`).

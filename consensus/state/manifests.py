@@ -14,6 +14,7 @@ from typing import NamedTuple
 import msgpack
 from msgspec.structs import replace
 
+from consensus.db.usage_schema import REFERENCE_BYTES
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
@@ -85,6 +86,7 @@ _FORGET_REFERRER = (
     "DELETE FROM deleted_attachments WHERE content = (SELECT id FROM contents WHERE digest = ?) AND repository = ?"
     " AND tag = '' AND digest = ?"
 )
+_CHARGE = "UPDATE repositories SET metadata_bytes = metadata_bytes + ? WHERE id = ?"
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
 
@@ -492,7 +494,9 @@ def _add_references(ctx: ApplyContext, repository: int, content: int, facts: Man
     """Add references from the manifest to its blobs and children, and return whether any is new."""
     before = ctx.connection.total_changes
     rows = [(repository, blob, content) for blob in blobs]
-    ctx.write_many("INSERT OR IGNORE INTO manifest_blobs VALUES (?, ?, ?)", rows)
+    added = ctx.write_many("INSERT OR IGNORE INTO manifest_blobs VALUES (?, ?, ?)", rows)
+    if added and ctx.cluster_version >= PROJECTS_VERSION:
+        ctx.write(_CHARGE, added * REFERENCE_BYTES, repository)
     if facts.manifests:
         children = [(content, repository, child.packed) for child in facts.manifests]
         ctx.write_many("INSERT OR IGNORE INTO manifest_children VALUES (?, ?, ?)", children)

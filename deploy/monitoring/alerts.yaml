@@ -313,8 +313,13 @@ groups:
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianretentionheld
       - alert: MeridianQuotaNearlyFull
         expr: |
-          max by (job, quota) (meridian_quota_used_bytes{job="meridian"} / (meridian_quota_limit_bytes > 0)) > 0.9
-            or max by (job, quota) (meridian_quota_used_tags{job="meridian"} / (meridian_quota_limit_tags > 0)) > 0.9
+          max by (job, quota) (
+            meridian_quota_used_bytes{job="meridian"} / (meridian_quota_limit_bytes > 0) > 0.9
+            or meridian_quota_used_tags{job="meridian"} / (meridian_quota_limit_tags > 0) > 0.9
+            or meridian_quota_used_repositories{job="meridian"} / (meridian_quota_limit_repositories > 0) > 0.9
+            or meridian_quota_used_metadata_bytes{job="meridian"} / (meridian_quota_limit_metadata_bytes > 0) > 0.9
+            or meridian_quota_used_deleted_bytes{job="meridian"} / (meridian_quota_limit_deleted_bytes > 0) > 0.9
+          )
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -4,51 +4,99 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
 
-from consensus.model.project_limits import is_project_quota
-from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
-from consensus.state.resources import list_resources
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.view import ReadTxn
-from node.features.lifecycle.rules.api import QuotaStatus, quota_selectors, quota_statuses
-from node.features.lifecycle.rules.metrics import QUOTA_LIMIT_BYTES, QUOTA_LIMIT_TAGS, QUOTA_USED_BYTES, QUOTA_USED_TAGS
+from consensus.system import clock
+from node.features.lifecycle.rules import metrics, queries
+from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.watch import writes_while
+from node.metadata.watch import ANY_WRITE
 
 INTERVAL_SECONDS = 5.0  # The shortest interval between two reports.
-MAX_REPORTED_PROJECTS = 100  # Of those under the default quota. Writers can create any number of them.
+MAX_INTERVAL_SECONDS = 300.0
+PAUSE_FACTOR = 100  # With many projects, the pause after a report is this many times as long as the report took.
+MAX_REPORTED_PROJECTS = 100  # Writers can create any number of them.
+MAX_REPORTED_CREATORS = 10
+
+# The gauges of each usage and of its limit, and the fields of a QuotaStatus that they show.
+_MEASURES = (
+    (metrics.QUOTA_USED_BYTES, metrics.QUOTA_LIMIT_BYTES, attrgetter("size_bytes", "max_bytes")),
+    (metrics.QUOTA_USED_TAGS, metrics.QUOTA_LIMIT_TAGS, attrgetter("tags", "max_tags")),
+    (
+        metrics.QUOTA_USED_REPOSITORIES,
+        metrics.QUOTA_LIMIT_REPOSITORIES,
+        attrgetter("used_repositories", "max_repositories"),
+    ),
+    (
+        metrics.QUOTA_USED_METADATA_BYTES,
+        metrics.QUOTA_LIMIT_METADATA_BYTES,
+        attrgetter("metadata_bytes", "max_metadata_bytes"),
+    ),
+    (
+        metrics.QUOTA_USED_DELETED_BYTES,
+        metrics.QUOTA_LIMIT_DELETED_BYTES,
+        attrgetter("deleted_bytes", "max_deleted_bytes"),
+    ),
+)
 
 
 async def report_quotas(context: ControllerContext) -> None:
     """Keep the gauges up to date while this member is the leader."""
-    usage = writes_while(
-        lambda txn: list_resources(txn, QUOTA_KIND, limit=1) or txn.project_limits().settings.default_quota
-    )
     try:
-        async for _ in context.watch(QUOTA_KIND, SETTINGS_KIND, usage):
-            quotas = await context.read(_statuses_to_report)
-            _report(quotas)
-            await asyncio.sleep(INTERVAL_SECONDS)
+        async for _ in context.watch(ANY_WRITE):
+            started = clock.monotonic()
+            _report(await context.read(_statuses_to_report))
+            elapsed_seconds = clock.monotonic() - started
+            await asyncio.sleep(max(INTERVAL_SECONDS, min(PAUSE_FACTOR * elapsed_seconds, MAX_INTERVAL_SECONDS)))
     finally:
         _report(())  # The next leader reports the quotas.
 
 
 def _statuses_to_report(txn: ReadTxn) -> list[QuotaStatus]:
-    """Return the status of every Quota, and of the fullest projects under the default quota."""
-    projects = quota_statuses(txn, list(filter(is_project_quota, quota_selectors("", txn))))
-    return [*quota_statuses(txn), *heapq.nlargest(MAX_REPORTED_PROJECTS, projects, key=_fullness)]
+    """Return the status of every Quota, and of the projects and their creators that are closest to a limit."""
+    if txn.cluster_version < PROJECTS_VERSION:
+        return list(quota_statuses(txn))
+
+    projects = quota_statuses(txn, queries.project_quota_names(txn))
+    fullest_projects = heapq.nlargest(MAX_REPORTED_PROJECTS, projects, key=_fullness)
+    fullest_creators = heapq.nlargest(MAX_REPORTED_CREATORS, _creator_statuses(txn), key=_fullness)
+    return [*quota_statuses(txn), *fullest_projects, *fullest_creators]
+
+
+def _creator_statuses(txn: ReadTxn) -> Iterator[QuotaStatus]:
+    """Yield the metadata of the projects that each account has started by pushing.
+
+    Metrics need no authentication, so a status is named after the account's largest project.
+    """
+    limit_bytes = txn.project_limits().of_creator().max_metadata_bytes
+    for project, metadata_bytes in queries.creator_usage(txn):
+        yield QuotaStatus(
+            name=f"creator of {project}",
+            repositories=(),
+            size_bytes=0,
+            max_bytes=None,
+            tags=0,
+            max_tags=None,
+            logical_bytes=0,
+            saved_bytes=0,
+            metadata_bytes=metadata_bytes,
+            max_metadata_bytes=limit_bytes,
+        )
 
 
 def _fullness(quota: QuotaStatus) -> float:
-    return max(quota.size_bytes / (quota.max_bytes or math.inf), quota.tags / (quota.max_tags or math.inf))
+    amounts = (usage_and_limit(quota) for _, _, usage_and_limit in _MEASURES)
+    return max((used / limit for used, limit in amounts if limit), default=0.0)
 
 
 def _report(quotas: Sequence[QuotaStatus]) -> None:
-    QUOTA_USED_BYTES.replace_series({quota.name: quota.size_bytes for quota in quotas})
-    QUOTA_USED_TAGS.replace_series({quota.name: quota.tags for quota in quotas})
-    QUOTA_LIMIT_BYTES.replace_series({quota.name: quota.max_bytes for quota in quotas if quota.max_bytes is not None})
-    QUOTA_LIMIT_TAGS.replace_series({quota.name: quota.max_tags for quota in quotas if quota.max_tags is not None})
+    for used_gauge, limit_gauge, usage_and_limit in _MEASURES:
+        amounts = {quota.name: usage_and_limit(quota) for quota in quotas}
+        used_gauge.replace_series({name: used for name, (used, _) in amounts.items()})
+        limit_gauge.replace_series({name: limit for name, (_, limit) in amounts.items() if limit is not None})
 
 
 CONTROLLER = Controller("quotas", report_quotas)

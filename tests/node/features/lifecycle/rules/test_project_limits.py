@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,8 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model import project_limits
 from consensus.model.manifest import OCI_INDEX
-from node.features.lifecycle.rules import controller
+from node.features.lifecycle.rules import controller, metrics
+from node.telemetry.feature_metrics import Gauge
 from tests.support.access import secured_node
 from tests.support.content import noise
 from tests.support.gateway.node import image
@@ -153,10 +155,34 @@ async def test_default_quota_applies_to_each_project_and_counts_earlier_content(
     assert (await promote(api, "other/app:v1", "team/app:v2")).status_code == 409
     assert [item["name"] for item in await api.items("/quotas")] == ["other/**", "team/**"]
     assert (await project_status(api, "team"))["max_bytes"] == 10_240
-    assert {status.name for status in api.services.state.read(controller._statuses_to_report)} == {
-        "other/**",
-        "team/**",
-    }
+    reported = api.services.state.read(controller._statuses_to_report)
+    assert {status.name for status in reported if status.max_bytes} == {"other/**", "team/**"}
+
+
+@pytest.mark.parametrize("has_own_quota", [False, True])
+async def test_metrics_show_the_built_in_limits_of_the_fullest_projects(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch, has_own_quota: bool
+) -> None:
+    monkeypatch.setattr(controller, "MAX_REPORTED_PROJECTS", 2)
+    if has_own_quota:
+        await api.apply(quota("team/**", max_tags=5))
+    for repository in ("small/app", "team/a", "team/b"):
+        await push(api, repository, "v1")
+    assert (await put_index(api, "wordy/app", referrer(200_000))).status_code == 201
+
+    def reported(gauge: Gauge) -> dict[str, float]:
+        samples = [sample for family in gauge.collector.collect() for sample in family.samples]
+        return {sample.labels["quota"]: sample.value for sample in samples if not math.isnan(sample.value)}
+
+    controller._report(api.services.state.read(controller._statuses_to_report))
+    assert reported(metrics.QUOTA_LIMIT_REPOSITORIES) == {"team/**": 10_000, "wordy/**": 10_000}
+    assert reported(metrics.QUOTA_USED_REPOSITORIES)["team/**"] == 2
+    limits = {"team/**": 2**30, "wordy/**": 2**30, "creator of wordy/**": 2**32}
+    assert reported(metrics.QUOTA_LIMIT_METADATA_BYTES) == limits
+    used = reported(metrics.QUOTA_USED_METADATA_BYTES)
+    assert used["creator of wordy/**"] > used["wordy/**"] > 400_000
+    controller._report(())
+    assert not reported(metrics.QUOTA_USED_METADATA_BYTES)
 
 
 @pytest.mark.parametrize(

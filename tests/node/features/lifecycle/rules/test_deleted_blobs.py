@@ -7,9 +7,9 @@ import pytest
 
 from chaos.harness.images import digest_of
 from node.registry.rules import DELETED_QUOTA_FACTOR
-from tests.node.features.lifecycle.rules.test_project_limits import promote, push, quota, refusal, settings, upload
 from tests.support.content import noise
 from tests.support.gateway.node import image
+from tests.support.gateway.quotas import promote, push, quota, refusal, settings, upload
 from tests.support.management import Json, ManagedNode, problems
 
 MAX_BYTES = 10_000

@@ -6,7 +6,6 @@ import asyncio
 import json
 import math
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
@@ -19,32 +18,11 @@ from node.telemetry.feature_metrics import Gauge
 from tests.support.access import secured_node
 from tests.support.content import noise
 from tests.support.gateway.node import image
+from tests.support.gateway.quotas import promote, push, quota, refusal, settings, upload
 from tests.support.identity.projects import project_with_lead
 from tests.support.management import Json, ManagedNode, document
 
 MIB = 2**20
-
-
-def settings(**spec: Any) -> Json:
-    return document("ClusterSettings", "default", spec)
-
-
-def quota(*repositories: str, **spec: Any) -> Json:
-    return document("Quota", "team", {"repositories": list(repositories), **spec})
-
-
-async def upload(api: ManagedNode, repository: str, blob: bytes) -> httpx.Response:
-    params = {"digest": digest_of(blob)}
-    return await api.node.client.post(f"/v2/{repository}/blobs/uploads/", params=params, content=blob)
-
-
-async def push(api: ManagedNode, repository: str, tag: str, *layers: bytes) -> httpx.Response:
-    """Push an image, and return the first refusal or else the last response."""
-    for blob in (b"{}", *layers):
-        response = await upload(api, repository, blob)
-        if response.status_code != 201:
-            return response
-    return await api.node.push_manifest(repository, tag, image(*layers))
 
 
 def referrer(annotation_bytes: int) -> bytes:
@@ -56,18 +34,6 @@ def referrer(annotation_bytes: int) -> bytes:
 async def put_index(api: ManagedNode, repository: str, content: bytes) -> httpx.Response:
     path = f"/v2/{repository}/manifests/{digest_of(content)}"
     return await api.node.client.put(path, content=content, headers={"content-type": OCI_INDEX})
-
-
-async def promote(api: ManagedNode, source: str, *targets: str) -> httpx.Response:
-    images = [{"source": source, "target": target} for target in targets]
-    return await api.client.post("/promotions", json={"images": images})
-
-
-def refusal(response: httpx.Response) -> tuple[str, str]:
-    """Return the kind of limit that refused a request to the OCI API, and its name."""
-    assert response.status_code == 403, response.text
-    detail = response.json()["errors"][0]["detail"]
-    return detail["kind"], detail["rule"]
 
 
 async def project_status(api: ManagedNode, project: str) -> Json:

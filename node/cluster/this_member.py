@@ -403,8 +403,12 @@ class ThisMember:
                 raise BlobNotFound(f"blob {missing[0]} could not be fetched to member {self.member}")
             await asyncio.sleep(FETCH_POLL_SECONDS)
 
-    async def read(self, query: Callable[[ReadTxn], T], executor: Executor | None = None) -> T:
+    async def read(
+        self, query: Callable[[ReadTxn], T], executor: Executor | None = None, *, take_turns: bool = True
+    ) -> T:
         """Run a query against the local state. It may be slow, so it runs on `executor` or in a default thread.
+
+        Shares take turns, unless `take_turns` is false because the caller divides its executor between projects.
 
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
@@ -412,7 +416,7 @@ class ThisMember:
         loop = asyncio.get_running_loop()
         share = current_actor.get().share
         try:
-            async with self._read_turns.turn(share) if is_limited(share) else nullcontext():
+            async with self._read_turns.turn(share) if take_turns and is_limited(share) else nullcontext():
                 return await loop.run_in_executor(executor, copy_context().run, self._readers.read, query)
         finally:
             if self._close_readers:

@@ -163,7 +163,8 @@ class AdmissionGate:
         repository_lock = self._locks.setdefault(key.repository, asyncio.Lock())
         project_threads = self._threads.setdefault(key.project, asyncio.Semaphore(THREADS - 1))
         async with repository_lock, project_threads:
-            verdict = await self._this_member.read(partial(decide, criteria, key.repository, key.digest), _executor())
+            query = partial(decide, criteria, key.repository, key.digest)
+            verdict = await self._this_member.read(query, _executor(), take_turns=False)
 
         if verdict.missing:  # The verdict expires soon, so that the request is repeated if it is lost.
             retry_ms = clock.cluster_ms() + int(1000 * WAIT_SECONDS)

@@ -44,7 +44,7 @@ MAX_CONCURRENT_CONFIRMS = 4  # Applies both per request and across all requests.
 CONFIRM_SECONDS = 3.0
 FETCH_BATCH_SIZE = 100  # Once this many blobs are found missing, they are fetched before any more are checked.
 MAX_GATEWAY_FETCHES = 4  # Across all requests to this gateway.
-MAX_NODE_FETCHES = MAX_TRANSFERS // 2  # Across all gateways. The other half is left for client pulls.
+MAX_NODE_FETCHES = MAX_TRANSFERS // 3  # Across all gateways. This leaves half of a project's part for client pulls.
 
 
 class CopyFetcher(Protocol):

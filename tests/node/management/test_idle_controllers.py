@@ -29,6 +29,7 @@ ALWAYS_IN_USE = {
     "blob-report": "counts the copies of every pushed blob",
     "certificate-renewal": "checks the member's certificate files",
     "hash-comparison": "compares the log with those of the other members",
+    "quotas": "reports how close projects are to the built-in limits, which every cluster has",
 }
 
 

@@ -15,7 +15,7 @@ from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.queries import Days
 from node.features.lifecycle.usage.reports import UsageReader
 from node.management.controllers import Controller, ControllerContext
-from node.metadata.watch import ANY_WRITE
+from node.metadata.watch import MEMBERSHIP
 from node.telemetry.feature_metrics import Gauge
 
 TOP_PROJECTS = 20
@@ -55,7 +55,7 @@ async def report_usage(context: ControllerContext) -> None:
     """Keep the gauges up to date while this member is the leader."""
     reported = None
     try:
-        async for _ in context.watch(ANY_WRITE):
+        async for _ in context.watch(queries.last_batch_index, MEMBERSHIP):
             members = {context.cluster.this_member.member, *context.cluster.others}
             today = clock.cluster_ms() // DAY_MS
             inputs = (today, members, await context.read(queries.usage_sources))

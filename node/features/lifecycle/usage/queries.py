@@ -68,6 +68,11 @@ def usage_sources(txn: ReadTxn) -> list[UsageSource]:
     return [UsageSource(*row) for row in txn.query(f"SELECT {columns} FROM usage_sources ORDER BY last_index")]  # noqa: S608
 
 
+def last_batch_index(txn: ReadTxn) -> int:
+    """Return the log index of the last batch of counts, or 0."""
+    return int(txn.rows("SELECT coalesce(max(last_index), 0) FROM usage_sources")[0][0])
+
+
 def has_counts_before(txn: ReadTxn, day: int) -> bool:
     """Return whether any count is from an earlier day."""
     return bool(txn.rows("SELECT 1 FROM usage_counts WHERE day < ? LIMIT 1", day))

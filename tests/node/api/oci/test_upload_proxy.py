@@ -285,10 +285,12 @@ async def test_only_allowed_headers_are_forwarded_and_returned(cluster: InProces
     async with fake_peer(cluster, "ap") as ap, two_regions(cluster) as (_, us):
         ap.default_handler = handler
         headers = {"authorization": "Bearer x", "x-request-id": "me", "x-odd": "1", "cookie": "a=b", "te": "trailers"}
+        headers["meridian-region"] = "forged"
         relayed = await us.client.get(f"{UPLOADS}{new_uuid()}.{NODE_ID}.{'0' * 32}?digest=a%2fb", headers=headers)
         assert (relayed.status_code, relayed.headers["retry-after"], relayed.content) == (429, "7", b"{}")
         assert not {"set-cookie", "x-odd"} & relayed.headers.keys()
-        assert forwarded[0].keys() == {"host", "authorization", "x-request-id"}
+        assert forwarded[0].keys() == {"host", "authorization", "x-request-id", "meridian-region"}
+        assert forwarded[0]["meridian-region"] == "us"
         assert forwarded[0]["x-request-id"] == "me"
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import math
+import multiprocessing
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPException
 from itertools import count
+from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 from chaos.dos.accounts import AccountClient, api, apply, put_index, resource
@@ -198,6 +200,50 @@ class HostileProject:
         binding = resource("RoleBinding", f"churn-{number % 8}", member, PROJECT)
         status, _ = self._maintainer.send(apply(rule if number % 2 else binding), number)
         return status
+
+
+@contextmanager
+def attacking_from_another_process(
+    maintainer: AccountClient, scale: float, public_key: str
+) -> Iterator[dict[str, Counter[int]]]:
+    """Run all attacks for the duration of the block. Afterwards, the yielded dictionary has their `statuses`.
+
+    In the caller's process, the attackers' hundreds of threads would delay its measurements by holding the GIL.
+
+    Raises:
+        UnexpectedStatus: an ordinary push or change was refused during the preparation.
+    """
+    context = multiprocessing.get_context("spawn")
+    pipe, attackers_end = context.Pipe()
+    process = context.Process(target=_attack_until_told, args=(attackers_end, maintainer, scale, public_key))
+    process.start()
+    attackers_end.close()
+    try:
+        if error := pipe.recv():
+            raise oci.UnexpectedStatus(error)
+        statuses: dict[str, Counter[int]] = {}
+        yield statuses
+        pipe.send("stop")
+        statuses.update(pipe.recv())
+    finally:
+        process.kill()
+        process.join()
+        pipe.close()
+
+
+def _attack_until_told(pipe: Connection, maintainer: AccountClient, scale: float, public_key: str) -> None:
+    """Send "" or an error once the attacks have started, and their statuses after the next message."""
+    try:
+        project = HostileProject(maintainer, scale)
+        project.prepare(public_key)
+    except oci.UnexpectedStatus as error:
+        pipe.send(str(error))
+        return
+
+    with project.attacking():
+        pipe.send("")
+        pipe.recv()  # This raises EOFError if the parent has ended.
+    pipe.send(project.statuses)
 
 
 def _index_of(children: list[bytes], number: int) -> bytes:

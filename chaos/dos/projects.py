@@ -91,7 +91,6 @@ def _attack_cluster(
     other = victim.VictimProject(_create_project(administrator, victim.PROJECT), receiver)
     other.prepare()
     attacker = _create_project(administrator, hostile.PROJECT)
-    project = hostile.HostileProject(attacker, scale)
     checks: dict[str, Callable[[], None]] = {
         "revocation by an administrator": _revocation(administrator, attacker, hostile.PROJECT),
         "revocation by the other project": _revocation(other.maintainer, other.maintainer, victim.PROJECT),
@@ -102,15 +101,14 @@ def _attack_cluster(
 
     other.work(seconds / 10)  # This fills the caches of each gateway.
     idle = other.work(seconds)
-    project.prepare(other.public_key)
-    with project.attacking():
+    with hostile.attacking_from_another_process(attacker, scale, other.public_key) as statuses:
         attacked = other.work(seconds)
         check_seconds, errors = _run_checks(checks)
 
     errors += other.errors
-    errors += [f"hostile {name} got a 5xx" for name, statuses in project.statuses.items() if max(statuses) >= 500]
+    errors += [f"hostile {name} got a 5xx" for name, counts in statuses.items() if max(counts) >= 500]
     errors += [f"errors in the log of {name}" for name, node in cluster.nodes.items() if node.errors_logged()]
-    return HostileProjectResult(idle, attacked, check_seconds, project.statuses, tuple(errors))
+    return HostileProjectResult(idle, attacked, check_seconds, statuses, tuple(errors))
 
 
 def _create_project(administrator: AccountClient, project: str) -> AccountClient:

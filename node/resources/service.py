@@ -227,6 +227,7 @@ class ResourceService:
 
         sections = self._sections_of(pruning.project)
         for kind, _ in list(sections):
+            sections |= {Section(related, pruning.project) for related in self.kinds[kind].related}
             sections |= _cluster_wide_dependencies(self.kinds[kind])
         return sections
 

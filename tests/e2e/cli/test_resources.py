@@ -28,6 +28,7 @@ SPECS = {
     "HistoryPolicy": {"max_events": 1000},
     "UpgradePolicy": {},
     "ClusterSettings": {"default_copies": 1},
+    "Project": {"description": "The default team", "public": True},
     "AnomalyPolicy": {"ignored_principals": ["robot:mirror"]},
     "ImmutabilityRule": {"repositories": ["prod/**"], "tags": ["v*"]},
     "TagNamingRule": {"repositories": ["prod/**"], "allow_versions": True},

@@ -267,6 +267,19 @@ async def test_each_kind_is_confined_to_the_own_project(world: World) -> None:
     assert await world.protected_state() == before
 
 
+@pytest.mark.parametrize("request_fields", [{"project": OWN}, {}], ids=["by the maintainer", "by an administrator"])
+async def test_pruning_deletes_each_kind_in_the_own_project_only(world: World, request_fields: Json) -> None:
+    await world.node.admin.apply(*resources_of(OWN, "target"), owner="pipeline")
+    sender = world.lead if request_fields else await world.node.user("root", "admin", "**")
+    before = await world.protected_state()
+
+    pruned = await world.node.call(
+        sender, "POST", "/apply", resources=[], prune=True, owner="pipeline", **request_fields
+    )
+    assert sorted(change["kind"] for change in pruned.json()["changes"]) == sorted(PROJECT_SPECS)
+    assert await world.protected_state() == before
+
+
 async def test_own_resources_do_not_weaken_cluster_wide_rules(world: World) -> None:
     node, app = world.node, f"{OWN}/app"
     blocked = await node.admin.node.push_image(app, "blocked", "blocked")

@@ -38,6 +38,10 @@ FREE_SECONDS = 0.002  # Of each command's time to apply. An ordinary push takes 
 RECOMPILE_SECONDS = 0.01  # The charge for a change to resources, which every process has to compile.
 IDLE_FRACTION = 0.5
 CONTENDED_FRACTION = 0.05
+# A long command delays every other write, and the reads that wait for them. Under contention, the part of its time
+# beyond LONG_SECONDS therefore counts LONG_WEIGHT times.
+LONG_SECONDS = 0.01
+LONG_WEIGHT = 10
 BURST_SECONDS = 2.0  # A share may run this far ahead of its fraction.
 MAX_DELAY_SECONDS = 10.0  # This bounds the effect of a member that applies a long backlog at once.
 
@@ -138,7 +142,10 @@ class ProposalQueue:
         if not seconds:
             return
 
-        fraction = CONTENDED_FRACTION if now < self._contended_until else IDLE_FRACTION
+        fraction = IDLE_FRACTION
+        if now < self._contended_until:
+            fraction = CONTENDED_FRACTION
+            seconds += (LONG_WEIGHT - 1) * max(0.0, cost.cpu_seconds - LONG_SECONDS)
         self._time_paid_at = {share: paid_at for share, paid_at in self._time_paid_at.items() if paid_at > now}
         paid_at = self._time_paid_at.get(cost.share, now) + seconds / fraction
         self._time_paid_at[cost.share] = min(paid_at, now + BURST_SECONDS + MAX_DELAY_SECONDS)

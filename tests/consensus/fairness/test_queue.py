@@ -112,3 +112,14 @@ async def test_share_that_fills_the_history_is_slowed_down_but_can_delete(clock:
 )
 def test_only_the_largest_shares_are_slowed_down(counts: dict[str, int], slowed: dict[str, float]) -> None:
     assert slowed_shares(counts, HistoryPolicy(rollback_window_seconds=100_000, max_events=100_000)) == slowed
+
+
+async def test_one_long_command_costs_more_than_short_ones_under_contention() -> None:
+    queue = ProposalQueue()
+    apply(queue, "project:other")
+    for _ in range(5):
+        apply(queue, "project:short", queue_module.LONG_SECONDS)
+    apply(queue, "project:long", 5 * queue_module.LONG_SECONDS)
+
+    assert await admitted(queue, "project:short", COSTLY) == 1
+    assert await admitted(queue, "project:long", COSTLY) == 0

@@ -38,7 +38,9 @@ FREE_SECONDS = 0.002  # Of each command's time to apply. An ordinary push takes 
 RECOMPILE_SECONDS = 0.01  # The charge for a change to resources, which every process has to compile.
 IDLE_FRACTION = 0.5
 CONTENDED_FRACTION = 0.05
-# A long command delays every other write, and the reads that wait for them. Under contention, the part of its time
+# A cheap command takes longer than this only by chance, such as when Python collects garbage during it.
+MAX_CHEAP_SECONDS = 0.05
+# A costly command delays every other write, and the reads that wait for them. Under contention, the part of its time
 # beyond LONG_SECONDS therefore counts LONG_WEIGHT times.
 LONG_SECONDS = 0.01
 LONG_WEIGHT = 10
@@ -138,14 +140,17 @@ class ProposalQueue:
         self._units.share_limit = CONTENDED_SHARE_UNITS if now < self._contended_until else MAX_UNITS
 
     def _charge_time(self, cost: ApplyCost, now: float) -> None:
-        seconds = max(0.0, cost.cpu_seconds - FREE_SECONDS) + (RECOMPILE_SECONDS if cost.changed_resources else 0.0)
+        is_bounded = not cost.is_costly and not cost.changed_resources
+        cpu_seconds = min(cost.cpu_seconds, MAX_CHEAP_SECONDS) if is_bounded else cost.cpu_seconds
+        seconds = max(0.0, cpu_seconds - FREE_SECONDS) + (RECOMPILE_SECONDS if cost.changed_resources else 0.0)
         if not seconds:
             return
 
-        fraction = IDLE_FRACTION
-        if now < self._contended_until:
-            fraction = CONTENDED_FRACTION
-            seconds += (LONG_WEIGHT - 1) * max(0.0, cost.cpu_seconds - LONG_SECONDS)
+        is_contended = now < self._contended_until
+        if is_contended and cost.is_costly:
+            seconds += (LONG_WEIGHT - 1) * max(0.0, cpu_seconds - LONG_SECONDS)
+
+        fraction = CONTENDED_FRACTION if is_contended else IDLE_FRACTION
         self._time_paid_at = {share: paid_at for share, paid_at in self._time_paid_at.items() if paid_at > now}
         paid_at = self._time_paid_at.get(cost.share, now) + seconds / fraction
         self._time_paid_at[cost.share] = min(paid_at, now + BURST_SECONDS + MAX_DELAY_SECONDS)

@@ -116,6 +116,7 @@ class ApplyCost(NamedTuple):
     cpu_seconds: float
     events: int
     changed_resources: bool
+    is_costly: bool = True
 
 
 class StateMachine:
@@ -411,7 +412,8 @@ class StateMachine:
 
         if envelope.actor.share:
             cpu_seconds = clock.thread_cpu_seconds() - started_at
-            self.costs.append(ApplyCost(envelope.actor.share, cpu_seconds, event_count, changed_resources))
+            is_costly = not envelope.actor.cheap_only
+            self.costs.append(ApplyCost(envelope.actor.share, cpu_seconds, event_count, changed_resources, is_costly))
         return result
 
 

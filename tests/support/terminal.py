@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 
 from node.cli.main import cli
 from tests.support.access import Credentials, SecuredNode, secured_node
@@ -27,13 +27,19 @@ class Terminal:
 
     async def run(self, command: str, stdin: str = "", code: int = 0, **variables: str) -> str:
         """Run a command that must exit with `code`, and return its standard output and standard error."""
+        return (await self._invoke(command, stdin, code, variables)).output
+
+    async def json(self, command: str, **variables: Any) -> Any:
+        """Return the JSON on standard output. A slow command also writes its progress to standard error."""
+        stdin = variables.pop("stdin", "")
+        code = variables.pop("code", 0)
+        return json.loads((await self._invoke(f"{command} --json", stdin, code, variables)).stdout)
+
+    async def _invoke(self, command: str, stdin: str, code: int, variables: dict[str, str]) -> Result:
         arguments = shlex.split(command)
         result = await asyncio.to_thread(CliRunner().invoke, cli, arguments, stdin, variables, catch_exceptions=False)
         assert result.exit_code == code, result.output
-        return result.output
-
-    async def json(self, command: str, **variables: Any) -> Any:
-        return json.loads(await self.run(f"{command} --json", **variables))
+        return result
 
     async def principal(self, options: str = "", **variables: str) -> str:
         return str((await self.json(f"auth whoami {options}", **variables))["principal"])

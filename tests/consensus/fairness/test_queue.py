@@ -123,3 +123,10 @@ async def test_one_long_command_costs_more_than_short_ones_under_contention() ->
 
     assert await admitted(queue, "project:short", COSTLY) == 1
     assert await admitted(queue, "project:long", COSTLY) == 0
+
+
+async def test_pause_of_the_process_during_an_ordinary_push_delays_nobody() -> None:
+    queue = ProposalQueue()
+    apply(queue, "project:other")
+    queue.charge([ApplyCost("project:unlucky", 0.5, 1, changed_resources=False, is_costly=False)], queue.history)
+    assert await admitted(queue, "project:unlucky", CHEAP) == CONTENDED_SHARE_UNITS

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Annotated, Literal
 
+import msgspec
 from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
+from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
-from node.resources.kinds import ResourceKind, since
+from node.resources.kinds import ResourceKind, Review, since
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
 _Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None
@@ -57,7 +59,9 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     ignore_pulls_by: Annotated[
         tuple[_Principal, ...],
         Meta(
-            max_length=64, description="Principals, such as scanners, whose pulls of these repositories do not count."
+            max_length=64,
+            description="Principals, such as scanners, whose pulls of these repositories do not count. "
+            "Only a cluster-wide policy can have this field.",
         ),
     ] = ()
     max_removed_percent: Annotated[
@@ -102,7 +106,27 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         )
 
 
-RETENTION_POLICY = ResourceKind(RETENTION_KIND, RetentionPolicy, max_count=1000, max_per_project=20)
+async def review_policies(review: Review) -> None:
+    """Raise ValueError if a new or changed policy of a project has `ignore_pulls_by`."""
+    for _, name, spec in sorted(set(review.after) - set(review.before)):
+        project, _ = split_name(name)
+        if project and msgspec.json.decode(spec).get("ignore_pulls_by"):
+            raise ValueError(
+                f"{RETENTION_KIND} {name} belongs to a project, so it cannot have ignore_pulls_by: ignored pulls are "
+                "not recorded for any policy. Remove the field, or ask an administrator to set it in a cluster-wide "
+                "policy."
+            )
+
+
+RETENTION_POLICY = ResourceKind(
+    RETENTION_KIND,
+    RetentionPolicy,
+    max_count=1000,
+    max_per_project=20,
+    review=review_policies,
+    related=(RETENTION_KIND,),
+    is_reviewed_per_project=True,
+)
 PIN = ResourceKind(PIN_KIND, Pin)
 
 _POLICIES = RuleIndex(RETENTION_KIND, RetentionPolicy)
@@ -116,12 +140,9 @@ def cluster_wide(policies: Mapping[str, RetentionPolicy]) -> dict[str, Retention
 def ignored_principals(policies: Mapping[str, RetentionPolicy]) -> set[str]:
     """Return the principals whose pulls do not count in a repository that has these policies.
 
-    A project cannot hide pulls from a cluster-wide policy that keeps what was pulled.
+    Only cluster-wide policies count. An ignored pull is never recorded, so a policy that is added later misses it too.
     """
-    of_cluster = cluster_wide(policies)
-    if any(policy.keep_pulled_within_seconds for policy in of_cluster.values()):
-        policies = of_cluster
-    return {principal for policy in policies.values() for principal in policy.ignore_pulls_by}
+    return {principal for policy in cluster_wide(policies).values() for principal in policy.ignore_pulls_by}
 
 
 def retention_policies(txn: ReadTxn) -> RuleIndex[RetentionPolicy]:

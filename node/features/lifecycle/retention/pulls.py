@@ -84,7 +84,7 @@ class PullRecorder:
             self._writer.submit(self._write, buffer)
 
     def _without_ignored(self, buffer: _Buffer) -> _Buffer:
-        """Leave out the pulls by principals that a policy of the repository lists in `ignore_pulls_by`."""
+        """Leave out the pulls by principals that a cluster-wide policy of the repository has in `ignore_pulls_by`."""
         policies = self._state.read(retention_policies)
         if not policies.all.compiled(_ignores_any_pulls):
             return buffer

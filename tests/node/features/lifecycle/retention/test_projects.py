@@ -53,8 +53,16 @@ def test_project_cannot_hide_pulls_from_a_cluster_wide_policy() -> None:
     own = RetentionPolicy(repositories=("team/**",), keep_last=1, ignore_pulls_by=("robot:prod",))
     by_count = RetentionPolicy(repositories=("**",), keep_last=1)
     by_pulls = RetentionPolicy(repositories=("**",), keep_pulled_within_seconds=1, ignore_pulls_by=("robot:scan",))
-    assert ignored_principals({"team/own": own, "all": by_count}) == {"robot:prod"}
+    assert ignored_principals({"team/own": own, "all": by_count}) == set()
     assert ignored_principals({"team/own": own, "all": by_pulls}) == {"robot:scan"}
+
+
+async def test_only_a_cluster_wide_policy_can_ignore_pulls(repo: Repo) -> None:
+    spec: Json = {"keep_last": 1, "ignore_pulls_by": ["robot:prod"]}
+    await repo.api.apply(*projects("team"), policy(**spec))
+    response = await repo.api.client.post("/apply", json={"resources": [own_policy(**spec)]})
+    (message,) = problems(response).values()
+    assert "team/own belongs to a project, so it cannot have ignore_pulls_by" in message
 
 
 async def test_scheduled_run_obeys_the_cluster_wide_share(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:

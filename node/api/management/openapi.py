@@ -29,6 +29,7 @@ JSON = "application/json"
 EVENT_STREAM = "text/event-stream"
 
 _Json = dict[str, Any]
+_SERVER_STATUSES = (400, 408, 414, 429, 431, 500, 503)  # The HTTP server itself can send these for any operation.
 _SECURITY_SCHEMES = {
     "basic": {"type": "http", "scheme": "basic"},
     "bearer": {"type": "http", "scheme": "bearer", "description": "A token from /token with the scope registry:api:*."},
@@ -90,7 +91,7 @@ def _describe(operation: Operation[Any, Any], request: _Json, references: dict[A
         errors.append(NotFound)
     if operation.has_body:
         errors += [TooLarge, UnsupportedBody]
-    statuses = (401, 503, *(error.status for error in errors))
+    statuses = (401, *_SERVER_STATUSES, *(error.status for error in errors))
     responses = {status: {JSON: {"schema": references[ErrorResponse]}} for status in statuses}
     responses[operation.status] = {JSON: {"schema": references[operation.response_type]}}
     if operation.stream:

@@ -24,6 +24,7 @@ from chaos.harness.node import NodeProcess
 from node.api.management.openapi import openapi_document
 from node.features.identity.access.feature import FEATURE as ACCESS
 from node.features.loaded import KINDS, OPERATIONS
+from node.http import head
 from node.management.operation import PREFIX
 from tests.support.consensus.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
@@ -71,6 +72,16 @@ def test_document_is_valid_and_internally_consistent() -> None:
             assert sorted(in_path) == sorted(re.findall(r"\{(\w+)\}", path))
 
 
+@pytest.mark.fast
+def test_every_operation_documents_the_responses_of_the_http_server() -> None:
+    rejections = {value for value in vars(head).values() if isinstance(value, head.Rejection)}
+    rejections.remove(head.CONNECT_UNSUPPORTED)  # No operation has this method.
+    statuses = {str(rejection.status) for rejection in rejections}
+    for methods in strict_document()["paths"].values():
+        for operation in methods.values():
+            assert statuses <= set(operation["responses"]), operation["operationId"]
+
+
 def write_schemathesis_config(directory: Path, known_values: dict[str, list[str]]) -> None:
     """Make Schemathesis use the known value of a parameter in most requests, so that they reach existing objects."""
     lines = [f"dictionaries.{name}.values = {json.dumps(values)}" for name, values in known_values.items()]
@@ -95,6 +106,19 @@ def populate(node: NodeProcess) -> dict[str, list[str]]:
     }
 
 
+def send_valid_examples(url: str) -> None:
+    """Send a valid request to each operation that must succeed. Generated requests are valid only by chance."""
+    schema = schemathesis.openapi.from_url(url)
+    valid_examples: dict[str, dict[str, Any]] = {
+        "list_tags": {"path_parameters": {"repository": "app"}},
+        "get_image": {"path_parameters": {"repository": "app", "reference": "v1"}},
+        "apply_resources": {"body": {"resources": [RULE]}},
+    }
+    for name, example in valid_examples.items():
+        response = schema.find_operation_by_id(name).Case(**example).call_and_validate()
+        assert response.status_code == 200, (name, response.text)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # A run with a fresh seed has four times as many examples.
 def test_schemathesis_finds_no_server_error_or_undocumented_response(tmp_path: Path) -> None:
@@ -106,6 +130,7 @@ def test_schemathesis_finds_no_server_error_or_undocumented_response(tmp_path: P
         command += ["--exclude-checks=positive_data_acceptance", "--suppress-health-check=all", "--request-timeout=30"]
         command += [f"--seed={SEED}"] if SEED else ["--generation-deterministic"]
         url = f"http://{node.address}{PREFIX}/openapi.json"
+        send_valid_examples(url)  # This comes first, because generated requests can delete the images.
         result = subprocess.run([*command, url], cwd=tmp_path, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stdout + result.stderr
         assert node.stop() == 0  # This flushes the access log.

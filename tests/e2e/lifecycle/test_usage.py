@@ -35,6 +35,8 @@ def figures(regions: IsolatedRegions, project: str) -> tuple[int, dict[str, int]
 def check_forwarded_upload(regions: IsolatedRegions) -> None:
     """An upload that continues in another region is forwarded over the link."""
     eu, us, _ = regions.clients
+    project = document("Project", "roaming", {})  # An unfinished upload creates no repository.
+    retry_on_503(lambda: regions.nodes[EU].api("/apply", {"resources": [project]})).raise_for_status()
     content = noise(50_000, 3)
     location = send_with_retries(eu, oci.start_upload("roaming/app")).headers["location"]
     path = "/v2/" + location.partition("/v2/")[2]

@@ -15,7 +15,7 @@ from consensus.model.projects import PROJECT_PATTERN, PROJECTS_VERSION, project_
 from consensus.state.usage.commands import DAY_MS, UsageKind
 from consensus.system import clock
 from node.access import Action, Caller, Forbidden
-from node.errors import Conflict, InvalidRequest
+from node.errors import Conflict, InvalidRequest, NotFound
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.history import HISTORY_DAYS, current_sources, first_kept_day
 from node.features.lifecycle.usage.queries import Days, TotalAmount
@@ -134,15 +134,16 @@ async def list_usage(services: Services, query: UsageQuery) -> UsagePage:
     return UsagePage(period=report.period, items=items, next=page.next)
 
 
-@operation("GET", "/usage/{project}", Action.INSPECT, InvalidRequest, Conflict, delegated=Action.PULL)
+@operation("GET", "/usage/{project}", Action.INSPECT, InvalidRequest, NotFound, Conflict, delegated=Action.PULL)
 async def get_project_usage(services: Services, query: ProjectUsageQuery) -> ProjectUsageReport:
-    """Show the usage of a project in a period. No `Project` resource has to exist for it.
+    """Show the usage of a project in a period. It needs a `Project` resource, a repository, or usage in that period.
 
     A caller without the permission inspect needs a role that lets it pull every repository of the project.
     """
     project = query.project
     _authorize(services.caller, repositories_of(project))
     report = await _prepare(services, query.first_day, query.last_day)
+    await _require_project(services, report.days, project)
 
     async def most_pulled(kind: UsageKind) -> tuple[PullCount, ...]:
         rows = await services.this_member.read(
@@ -160,7 +161,7 @@ async def get_project_usage(services: Services, query: ProjectUsageQuery) -> Pro
     )
 
 
-@operation("GET", "/usage/{project}/pulls", Action.INSPECT, InvalidRequest, Conflict, delegated=Action.PULL)
+@operation("GET", "/usage/{project}/pulls", Action.INSPECT, InvalidRequest, NotFound, Conflict, delegated=Action.PULL)
 async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> PullsPage:
     """List the pulls of a project's repositories or images in a period, sorted by repository and digest.
 
@@ -171,6 +172,10 @@ async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> Pu
         raise InvalidRequest(f"the repository is not in the project {query.project}")
     _authorize(services.caller, query.repository or repositories_of(query.project))
     report = await _prepare(services, query.first_day, query.last_day, is_first_page=not query.after)
+    if query.repository:
+        await _require_repository(services, report.days, query.repository)
+    else:
+        await _require_project(services, report.days, query.project)
 
     kind = UsageKind.IMAGE_PULLS if query.by == "image" else UsageKind.REPOSITORY_PULLS
     after_repository, _, after_digest = query.after.partition("@")
@@ -195,6 +200,21 @@ def _authorize(caller: Caller, repositories: str) -> None:
             f"access denied: to see this usage, {caller.name} needs a role that allows pull on {repositories}, "
             "or the permission inspect"
         )
+
+
+async def _require_project(services: Services, days: Days, project: str) -> None:
+    """Raise NotFound for an unknown project. Authorize the caller first, because this reveals which names exist."""
+    if not await services.read(lambda txn: queries.is_known_project(txn, days, project)):
+        raise NotFound(
+            f"there is no project named {project}, and no repository starts with {project}/. "
+            "Check the name in the usage report of all projects."
+        )
+
+
+async def _require_repository(services: Services, days: Days, repository: str) -> None:
+    """Raise NotFound for an unknown repository. Authorize the caller first, because this reveals which names exist."""
+    if not await services.read(lambda txn: queries.is_known_repository(txn, days, repository)):
+        raise NotFound(f"the repository {repository} does not exist")
 
 
 def _visible_pulls(caller: Caller, project: str, rows: Sequence[TotalAmount]) -> tuple[PullCount, ...]:

@@ -6,6 +6,8 @@ from typing import NamedTuple
 
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest
+from consensus.model.projects import PROJECT_KIND, project_of
+from consensus.state.resources import get_resource
 from consensus.state.usage.commands import UsageKind
 from consensus.state.view import ReadTxn
 
@@ -82,6 +84,23 @@ def projects_with_usage(txn: ReadTxn, days: Days) -> list[str]:
     """Return the sorted names of the projects that have any count in a period."""
     query = f"SELECT DISTINCT project FROM {_COUNTS} ORDER BY project"  # noqa: S608
     return [project for (project,) in txn.rows(query, *days, UsageKind.PROJECT_PULLS)]
+
+
+def is_known_project(txn: ReadTxn, days: Days, project: str) -> bool:
+    """Return whether a project has a `Project` resource, a repository, or any count in a period."""
+    if get_resource(txn, PROJECT_KIND, project):
+        return True
+    # "0" is the character that follows "/".
+    query = "SELECT 1 FROM repositories WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"
+    return bool(txn.rows(query, project) or total_amounts(txn, days, UsageKind.PROJECT_PULLS, project))
+
+
+def is_known_repository(txn: ReadTxn, days: Days, repository: str) -> bool:
+    """Return whether a repository exists, or has pulls in a period."""
+    if txn.rows("SELECT 1 FROM repositories WHERE name = ?", repository):
+        return True
+    project = project_of(repository)
+    return bool(pulls_after(txn, days, UsageKind.IMAGE_PULLS, project, repository=repository, after=None, limit=1))
 
 
 def daily_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[DailyAmount]:

@@ -172,6 +172,33 @@ async def test_members_see_only_their_own_projects(tmp_path: Path) -> None:
         assert [item["repository"] for item in top] == ["own/app", "own/secret"]
 
 
+async def test_an_unknown_name_is_an_error_only_for_callers_who_may_see_its_usage(tmp_path: Path) -> None:
+    async with secured_node(tmp_path) as node:
+        admin = node.admin
+        await admin.apply(document("Project", "empty", {}))
+        for repository in ("team/app", "bare", "typo-x/app", "typo0/app"):
+            await admin.node.push_blob(repository, b"layer")
+        await record(admin, "disk", project_pulls(TODAY - 1, 3, "former"))
+        guest = await node.robot("guest", "reader", "team/missing")
+
+        # Nothing was stored yesterday, so that a repository cannot be found through its counts.
+        yesterday = {"last_day": text(TODAY - 1)}
+        for suffix in ("", "/pulls"):
+            for project in ("empty", "team", "bare", "former"):
+                assert (await admin.client.get(f"/usage/{project}{suffix}", params=yesterday)).status_code == 200
+            response = await admin.client.get(f"/usage/typo{suffix}")
+            assert "there is no project named typo" in problems(response, 404)[""]
+
+            unknown = await node.call(guest, "GET", f"/usage/typo{suffix}")
+            existing = await node.call(guest, "GET", f"/usage/bare{suffix}")
+            assert problems(unknown, 403)[""] == problems(existing, 403)[""].replace("bare", "typo")
+
+        assert await pulls(admin, "team", repository="team/app") == {}
+        missing = await node.call(guest, "GET", "/usage/team/pulls", repository="team/missing")
+        assert problems(missing, 404)[""] == "the repository team/missing does not exist"
+        assert (await node.call(guest, "GET", "/usage/team/pulls", repository="team/other")).status_code == 403
+
+
 async def test_counts_survive_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(counting, "FLUSH_SECONDS", 3600)
@@ -253,6 +280,7 @@ async def test_a_past_period_has_its_own_totals_and_averages(api: ManagedNode) -
 
 
 async def test_days_before_the_first_count_are_unknown_and_not_zero(api: ManagedNode) -> None:
+    await api.apply(document("Project", "team", {}))
     report = await api.get("/usage/team", first_day=text(TODAY - 120))
     assert [day["pulls"] for day in report["days"]] == [None] * 99 + [0]
     assert gaps(report) == [("", text(TODAY - 120), text(TODAY - 100)), ("", text(TODAY - 99), text(TODAY))]

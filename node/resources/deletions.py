@@ -7,30 +7,27 @@ be able to delay a revocation by changing or enlarging them. Whatever that comma
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from consensus.proposer import Proposer
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.view import ReadTxn
 from node.metadata.background_reads import BackgroundReader
-from node.resources.kinds import ResourceKind
-from node.resources.plan import Key, Plan
+from node.resources.plan import Key
 
 MAX_BATCH_BYTES = 128 * 1024
 ATTEMPTS = 3
 
+OnDelete = Callable[[ReadTxn, list[Key]], list[ResourceWrite]]
+
 
 class AccompanyingWrites:
-    """The writes that accompany the deletions of one plan. They leave out the resources that the request names."""
+    """The writes that accompany some deletions. They leave out the resources in `excluded`."""
 
-    def __init__(
-        self, kinds: Mapping[str, ResourceKind[Any]], read: BackgroundReader, plan: Plan, wanted: Collection[Key]
-    ) -> None:
-        self._kinds = kinds
+    def __init__(self, read: BackgroundReader, deleted: Mapping[Key, OnDelete], excluded: Collection[Key] = ()) -> None:
         self._read = read
-        self._deleted = [key for key, write in plan.writes.items() if write.spec is None and kinds[key.kind].on_delete]
-        self._excluded = {*wanted, *plan.writes}
+        self._deleted = deleted
+        self._excluded = excluded
 
     async def first_batch(self) -> tuple[ResourceWrite, ...]:
         """Return the writes to make together with the deletions."""
@@ -60,9 +57,8 @@ class AccompanyingWrites:
 
     def _find(self, txn: ReadTxn) -> list[ResourceWrite]:
         writes = []
-        for on_delete in dict.fromkeys(self._kinds[key.kind].on_delete for key in self._deleted):
-            assert on_delete
-            writes += on_delete(txn, [key for key in self._deleted if self._kinds[key.kind].on_delete is on_delete])
+        for on_delete in dict.fromkeys(self._deleted.values()):
+            writes += on_delete(txn, [key for key, function in self._deleted.items() if function is on_delete])
         return [write for write in writes if Key(write.kind, write.name) not in self._excluded]
 
 

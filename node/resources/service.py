@@ -431,7 +431,9 @@ class ResourceService:
 
     async def _commit(self, plan: Plan, wanted: dict[Key, Wanted]) -> bool:
         """Propose the writes and record their version in the plan. Return False if the plan is out of date."""
-        accompanying = AccompanyingWrites(self.kinds, self._read, plan, wanted)
+        deleted = [key for key, write in plan.writes.items() if write.spec is None]
+        functions = {key: on_delete for key in deleted if (on_delete := self.kinds[key.kind].on_delete)}
+        accompanying = AccompanyingWrites(self._read, functions, excluded={*wanted, *plan.writes})
         first_batch = await accompanying.first_batch()
         result = await self._propose(plan, first_batch)
         if first_batch and result.status is not ResultStatus.DONE:

@@ -21,10 +21,13 @@ from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
 from node.auth.state import EXTERNAL_USER, Account
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, NotFound
+from node.features.identity.access.grants import remove_grants
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
+from node.resources.deletions import AccompanyingWrites
 from node.resources.kinds import Review
+from node.resources.plan import Key
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
 from node.schemas.resources import ResourceDocument
@@ -103,12 +106,22 @@ async def list_users(services: Services, query: UsersQuery) -> Page[UserSummary]
 
 @operation("DELETE", "/users", Action.MANAGE, NotFound, Conflict)
 async def delete_user(services: Services, deletion: UserDeletion) -> AccountChanged:
-    """Delete a user, which revokes all of the user's tokens.
+    """Delete a user, which revokes all of the user's tokens, and takes the user out of role bindings and groups.
 
     The user of an identity provider can log in again if the provider allows it. A deny rule prevents all access.
     """
     account = await find_account(services, f"user:{deletion.user}")
-    await update_resource(services.read, services.proposer, account.kind, account.resource, lambda _: None)
+    if account.kind == EXTERNAL_USER:
+        await update_resource(services.read, services.proposer, account.kind, account.resource, lambda _: None)
+    else:
+        await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
+
+    remaining = AccompanyingWrites(services.read, {Key(account.kind, account.resource): remove_grants})
+    if not await remaining.finish(services.proposer):
+        raise Conflict(
+            f"{account.name} was deleted, but some role bindings or groups still name it, because they keep changing "
+            "or the user has logged in again; remove the name from them"
+        )
     return AccountChanged(principal=account.name)
 
 

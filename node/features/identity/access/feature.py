@@ -22,7 +22,7 @@ def _kinds() -> tuple["ResourceKind[Any]", ...]:
 
     return (
         granting(kinds.PROJECT, on_delete=grants.remove_grants),
-        kinds.USER,
+        replace(kinds.USER, on_delete=grants.remove_grants),
         granting(kinds.ROBOT, on_delete=grants.remove_grants),
         kinds.GROUP,
         kinds.ROLE,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
@@ -178,10 +177,11 @@ async def save_user(view: View) -> Response:
 
 @PAGES.post("/access/users/delete")
 async def delete_user(view: View) -> Response:
-    """Delete a user and the role binding that was created with it."""
+    """Delete a user and its grants."""
     name = view["name"]
     back = "/access/users"
     effects = ["Every region refuses the user's sessions and tokens at once."]
+    effects.append("The user is taken out of all projects, role bindings and groups, except for deny rules.")
     if "/" in name:
         effects.append("The user can log in again if the identity provider allows it.")
     if view.identity and view.identity.username == name:
@@ -190,7 +190,6 @@ async def delete_user(view: View) -> Response:
         return question
 
     await view.api.call(accounts.delete_user, accounts.UserDeletion(name))
-    await _delete_binding(view, name)
     return view.redirect(back, f"Deleted the user {name}.")
 
 
@@ -231,16 +230,6 @@ async def _create_account(view: View, account: ResourceDocument) -> tuple[str, .
             if refusal.problems[0].field == f"resources[{position}].version":
                 raise Refusal(409, accounts.name_taken_message(document)) from refusal
         raise
-
-
-async def _delete_binding(view: View, name: str) -> None:
-    """Delete the role binding that was created with a user, unless it now has other subjects or is a deny rule."""
-    with suppress(Refusal):
-        query = resources.ResourceQuery("RoleBinding", f"user-{name}")
-        binding = await view.api.call(resources.get_resource, query)
-        if binding.spec["subjects"] == [f"user:{name}"] and binding.spec.get("effect") != "deny":
-            deletion = resources.ResourceDeletion(binding.kind, binding.name, binding.version)
-            await view.api.call(resources.delete_resource, deletion)
 
 
 async def has_permission(view: View, action: str, repository: str) -> bool:

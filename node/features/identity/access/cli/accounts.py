@@ -223,10 +223,10 @@ def set_password(client: ApiClient, name: str | None, password_stdin: bool) -> N
 @click.argument("name")
 @pass_client
 def delete_user(client: ApiClient, name: str) -> None:
-    """Delete a user, with its tokens and the role binding user-NAME.
+    """Delete a user, with its tokens and grants.
 
     NAME is a local user, or PROVIDER/USER. The user of an identity provider can log in again if the provider allows it.
-    Other role bindings and groups that name the user are kept, and apply to a later user with the same name.
+    The user is taken out of all projects, role bindings and groups, except for deny rules.
 
     \b
     Example:
@@ -237,7 +237,7 @@ def delete_user(client: ApiClient, name: str) -> None:
         raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
     client.call(accounts.delete_user, accounts.UserDeletion(user=name))
     click.echo(f"user:{name} deleted")
-    if "/" not in name:
+    if "/" not in name:  # A server of release 0.10 keeps the binding.
         _delete_binding(client, "user", name)
 
 

@@ -111,7 +111,8 @@ async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -
 
     root = f"--server {admin.url.removeprefix('http://')}"
     assert "cannot delete yourself" in await admin.run(f"user delete root {root}", code=1)
-    assert await admin.run(f"user delete bob {root}") == "user:bob deleted\nRoleBinding/user-bob deleted\n"
+    assert await admin.run(f"user delete bob {root}") == "user:bob deleted\n"
+    assert "user-bob" not in await admin.run(f"get RoleBinding {root}")
     await admin.run("auth whoami", code=1)
 
 

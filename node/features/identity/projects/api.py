@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, ProjectName, project_of, repositories_of
 from consensus.model.spec import ResourceName
+from consensus.state import catalog
 from consensus.state.resources import Section, StoredResource, get_resource, list_resources, list_section
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
@@ -168,6 +169,8 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
     if repository := await services.read(partial(_first_repository, name)):
         audience = "everyone" if creation.public else "its members"
         warnings.append(f"existing repositories, such as {repository}, are now in the project and open to {audience}")
+    else:
+        warnings += await services.read(partial(_history_warnings, name))
     return _with_warnings(result, warnings)
 
 
@@ -204,8 +207,11 @@ async def delete_project(services: Services, deletion: ProjectDeletion) -> Apply
         )
 
     result = await services.resources.delete_project(name, dry_run=deletion.dry_run, caller=services.caller)
+    if not repository:
+        return _with_warnings(result, await services.read(partial(_history_warnings, name)))
+
     kept = f"the images in {repositories_of(name)} are kept, and a new project with this name would own them"
-    return _with_warnings(result, [kept] if repository else [])
+    return _with_warnings(result, [kept, "the project's rules no longer protect them from cluster-wide retention"])
 
 
 @operation("PUT", "/projects/{project}/members", Action.MANAGE, NotFound, Conflict, delegated=Action.GRANT)
@@ -304,6 +310,17 @@ def _first_repository(project: str, txn: ReadTxn) -> str:
     prefix = f"{project}/"
     following = txn.repositories(prefix, 1)
     return following[0] if following and following[0].startswith(prefix) else ""
+
+
+def _history_warnings(project: str, txn: ReadTxn) -> list[str]:
+    """Return a warning if a project without images has had repositories, whose history belongs to its name."""
+    if not catalog.repositories_with_prefix(txn, f"{project}/"):
+        return []
+    warning = (
+        f"{repositories_of(project)} has had content. The maintainers of a new project with this name can read its "
+        "events, and restore the deleted images that are still within the rollback window"
+    )
+    return [warning]
 
 
 def _read_bindings(services: Services, project: str, txn: ReadTxn) -> tuple[AccessState, list[ResourceDocument]]:

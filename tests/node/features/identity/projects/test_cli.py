@@ -186,7 +186,9 @@ async def test_deletion_needs_force_while_there_are_images_and_keeps_them(team: 
 
     assert "still has images" in await team.run("root", "project delete pay", code=1)
     await team.run("carol", "project delete pay --force", code=1)
-    assert "RoleBinding/pay/user-carol deleted" in await team.run("root", "project delete pay --force")
+    deleted = await team.run("root", "project delete pay --force")
+    assert "RoleBinding/pay/user-carol deleted" in deleted
+    assert "no longer protect them from cluster-wide retention" in deleted
     assert [await team.node.pull("pay/app", team.users[name]) for name in ("root", "carol")] == [200, 401]
     assert "such as pay/app" in await team.run("root", "project create pay --public")
 
@@ -270,3 +272,18 @@ async def test_project_names_are_completed(team: Team) -> None:
     for words in (["get", "Robot", "--project"], ["project", "show"]):
         items = await asyncio.to_thread(completion.get_completions, words, "p")
         assert [item.value for item in items] == ["pay"]
+
+
+async def test_reusing_a_name_warns_about_the_deleted_images_that_it_exposes(team: Team) -> None:
+    await push(team.node, "pay/app")
+    manifest = await team.node.client.get("/v2/pay/app/manifests/v1", auth=team.users["root"])
+    digest = manifest.headers["docker-content-digest"]
+    (await team.node.client.delete(f"/v2/pay/app/manifests/{digest}", auth=team.users["root"])).raise_for_status()
+
+    assert "restore the deleted images" in await team.run("root", "project delete pay")
+    created = await team.run("root", "project create pay --maintainer bob")
+    assert "restore the deleted images" in created
+    assert "restore the deleted images" not in await team.run("root", "project create pa")
+
+    restored = await team.node.call(team.users["bob"], "POST", "/rollbacks", repositories="pay/app", tags="v1")
+    assert (restored.status_code, await team.node.pull("pay/app", team.users["bob"])) == (200, 200)

@@ -39,6 +39,8 @@ IMAGE = "/replication/images/{repository}/manifests/{reference}"
 BLOB = "/replication/blobs/{digest}"
 RESOURCE = "/resources/{kind}/{name}"
 MEMBER = "/cluster/members/{member}"
+# These are the statuses that Schemathesis accepts for invalid data by default, and those for oversized requests.
+REJECTION_STATUSES = [400, 401, 403, 404, 405, 406, 409, 413, 414, 415, 422, 428, 429, 431, "5xx"]
 APP: dict[str, Any] = {"repository": "team/app", "reference": "v1", "tag": "v1"}
 
 
@@ -86,6 +88,7 @@ def write_schemathesis_config(directory: Path, known_values: dict[str, list[str]
     """Make Schemathesis use the known value of a parameter in most requests, so that they reach existing objects."""
     lines = [f"dictionaries.{name}.values = {json.dumps(values)}" for name, values in known_values.items()]
     lines += [f'parameters."path.{name}" = {{ dictionary = "{name}", probability = 0.8 }}' for name in known_values]
+    lines.append(f"checks.negative_data_rejection.expected-statuses = {json.dumps(REJECTION_STATUSES)}")
     (directory / "schemathesis.toml").write_text("\n".join(lines))
 
 

@@ -16,6 +16,7 @@ from typing import NamedTuple
 REPOSITORY_BYTES = 512  # A repository's row is never deleted, so this charge stays.
 MANIFEST_BYTES = 768  # In addition to the manifest's own bytes.
 LINK_BYTES = 256
+UNLINKED_BLOB_BYTES = 128  # The row of a blob that belongs to no repository any more.
 TAG_BYTES = 256
 REFERENCE_BYTES = 64  # A manifest's reference to a blob, or an image's reference to a package.
 CHILD_BYTES = 140  # Four times the size of a child in `deleted_manifests.children`.
@@ -38,6 +39,7 @@ _MANIFEST = f"{MANIFEST_BYTES} + (SELECT size_bytes FROM contents WHERE id = {{r
 # A deleted manifest or tag costs about as much as a live one, because it stays for the rollback window.
 _CHARGES = (
     _Charge("links", str(LINK_BYTES)),
+    _Charge("unlinked_blobs", str(UNLINKED_BLOB_BYTES)),
     _Charge("manifests", _MANIFEST),
     _Charge("manifest_blobs", str(REFERENCE_BYTES), is_charged_by_handler=True),
     _Charge("manifest_children", str(CHILD_BYTES)),
@@ -66,6 +68,14 @@ _COLUMNS = (
     "ALTER TABLE job_results ADD COLUMN charged_bytes INTEGER NOT NULL DEFAULT 0",
     "ALTER TABLE layer_results ADD COLUMN repository INTEGER",
     "ALTER TABLE layer_results ADD COLUMN charged_bytes INTEGER NOT NULL DEFAULT 0",
+)
+
+# See `consensus.state.gc`. `repository` is the blob's last one, or 0. `time_ms` is when the blob left it.
+_UNLINKED_BLOBS = (
+    "CREATE TABLE unlinked_blobs (blob INTEGER PRIMARY KEY, repository INTEGER NOT NULL, time_ms INTEGER NOT NULL)"
+    " STRICT",
+    "CREATE INDEX unlinked_blobs_by_time ON unlinked_blobs (time_ms)",
+    "CREATE INDEX deleted_manifest_blobs_by_blob ON deleted_manifest_blobs (blob)",
 )
 
 _PROJECT_QUOTA = "substr(r.name, 1, instr(r.name || '/', '/') - 1) || '/**'"
@@ -178,6 +188,7 @@ def _triggers(charge: _Charge) -> list[str]:
 
 PROJECT_USAGE = (
     *_COLUMNS,
+    *_UNLINKED_BLOBS,
     *map(_charge_existing_rows, _CHARGES),
     *_COUNT_PROJECTS,
     *_TOTALS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -26,6 +27,15 @@ from consensus.state.context import (
     select_in,
 )
 from consensus.state.events import EventType
+
+_ADD_DELETED = (
+    "INSERT OR IGNORE INTO quota_items SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
+    " WHERE b.id = ? AND q.name = ?"
+)
+_COUNT_DELETED = (
+    "UPDATE quotas SET deleted_bytes = min(deleted_bytes + (SELECT size_bytes FROM blobs WHERE id = ?), 1 << 62)"
+    " WHERE name = ?"
+)
 
 
 class _KnownBlob(NamedTuple):
@@ -78,11 +88,24 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     return ctx.done(max(mod_index for (mod_index,) in select_in(ctx.connection, query, (repository,), blobs)))
 
 
-def record_refused_blobs(ctx: ApplyContext, command: RecordBlobs) -> None:
-    """Record the new blobs of a refused command in no repository. Garbage collection deletes only recorded blobs."""
-    for blob in command.blobs:
-        if not _find_blobs(ctx, [blob.digest.packed]):
-            _add_location(ctx, command.store, [_add_blob(ctx, blob.digest.packed, blob.size_bytes)], [])
+def record_refused_blobs(ctx: ApplyContext, command: RecordBlobs, quotas: Sequence[str]) -> None:
+    """Record the blobs of a refused command in no repository, because garbage collection deletes only recorded blobs.
+
+    The named quotas count them as deleted blobs until they are erased.
+    """
+    repository = find_repository(ctx, command.repository) or tombstones.NO_REPOSITORY
+    for descriptor in command.blobs:
+        packed = descriptor.digest.packed
+        known = _find_blobs(ctx, [packed]).get(packed)
+        if known and ctx.row("SELECT 1 FROM links WHERE blob = ? LIMIT 1", known.id):
+            continue
+
+        blob = known.id if known else _add_blob(ctx, packed, descriptor.size_bytes)
+        _add_location(ctx, command.store, [blob], [])
+        gc.record_unlinked(ctx, repository, [blob])
+        for quota in quotas:
+            if ctx.write(_ADD_DELETED, blob, quota):
+                ctx.write(_COUNT_DELETED, blob, quota)
 
 
 def mount_blob(ctx: ApplyContext, command: MountBlob) -> CommandResult:
@@ -150,7 +173,7 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
 
     ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
     gc.unmark(ctx, repository, [blob])
-    gc.touch_unlinked(ctx, [blob])
+    gc.record_unlinked(ctx, repository, [blob])
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)
     events.record(ctx, EventType.BLOB_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)

@@ -400,7 +400,7 @@ class DropBlobLocations(Command, frozen=True):
 class ExpireManifests(Command, frozen=True):
     """A command that permanently removes one batch of the manifests that were deleted at or before `before_ms`.
 
-    `policy_version` is the version of the history policy from which the proposer computed that time.
+    It also forgets old unlinked blobs. `policy_version` is that of the history policy that determined the time.
     """
 
     before_ms: TimeMs

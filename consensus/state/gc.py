@@ -7,6 +7,8 @@
    that references it. After that, the blob is unlinked from the repository.
 3. Drop the location. A store drops its location of a blob that is linked to no repository, and only then may delete the
    content. A store also drops a blob that a residency rule denies it, once another store is known to have it.
+4. Forget. The blob's row allows members to delete their cached copies, so it stays for UNLINKED_KEEP_MS beyond the
+   rollback window, and for as long as a store has the blob. Until then, its last repository is charged for it.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ _REMARK_VERSION = 11  # The cluster version from which a mark that a fast clock 
 # From this cluster version on, a blob's mod index also covers whether the blob belongs to any repository.
 LINK_CHANGES_VERSION = 11
 _MAX_MARK_SKEW_MS = 60_000
+UNLINKED_KEEP_MS = 30 * 24 * 3600 * 1000
+_FORGET_BATCH_SIZE = 200
 
 _FUTURE_MARKS = (
     "SELECT b.id FROM blobs b CROSS JOIN gc_marks c ON c.repository = ? AND c.blob = b.id"
@@ -51,6 +55,16 @@ _STORED_ELSEWHERE = (
 _FORGET_DELETED = (
     "DELETE FROM quota_items WHERE uses = 0 AND NOT EXISTS (SELECT 1 FROM links WHERE blob = item) AND item IN"
 )
+_ADD_UNLINKED = (
+    "INSERT OR IGNORE INTO unlinked_blobs SELECT id, ?, ? FROM blobs"
+    " WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
+)
+_OLDEST_UNLINKED = (
+    "SELECT blob, EXISTS (SELECT 1 FROM blob_locations h WHERE h.blob = u.blob)"
+    " OR EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.blob = u.blob)"
+    " OR EXISTS (SELECT 1 FROM links l WHERE l.blob = u.blob)"
+    " FROM unlinked_blobs u WHERE time_ms <= ? ORDER BY time_ms, blob LIMIT ?"
+)
 _CLEAR_PARTS = "UPDATE blobs SET parts = x'' WHERE NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = id) AND id IN"
 
 
@@ -76,8 +90,8 @@ def sweep_blobs(ctx: ApplyContext, command: SweepBlobs) -> CommandResult:
         return ctx.done(0)
     unmark(ctx, repository, swept)
     ctx.write_in("DELETE FROM links WHERE repository = ? AND blob IN", (repository,), swept)
-    touch_unlinked(ctx, swept)
-    tombstones.add_links(ctx, repository, swept)
+    record_unlinked(ctx, repository, swept)
+    tombstones.add_blobs(ctx, repository, tombstones.LINK, swept)
     return ctx.done(ctx.index)
 
 
@@ -85,7 +99,7 @@ def drop_blob_locations(ctx: ApplyContext, command: DropBlobLocations) -> Comman
     """Remove the store from the locations of blobs that it may delete.
 
     A blob qualifies if it is linked to no repository or, for a `denied` command, if another store also has it. The
-    blob's own row is kept, because the blob may be pushed again.
+    blob's own row is kept until `forget_unlinked` deletes it.
     """
     store = ctx.row("SELECT id FROM stores WHERE name = ?", command.store)
     if store is None:
@@ -102,11 +116,11 @@ def unmark(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
     ctx.write_in("DELETE FROM gc_marks WHERE repository = ? AND blob IN", (repository,), blobs)
 
 
-def touch_unlinked(ctx: ApplyContext, blobs: Sequence[int]) -> None:
-    """Advance the mod index of those blobs that belong to no repository. Call this after removing links."""
-    if blobs and ctx.cluster_version >= LINK_CHANGES_VERSION:
-        query = "UPDATE blobs SET mod_index = ? WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
-        ctx.write_in(query, (ctx.index,), blobs)
+def record_unlinked(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
+    """Record which of the blobs now belong to no repository. Call this after removing their links to `repository`."""
+    if ctx.cluster_version >= LINK_CHANGES_VERSION:
+        _touch_unlinked(ctx, blobs)
+        ctx.write_in(_ADD_UNLINKED, (repository, ctx.proposed_ms), blobs)
 
 
 def prepare_relinking(ctx: ApplyContext, blobs: Sequence[int]) -> None:
@@ -114,10 +128,35 @@ def prepare_relinking(ctx: ApplyContext, blobs: Sequence[int]) -> None:
 
     No store will erase them now, so the quotas that had them last stop counting them as deleted.
     """
-    changes_before = ctx.connection.total_changes
-    touch_unlinked(ctx, blobs)
-    if ctx.connection.total_changes > changes_before:
+    if ctx.cluster_version >= LINK_CHANGES_VERSION and _touch_unlinked(ctx, blobs):
         ctx.write_in(_FORGET_DELETED, (), blobs)
+        ctx.write_in("DELETE FROM unlinked_blobs WHERE blob IN", (), blobs)
+
+
+def forget_unlinked(ctx: ApplyContext, before_ms: int) -> None:
+    """Delete the rows of a batch of the blobs that left their last repository UNLINKED_KEEP_MS before `before_ms`.
+
+    A blob that a store still has, or that a deleted manifest references, is examined again after the same time.
+    """
+    if ctx.cluster_version < LINK_CHANGES_VERSION:
+        return
+    oldest = ctx.rows(_OLDEST_UNLINKED, before_ms - UNLINKED_KEEP_MS, _FORGET_BATCH_SIZE)
+    needed = [blob for blob, is_needed in oldest if is_needed]
+    ctx.write_in("UPDATE unlinked_blobs SET time_ms = ? WHERE blob IN", (before_ms,), needed)
+
+    forgotten = [blob for blob, is_needed in oldest if not is_needed]
+    tombstones.add_blobs(ctx, tombstones.NO_REPOSITORY, tombstones.BLOB, forgotten)
+    ctx.write_in(_FORGET_DELETED, (), forgotten)
+    ctx.write_in("DELETE FROM unlinked_blobs WHERE blob IN", (), forgotten)
+    ctx.write_in("DELETE FROM blobs WHERE id IN", (), forgotten)
+
+
+def _touch_unlinked(ctx: ApplyContext, blobs: Sequence[int]) -> bool:
+    """Advance the mod index of those blobs that belong to no repository, and return whether there were any."""
+    changes_before = ctx.connection.total_changes
+    query = "UPDATE blobs SET mod_index = ? WHERE NOT EXISTS (SELECT 1 FROM links WHERE blob = id) AND id IN"
+    ctx.write_in(query, (ctx.index,), blobs)
+    return ctx.connection.total_changes > changes_before
 
 
 def _select_blob_ids(ctx: ApplyContext, query: str, prefix: Sequence[int], digests: Sequence[Digest]) -> list[int]:

@@ -13,7 +13,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
-from consensus.state.gc import LINK_CHANGES_VERSION
+from consensus.state.gc import LINK_CHANGES_VERSION, UNLINKED_KEEP_MS
 from consensus.state.view import ReadTxn
 
 GRACE_MARGIN_SECONDS = 60.0  # Margin for a push that overruns its deadline, and for the log lagging behind the push.
@@ -165,7 +165,13 @@ def marked_blobs(txn: ReadTxn, before_ms: int, after: LinkCursor, limit: int) ->
 
 
 def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
-    """Return whether any manifest or tag that was removed at or before `before_ms` is still kept."""
+    """Return whether any manifest or tag that was removed at or before `before_ms` is still kept.
+
+    The result is also true if `ExpireManifests` has an unlinked blob to examine.
+    """
+    query = "SELECT 1 FROM unlinked_blobs WHERE time_ms <= ? LIMIT 1"
+    if txn.cluster_version >= LINK_CHANGES_VERSION and txn.query(query, before_ms - UNLINKED_KEEP_MS):
+        return True
     query = "SELECT 1 FROM removed_tags WHERE removed_ms <= ? LIMIT 1"
     if txn.query(query, before_ms):
         return True
@@ -201,7 +207,7 @@ def unlinked_and_unknown_blobs(txn: ReadTxn, digests: Sequence[Digest]) -> tuple
 
 
 def recorded_sizes(txn: ReadTxn, digests: Sequence[Digest]) -> dict[Digest, int]:
-    """Return the size in bytes of each of the blobs that the log has ever recorded."""
+    """Return the size in bytes of each of the blobs that the state knows."""
     rows = txn.rows_in("SELECT digest, size_bytes FROM blobs WHERE digest IN", [digest.packed for digest in digests])
     return {Digest.from_bytes(packed): size_bytes for packed, size_bytes in rows}
 

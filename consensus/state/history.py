@@ -17,7 +17,7 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import attachment_subject
 from consensus.model.tag_order import TAG_ORDER_VERSION
-from consensus.state import events, manifests, reachability, resources, tags
+from consensus.state import events, gc, manifests, reachability, resources, tags
 from consensus.state.commands import (
     CommandResult,
     ExpireManifests,
@@ -238,6 +238,7 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         " LIMIT ?"
     )
     ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    gc.forget_unlinked(ctx, command.before_ms)
     changes_before = ctx.connection.total_changes
     attachments = 0
     for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):

@@ -86,6 +86,10 @@ _FORGET_REFERRER = (
     "DELETE FROM deleted_attachments WHERE content = (SELECT id FROM contents WHERE digest = ?) AND repository = ?"
     " AND tag = '' AND digest = ?"
 )
+_FORGET_SUBJECT = (
+    "DELETE FROM subjects WHERE repository = ?1 AND digest = ?2"
+    " AND NOT EXISTS (SELECT 1 FROM referrers WHERE repository = ?1 AND subject = ?2)"
+)
 _CHARGE = "UPDATE repositories SET metadata_bytes = metadata_bytes + ? WHERE id = ?"
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
@@ -516,6 +520,8 @@ def _remove_references(ctx: ApplyContext, repository: int, content: int, digest:
             digest.packed,
         )
         _touch_subject(ctx, repository, subject)
+        if ctx.cluster_version >= PROJECTS_VERSION and ctx.write(_FORGET_SUBJECT, repository, subject):
+            tombstones.add(ctx, repository, tombstones.SUBJECT, subject)
 
 
 def _touch_subject(ctx: ApplyContext, repository: int, subject: bytes) -> None:

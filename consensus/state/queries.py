@@ -151,8 +151,8 @@ PRESENT = (
     " WHERE digest IN"
 )
 TOMBSTONE = (
-    "SELECT t.mod_index FROM repositories r"
-    " CROSS JOIN tombstones t ON t.repository = r.id AND t.kind = ?2 AND t.name = ?3 WHERE r.name = ?1"
+    "SELECT mod_index FROM tombstones"
+    " WHERE repository = coalesce((SELECT id FROM repositories WHERE name = ?), 0) AND kind = ? AND name = ?"
 )
 TOMBSTONES = "SELECT mod_index FROM tombstones WHERE repository = ? AND kind = ? AND name IN"
 # The names that changed after an index: changed manifests, their tags, moved tags, and all deletions.

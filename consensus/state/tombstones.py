@@ -17,10 +17,14 @@ from consensus.state.context import ApplyContext
 TAG = 1
 MANIFEST = 2
 LINK = 3
+SUBJECT = 4  # The last referrer of a digest.
+BLOB = 5  # The row of a blob, which is in NO_REPOSITORY.
+
+NO_REPOSITORY = 0
 
 _BATCH_SIZE = 500  # Tombstones compacted per call, which takes a few milliseconds.
 
-_ADD_LINKS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
+_ADD_BLOBS = "INSERT OR REPLACE INTO tombstones SELECT ?, ?, digest, ? FROM blobs WHERE id IN"
 _COMPACT = (
     "DELETE FROM tombstones WHERE (repository, kind, name) IN"
     " (SELECT repository, kind, name FROM tombstones WHERE mod_index <= ? ORDER BY mod_index LIMIT ?)"
@@ -29,13 +33,13 @@ _COMPACT = (
 
 
 def add(ctx: ApplyContext, repository: int, kind: int, name: str | bytes) -> None:
-    """Record the deletion of a tag, manifest or link at the current index."""
+    """Record the deletion of a tag, manifest, link or subject at the current index."""
     ctx.write("INSERT OR REPLACE INTO tombstones VALUES (?, ?, ?, ?)", repository, kind, name, ctx.index)
 
 
-def add_links(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
-    """Record that blobs were unlinked from the repository."""
-    ctx.write_in(_ADD_LINKS, (repository, LINK, ctx.index), blobs)
+def add_blobs(ctx: ApplyContext, repository: int, kind: int, blobs: Sequence[int]) -> None:
+    """Record the deletion of the links or the rows of blobs at the current index."""
+    ctx.write_in(_ADD_BLOBS, (repository, kind, ctx.index), blobs)
 
 
 def compact(connection: sqlite3.Connection, upto: int) -> bool:

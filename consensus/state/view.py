@@ -8,9 +8,9 @@ reading it at b gives a mod index greater than a.
 The mod index of each kind of read is:
 
 - A tag, manifest or linked blob that exists: the last change to its rows.
-- A tag, manifest or linked blob that does not exist: the index in its tombstone. Without a tombstone, it is the highest
-  index that this node has compacted, or 0.
-- A repository, store or row of `blobs` that does not exist: 0, because these are never deleted.
+- A tag, manifest, linked blob, subject or row of `blobs` that does not exist: the index in its tombstone. Without a
+  tombstone, it is the highest index that this node has compacted, or 0.
+- A repository or store that does not exist: 0, because these are never deleted.
 - `tags`, `repositories`, `referrers` and `lease_holders`: the mod index of the list, which also covers the item fields
   that the list returns.
 - `kind_mod_index`, `compiled`, `indexed`, `policy` and `rules`: the last change to any resource of the kinds read.
@@ -42,13 +42,7 @@ from consensus.db.reader import DatabaseReader, open_reader
 from consensus.model.names import Digest, Reference, RepositoryName, StoreId, Tag
 from consensus.model.policy import NO_POLICY, POLICY_KINDS, CurrentPolicy, ManifestSelectors, build_policy
 from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits
-from consensus.model.rules import (
-    RULE_KINDS,
-    Rules,
-    TagChange,
-    Violation,
-    attachment_subject,
-)
+from consensus.model.rules import RULE_KINDS, Rules, TagChange, Violation, attachment_subject
 from consensus.state import queries, tombstones
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
 from consensus.state.context import select_in
@@ -273,6 +267,7 @@ class ReadTxn:
         """Return a blob's metadata, regardless of repository, or None if the blob is unknown."""
         row = self._row(queries.BLOB_METADATA, digest.packed)
         if row is None:
+            self._observe_missing(None, tombstones.BLOB, digest.packed)
             return None
         size_bytes, pushed_ms, parts, mod_index = row
         self.observe(mod_index)
@@ -394,7 +389,11 @@ class ReadTxn:
             query = queries.REFERRERS_OF_TYPE
             values.append(_text(artifact_type))
 
-        self.observe(*(self._row(queries.SUBJECT, repository.value, subject.packed) or ()))
+        subject_row = self._row(queries.SUBJECT, repository.value, subject.packed)
+        if subject_row is None:
+            self._observe_missing(repository, tombstones.SUBJECT, subject.packed)
+            return []
+        self.observe(*subject_row)
         if self._row(queries.IS_DELETED, repository.value, subject.packed):
             return []
 
@@ -510,8 +509,8 @@ class ReadTxn:
             self._meta = _Meta(*self._row(queries.META))
         return self._meta
 
-    def _observe_missing(self, repository: RepositoryName, kind: int, key: str | bytes) -> None:
-        tombstone = self._row(queries.TOMBSTONE, repository.value, kind, key)
+    def _observe_missing(self, repository: RepositoryName | None, kind: int, key: str | bytes) -> None:
+        tombstone = self._row(queries.TOMBSTONE, repository.value if repository else "", kind, key)
         deleted_index = tombstone[0] if tombstone else 0
         self.observe(self._read_meta().compacted_index, deleted_index)
 

@@ -200,7 +200,7 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
         for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
             ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
             gc.unmark(ctx, repository, [blob])
-            gc.touch_unlinked(ctx, [blob])
+            gc.record_unlinked(ctx, repository, [blob])
             tombstones.add(ctx, repository, tombstones.LINK, digest.packed)
             events.record(ctx, EventType.BLOB_PURGED, command.repository, digest=digest)
     return ctx.done(ctx.index)

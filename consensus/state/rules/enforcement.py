@@ -60,7 +60,7 @@ def apply_within_rules(
         ctx.last_event, ctx.catalog_mod_index = saved
         result = refusal(ctx, violation)
         if isinstance(command, commands.RecordBlobs):
-            blobs.record_refused_blobs(ctx, command)
+            blobs.record_refused_blobs(ctx, command, list(before))
     ctx.write("RELEASE command")
     return result
 

@@ -25,6 +25,8 @@ _VIOLATION_QUERIES = {
         JOIN manifest_blobs n ON n.repository = c.repository AND n.blob = c.blob""",
     "no deleted manifest references a marked blob": """
         SELECT repository, blob FROM gc_marks INTERSECT SELECT repository, blob FROM deleted_manifest_blobs""",
+    "a stored or retained blob is known": """
+        SELECT blob FROM blob_locations UNION SELECT blob FROM deleted_manifest_blobs EXCEPT SELECT id FROM blobs""",
     "a location is a known store": "SELECT * FROM blob_locations WHERE store NOT IN (SELECT id FROM stores)",
     "a link belongs to a known repository": "SELECT * FROM links WHERE repository NOT IN (SELECT id FROM repositories)",
     "a manifest has bytes and a repository": """
@@ -110,12 +112,16 @@ _MOD_INDEXES = """
     UNION ALL SELECT 'resource', 0, kind || '/' || name, version FROM resources
     UNION ALL SELECT 'repository', id, '', mod_index FROM repositories
     UNION ALL SELECT 'store', id, '', mod_index FROM stores
-    UNION ALL SELECT 'blob', id, '', mod_index FROM blobs
+    UNION ALL SELECT 'blob', 0, hex(digest), mod_index FROM blobs
     UNION ALL SELECT 'tags of', id, '', tags_mod_index FROM repositories
     UNION ALL SELECT 'tag', repository, name, mod_index FROM tags
     UNION ALL SELECT 'link', repository, blob, mod_index FROM links
     UNION ALL SELECT 'manifest', repository, content, mod_index FROM manifests
     UNION ALL SELECT 'subject', repository, hex(digest), mod_index FROM subjects"""
+# A deleted subject or blob keeps its mod index in a tombstone, and after that in the compacted index.
+_DELETED_MOD_INDEXES = """
+    SELECT iif(kind = 4, 'subject', 'blob'), repository, hex(name), mod_index FROM tombstones WHERE kind IN (4, 5)
+    UNION ALL SELECT 'compacted', 0, '', compacted_index FROM meta"""
 
 _NEVER_DELETED = {"catalog", "lease holders", "events", "kind", "repository", "store", "blob", "tags of", "subject"}
 _TAGS = """
@@ -148,6 +154,7 @@ _USAGE_VIOLATIONS = {
             SELECT repository, 256 AS price FROM links UNION ALL SELECT repository, 256 FROM tags
             UNION ALL SELECT repository, 256 FROM removed_tags UNION ALL SELECT repository, 64 FROM manifest_blobs
             UNION ALL SELECT repository, 64 FROM deleted_manifest_blobs
+            UNION ALL SELECT repository, 128 FROM unlinked_blobs
             UNION ALL SELECT repository, 140 FROM manifest_children
             UNION ALL SELECT repository, length(annotations) FROM referrers
             UNION ALL SELECT repository, 768 + size_bytes FROM manifests JOIN contents ON id = content
@@ -155,6 +162,8 @@ _USAGE_VIOLATIONS = {
             FROM deleted_manifests JOIN contents ON id = content
             UNION ALL SELECT repository, charged_bytes FROM job_results
             UNION ALL SELECT repository, charged_bytes FROM layer_results) WHERE repository = r.id)""",
+    "an unlinked blob is known, and in no repository": """
+        SELECT * FROM unlinked_blobs WHERE blob NOT IN (SELECT id FROM blobs EXCEPT SELECT blob FROM links)""",
     "a repository counts its pending blobs": """
         SELECT * FROM repositories r
         WHERE pending_blobs <> (SELECT count(*) FROM pending_links WHERE repository = r.id)""",
@@ -240,7 +249,8 @@ def visible_rows(connection: sqlite3.Connection) -> list[tuple[object, ...]]:
 
 def mod_indexes(connection: sqlite3.Connection) -> ModIndexes:
     """Return every mod index, keyed by the record or list that it belongs to."""
-    return {(kind, first, second): mod_index for kind, first, second, mod_index in connection.execute(_MOD_INDEXES)}
+    rows = [*connection.execute(_DELETED_MOD_INDEXES), *connection.execute(_MOD_INDEXES)]
+    return {(kind, first, second): mod_index for kind, first, second, mod_index in rows}
 
 
 def incomplete_tags(connection: sqlite3.Connection) -> set[tuple[int, str, bytes]]:
@@ -254,7 +264,8 @@ def incomplete_tags(connection: sqlite3.Connection) -> set[tuple[int, str, bytes
 def check_progress(before: ModIndexes, after: ModIndexes) -> None:
     """Assert that no mod index decreased, and that those of lists and permanent records still exist."""
     for key, mod_index in before.items():
-        if key[0] in _NEVER_DELETED:
+        is_compacted = key[0] in ("subject", "blob") and after["compacted", 0, ""] >= mod_index
+        if key[0] in _NEVER_DELETED and not is_compacted:
             assert key in after, f"{key} lost its mod index"
         assert after.get(key, mod_index) >= mod_index, f"{key} decreased from {mod_index} to {after[key]}"
 

@@ -3,8 +3,9 @@
 import pytest
 
 from consensus.model.names import RepositoryName
-from consensus.model.rules import QUOTA_KIND
+from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
 from consensus.state import commands as c
+from consensus.state.gc import UNLINKED_KEEP_MS
 from consensus.state.rules import quotas
 from tests.support.consensus import invariants
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, steps
@@ -76,3 +77,47 @@ def test_layer_that_only_another_project_keeps_does_not_count(images: ImageNode)
 
 def test_blob_that_is_uploaded_again_before_it_is_erased_stops_counting(images: ImageNode) -> None:
     assert deleted_after(images, upload(APP), c.DeleteBlob(APP, LAYER), upload(OTHER)) == 0
+
+
+def test_refused_blob_counts_until_it_is_erased(images: ImageNode) -> None:
+    images.run(manifest("a", into=APP.value), resource(SETTINGS_KIND, "default", require_project=True))
+    for _ in range(2):
+        assert images.propose(upload(APP)).violation
+        assert deleted_after(images) == BLOB_BYTES
+    assert deleted_after(images, ERASE) == 0
+
+
+def rows(images: ImageNode, table: str) -> int:
+    return int(images.connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+
+
+def metadata_bytes(images: ImageNode) -> int:
+    return quotas.project_usage(images.connection, "team").metadata_bytes
+
+
+def test_row_of_a_collected_blob_is_charged_until_it_is_deleted(images: ImageNode) -> None:
+    images.run(upload(APP), c.DeleteBlob(APP, LAYER), ERASE, c.ExpireManifests(UNLINKED_KEEP_MS - 1, 0))
+    assert (rows(images, "blobs"), metadata_bytes(images)) == (1, 512 + 128)
+    images.run(c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    assert (rows(images, "blobs"), metadata_bytes(images)) == (0, 512)
+    assert deleted_after(images, upload(APP)) == 0
+
+
+def test_row_of_a_blob_stays_while_a_store_has_the_blob(images: ImageNode) -> None:
+    images.run(upload(APP), upload(APP, store=1), c.DeleteBlob(APP, LAYER), ERASE)
+    images.run(c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    assert rows(images, "blobs") == 1
+    images.run(c.DropBlobLocations(STORES[1], (LAYER,), denied=False), c.ExpireManifests(3 * UNLINKED_KEEP_MS, 0))
+    assert rows(images, "blobs") == 0
+
+
+def test_row_of_a_blob_that_is_pushed_again_stays(images: ImageNode) -> None:
+    images.run(upload(APP), c.DeleteBlob(APP, LAYER), ERASE, upload(OTHER), c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    assert (rows(images, "blobs"), metadata_bytes(images)) == (1, 512)
+
+
+def test_row_of_a_subject_is_deleted_with_its_last_referrer(images: ImageNode) -> None:
+    images.run(manifest("a", into=APP.value, subject="absent"), manifest("b", into=APP.value, subject="absent"), DELETE)
+    assert rows(images, "subjects") == 1
+    images.run(c.DeleteManifest(APP, digest("b")))
+    assert rows(images, "subjects") == 0

@@ -85,7 +85,7 @@ def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode
     assert quotas.project_usage(images.connection, "team").metadata_bytes == before + 3064
 
     images.run(c.DeleteManifest(APP, digest("a")), c.ExpireManifests(10**6, 0), c.DeleteBlob(APP, digest("layer")))
-    assert quotas.project_usage(images.connection, "team") == quotas.Usage(metadata_bytes=512, deleted_bytes=100)
+    assert quotas.project_usage(images.connection, "team") == quotas.Usage(metadata_bytes=640, deleted_bytes=100)
 
 
 def test_staged_parts_displace_only_those_of_the_largest_project(

@@ -234,7 +234,7 @@ class Principal(Caller):
         if action is Action.PULL_UNVERIFIED:
             return "credentials that a maintainer created have that permission only in their own project"
         for creator in self.credential.creators:
-            if self.state.permissions_of(creator).denial(action, repositories):
+            if self.state.denial_of(creator, action, repositories):
                 return f"a deny rule applies to {creator}, who created these credentials"
         return ""
 

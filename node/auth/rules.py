@@ -160,6 +160,12 @@ class Policy:
         self._public_projects = projects.group(_PUBLIC)
         self.anonymous = Permissions(self, _ANONYMOUS_SUBJECTS, None)
 
+    @cached_property
+    def denied_groups(self) -> frozenset[str]:
+        """The subjects of all groups that a deny rule names."""
+        deny_rules = [binding for binding in self._bindings.all.values() if binding.effect == "deny"]
+        return frozenset(subject for rule in deny_rules for subject in rule.subjects if subject.startswith("group:"))
+
     def permissions(self, subjects: Iterable[str]) -> Permissions:
         """Return the permissions of an authenticated principal that has the given subjects."""
         return Permissions(self, frozenset(subjects), self.anonymous)

@@ -182,12 +182,19 @@ class AccessState:
             subjects.update(self.memberships.get(member, ()))
         return subjects
 
-    def permissions_of(self, principal: str) -> Permissions:
-        """Return the permissions that the role bindings give to a principal, even if its account has been deleted."""
+    def denial_of(self, principal: str, action: Action, repositories: str) -> str:
+        """Describe a deny rule that may apply to a principal, even if its account has been deleted, or return "".
+
+        The groups of a deleted user of an identity provider are unknown, so a rule for any group may apply to it.
+        """
         account = self.accounts.get(principal)
         if account:
-            return self.grants(account).permissions
-        return self.policy.permissions({principal, *self.memberships.get(principal, ())})
+            return self.grants(account).permissions.denial(action, repositories)
+
+        subjects = {principal, *self.memberships.get(principal, ())}
+        if principal.startswith("user:") and "/" in principal:
+            subjects |= self.policy.denied_groups
+        return self.policy.permissions(subjects).denial(action, repositories)
 
     def is_public(self, action: Action, repositories: str) -> bool:
         """Return whether the action is a read that needs no login. The limits of accounts and keys do not cover it."""

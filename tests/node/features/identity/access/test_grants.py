@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.harness.access import binding
+from node.access import Action
 from node.auth.providers.identity import ExternalIdentity
 from tests.support.access import SecuredNode
 from tests.support.identity.projects import in_project, new_key, project_with_lead
@@ -59,3 +60,18 @@ async def test_deleting_a_user_lifts_no_deny_rule_from_the_keys_that_it_created(
     key = await new_key(secured, lead, "team/ci")
     (await secured.admin.client.delete("/users?user=team-lead")).raise_for_status()
     assert [await secured.pull(name, key) for name in ("shared/absent", "shared/secret")] == [404, 401]
+
+
+async def test_deleting_a_user_of_a_provider_lifts_no_deny_rule_of_its_groups(secured: SecuredNode) -> None:
+    await secured.admin.apply(
+        document("OidcProvider", "corp", {"issuer": "https://login.example", "client_id": "meridian"}),
+        binding("deny", "group:corp/contractors", "reader", "shared/secret", effect="deny"),
+    )
+    assert secured.services.logins
+    state = await secured.services.read(secured.services.access.load)
+    await secured.services.logins.external.record(state, "corp", ExternalIdentity("bob", "bob", ("contractors",)))
+    (await secured.admin.client.delete("/users", params={"user": "corp/bob"})).raise_for_status()
+
+    state = await secured.services.read(secured.services.access.load)
+    assert state.denial_of("user:corp/bob", Action.PULL, "shared/secret")
+    assert not state.denial_of("user:corp/bob", Action.PULL, "shared/other")

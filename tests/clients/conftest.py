@@ -5,7 +5,8 @@ for every client: a single node without TLS or authentication, and three regions
 sends each request to a different region than the previous one. The runs against the single node belong to the slow
 tier, unless the test function has the `e2e` marker.
 
-Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
+The round trips between the regions are 8, 15 and 22 ms. Set `MERIDIAN_TEST_WAN_SCALE=1` for the 80, 150 and 220 ms of
+the WAN lab. Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ from tests.support.certificates import make_certificate
 from tests.support.regions import IsolatedRegions, isolated_regions
 
 REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "regions"]
+# With a tenth of the lab's delays, a write takes over 30 ms, so a client's next request reaches another region first.
+WAN_SCALE = float(os.environ.get("MERIDIAN_TEST_WAN_SCALE", "0.1"))
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +68,7 @@ class ClientCluster:
 
     def start(self, directory: Path, certificate: Certificate | None) -> IsolatedRegions:
         settings = certificate.node_settings if certificate else {}
-        self.regions = self._stack.enter_context(isolated_regions(directory, settings))
+        self.regions = self._stack.enter_context(isolated_regions(directory, settings, wan_scale=WAN_SCALE))
         return self.regions
 
     def stop(self) -> None:

@@ -14,9 +14,11 @@ from typing import Any
 import httpx
 
 from chaos.harness import oci
-from chaos.harness.cluster import ProcessCluster, can_isolate
+from chaos.harness.cluster import LISTENERS, ProcessCluster, can_isolate
 from chaos.harness.images import digest_of
 from chaos.harness.node import SHORT_LOG, Settings
+from chaos.lab.topology import load_topology
+from chaos.network.control import LinkShape
 from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.registries import PLAIN_MEDIA_TYPE
 
@@ -64,13 +66,27 @@ class IsolatedRegions:
 
 
 @contextmanager
-def isolated_regions(directory: Path, extra_settings: Settings | None = None) -> Iterator[IsolatedRegions]:
-    """Yield the three regions once they are ready. Their log is short, so a region that was down needs a snapshot."""
+def isolated_regions(
+    directory: Path, extra_settings: Settings | None = None, *, wan_scale: float = 0.0
+) -> Iterator[IsolatedRegions]:
+    """Yield the three regions once they are ready. Their log is short, so a region that was down needs a snapshot.
+
+    All traffic between them is delayed by `wan_scale` times the delays of the WAN lab's default topology.
+    """
     settings = {name: {**SHORT_LOG, **(extra_settings or {})} for name in MEMBERS}
+    relayed = LISTENERS if wan_scale else ()
     with (
         running_cluster(
-            directory, *MEMBERS, gateways=2, settings=settings, relayed=(), isolated=can_isolate()
+            directory, *MEMBERS, gateways=2, settings=settings, relayed=relayed, isolated=can_isolate()
         ) as cluster,
         ExitStack() as stack,
     ):
+        if wan_scale:
+            _delay_links(cluster, wan_scale)
         yield IsolatedRegions(cluster, [stack.enter_context(node.client()) for node in cluster.nodes.values()])
+
+
+def _delay_links(cluster: ProcessCluster, wan_scale: float) -> None:
+    for (source, sink), link in load_topology().links.items():
+        delay_seconds = wan_scale * link.delay_ms / 1000
+        cluster.relay.shape([(f"{source}-1", f"{sink}-1")], LinkShape(delay_seconds))

@@ -2,8 +2,8 @@
 
 Real nodes on this machine communicate through TCP relays that delay every byte. With `--lab` (needs root), they
 exchange packets between network namespaces instead, so TCP slow start and congestion control also affect the results.
-Writes go directly to a node's metadata server, which keeps HTTP overhead out of the results. Unlike real regions, all
-nodes share one disk and the same CPUs.
+The latency is that of a retag over HTTP, as a client sees it. For the throughput, writes go directly to a node's
+metadata server. Unlike real regions, all nodes share one disk and the same CPUs.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ import argparse
 import asyncio
 import statistics
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 from bench.harness.load import percentile
 from bench.harness.run import BenchmarkRun
 from bench.harness.state import UNKNOWN_STORE, sha256
+from chaos.harness import oci
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
+from chaos.harness.images import IMAGE_INDEX, build_index
 from chaos.lab.cluster import create_lab
 from chaos.lab.topology import load_topology
 from consensus.errors import LogUnavailable
@@ -43,9 +46,13 @@ def round_trip(source: str, target: str) -> float:
 def latency_lower_bound(region: str, leader: str) -> float:
     """Return the lower bound on write latency in a region, in seconds.
 
-    A write needs one round trip to the leader, and one from the leader to its nearest follower.
+    A write needs one round trip to the leader, and one from the leader to its nearest follower to be committed. It is
+    acknowledged once every holder of a read lease has applied it, which takes a round trip to the furthest of them. The
+    client's own region does not count as a holder, because it learns of the commit while the answer travels.
     """
-    return round_trip(region, leader) + min(round_trip(leader, other) for other in REGION_NAMES if other != leader)
+    commit = min(round_trip(leader, other) for other in REGION_NAMES if other != leader)
+    lease_holders = max(round_trip(leader, other) for other in REGION_NAMES if other != region)
+    return round_trip(region, leader) + commit + lease_holders
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,13 +152,25 @@ async def _register(client: MetadataClient) -> int:
 
 
 async def measure_latency(cluster: ProcessCluster, count: int) -> AsyncIterator[WriteLatency]:
-    """Measure write latency in every region, with each region as the leader in turn."""
+    """Measure the latency of a retag in every region, with each region as the leader in turn."""
     for leader in REGION_NAMES:
         await cluster.move_leader(leader)
-        async with open_writers(cluster) as region_writers:
-            for region, writer in region_writers.items():
-                await writer.write()
-                yield WriteLatency(leader, region, tuple([await writer.write() for _ in range(count)]))
+        for region in REGION_NAMES:
+            tags = [f"{leader}-{region}-{number}" for number in range(count + 1)]
+            _, *seconds = await asyncio.to_thread(_time_retags, cluster.nodes[region].address, tags)
+            yield WriteLatency(leader, region, tuple(seconds))
+
+
+def _time_retags(address: str, tags: Iterable[str]) -> list[float]:
+    """Give the same manifest each of the tags, and return the seconds that each request took."""
+    manifest = build_index([])
+    seconds = []
+    with closing(HTTPConnection(address, timeout=60)) as connection:
+        for tag in tags:
+            started = clock.monotonic()
+            oci.call(connection, oci.put_manifest("bench/wan", tag, manifest, IMAGE_INDEX))
+            seconds.append(clock.monotonic() - started)
+    return seconds
 
 
 async def measure_throughput(cluster: ProcessCluster, seconds: float) -> AsyncIterator[WriteThroughput]:
@@ -231,7 +250,8 @@ def format_section(
     )
     lines = [
         "Three real nodes run on one machine. Round trips "
-        f"({distances}) are emulated with {emulation}. Small writes go directly to a node's metadata server.",
+        f"({distances}) are emulated with {emulation}. The latency is that of a retag over HTTP. The other tables "
+        "count small writes that go directly to a node's metadata server.",
         "",
         "| leader | client region | p50 (ms) | lower bound (ms) | ratio | goal |",
         "| --- | --- | ---: | ---: | ---: | ---: |",
@@ -255,7 +275,7 @@ def format_section(
     ]
     lines += ["", "| stability test | minutes | writes | elections | goal |", "| --- | ---: | ---: | ---: | ---: |"]
     lines += [
-        f"| {result.scenario} | {result.seconds / 60:.0f} "
+        f"| {result.scenario} | {round(result.seconds / 60, 1):g} "
         f"| {result.writes:,} | **{result.term_after - result.term_before}** | 0 |"
         for result in stabilities
     ]

@@ -27,6 +27,8 @@ class Benchmark(NamedTuple):
 
 
 BENCHMARKS = {
+    "pushes": Benchmark("pushes.far_pushes", "Pushes by real clients far from the leader (needs root)"),
+    "push-to-pull": Benchmark("pushes.push_to_pull", "A push in one region and a pull in another (needs root)"),
     "registries": Benchmark("comparison.registries", "Speed and memory compared with other registries (make bench)"),
     "compare": Benchmark("comparison.revisions", "Speed compared with another revision (make bench-compare)"),
     "console": Benchmark("standalone.console", "The console's pages with 100,000 tags"),
@@ -53,7 +55,7 @@ BENCHMARKS = {
 
 def format_list() -> str:
     """Return the usage, with one line for each benchmark."""
-    lines = "\n".join(f"  {name:12}{benchmark.summary}" for name, benchmark in BENCHMARKS.items())
+    lines = "\n".join(f"  {name:14}{benchmark.summary}" for name, benchmark in BENCHMARKS.items())
     return f"usage: python -m bench NAME [OPTIONS]\n\n{__doc__}\nbenchmarks:\n{lines}"
 
 

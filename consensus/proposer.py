@@ -14,7 +14,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from consensus.errors import HistoryFull, LogBusy, LogFull, LogPartitioned, LogUnavailable
+from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogPartitioned, LogUnavailable
 from consensus.fairness import costs
 from consensus.model.shares import access_share, is_limited
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
@@ -94,6 +94,17 @@ class Proposer:
                 if result.reason is not ResultReason.TOO_COSTLY:
                     return result
             return await self._propose_in_turn(command, actor)
+
+    async def open_session(self) -> None:
+        """Register a session as soon as the log allows it, so that the first command does not wait for that."""
+        backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        while self._session is None:
+            try:
+                proposer = await self._channel.register(self._name)
+            except LogError:
+                await asyncio.sleep(backoff.next_delay())
+            else:
+                self._session = self._session or _Session(proposer)
 
     async def _propose_in_turn(self, command: Command, actor: Actor) -> CommandResult:
         give_up_at = clock.monotonic() + MAX_QUEUED_SECONDS

@@ -96,6 +96,20 @@ _EVENT_COUNTS = (
 PROJECT_OF_JOB = "substr(repository, 1, instr(repository || '/', '/') - 1)"
 _JOBS_BY_PROJECT = f"CREATE INDEX jobs_by_project ON jobs (member, kind, priority, {PROJECT_OF_JOB}, time_ms)"
 
+# See `consensus.state.intents`. A fence has the log entry that last deleted a blob from a repository.
+_WRITE_INTENTS = (
+    "CREATE TABLE write_intents (id TEXT PRIMARY KEY, repository TEXT NOT NULL, member TEXT NOT NULL,"
+    " store TEXT NOT NULL, mod_index INTEGER NOT NULL) STRICT, WITHOUT ROWID",
+    "CREATE INDEX write_intents_by_repository ON write_intents (repository)",
+    "CREATE INDEX write_intents_by_member ON write_intents (member, mod_index)",
+    "CREATE INDEX write_intents_by_store ON write_intents (store)",
+    "CREATE TABLE intent_fences (repository INTEGER NOT NULL, digest BLOB NOT NULL, entry INTEGER NOT NULL,"
+    " PRIMARY KEY (repository, digest)) STRICT, WITHOUT ROWID",
+    "CREATE TRIGGER last_intent_ended AFTER DELETE ON write_intents"
+    " WHEN NOT EXISTS (SELECT 1 FROM write_intents WHERE repository = old.repository) BEGIN"
+    " DELETE FROM intent_fences WHERE repository = (SELECT id FROM repositories WHERE name = old.repository); END",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
@@ -106,6 +120,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_PURGE_EVENTS,
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,
+        *_WRITE_INTENTS,
         *PROJECT_USAGE,
         _JOBS_BY_PROJECT,
     ),

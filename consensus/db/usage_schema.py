@@ -40,6 +40,7 @@ _MANIFEST = f"{MANIFEST_BYTES} + (SELECT size_bytes FROM contents WHERE id = {{r
 _CHARGES = (
     _Charge("links", str(LINK_BYTES)),
     _Charge("unlinked_blobs", str(UNLINKED_BLOB_BYTES)),
+    _Charge("intent_fences", str(REFERENCE_BYTES)),
     _Charge("manifests", _MANIFEST),
     _Charge("manifest_blobs", str(REFERENCE_BYTES), is_charged_by_handler=True),
     _Charge("manifest_children", str(CHILD_BYTES)),

@@ -13,6 +13,7 @@ from __future__ import annotations
 from consensus.model.projects import PROJECT_KIND
 from consensus.state import commands
 from consensus.state.commands import Command
+from consensus.state.intents.commands import OpenIntent, RecordPendingBlob
 from consensus.state.scans.commands import AssignJobs
 
 # One unit of cost is about 0.1 ms, which is the time that it takes to record a blob or to move a tag.
@@ -25,6 +26,8 @@ _WITHOUT_EVENTS = (
     commands.RecordBlobs,
     commands.MountBlob,
     commands.MountBlobIfUnchanged,
+    OpenIntent,
+    RecordPendingBlob,
     commands.StageContent,
     commands.MoveWebhookCursor,
 )

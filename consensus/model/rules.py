@@ -200,7 +200,7 @@ class Violation(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_de
     is the name of a project that must exist and does not.
     """
 
-    kind: Literal["move", "delete", "name", "bytes", "tags", "repositories", "metadata", "project"]
+    kind: Literal["move", "delete", "name", "bytes", "tags", "repositories", "metadata", "project", "residency"]
     rule: str
     repository: str = ""
     tag: str = ""

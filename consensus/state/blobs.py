@@ -27,6 +27,7 @@ from consensus.state.context import (
     select_in,
 )
 from consensus.state.events import EventType
+from consensus.state.intents.fences import add_fence
 
 _ADD_DELETED = (
     "INSERT OR IGNORE INTO quota_items SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
@@ -174,6 +175,7 @@ def delete_blob(ctx: ApplyContext, command: DeleteBlob) -> CommandResult:
     ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
     gc.unmark(ctx, repository, [blob])
     gc.record_unlinked(ctx, repository, [blob])
+    add_fence(ctx, repository, command.digest)
     tombstones.add(ctx, repository, tombstones.LINK, command.digest.packed)
     events.record(ctx, EventType.BLOB_DELETED, command.repository, digest=command.digest)
     return ctx.done(ctx.index)

@@ -29,7 +29,8 @@ from consensus.state.commands import (
     PutStagedManifest,
     StageContent,
 )
-from consensus.state.scans import commands as _scan_commands  # noqa: F401  # It declares further commands.
+from consensus.state.intents import commands as _intent_commands  # noqa: F401  # These declare further commands.
+from consensus.state.scans import commands as _scan_commands  # noqa: F401
 from consensus.state.usage import commands as _usage_commands  # noqa: F401
 
 T = TypeVar("T")

@@ -7,9 +7,9 @@ rows, which `hash` can confirm.
 Every handler validates before it writes, and a command that breaks a rule is rolled back. A result other than DONE
 therefore means that nothing visible to readers has changed.
 
-A result that reports a missing record still has a mod index. It is 0 for records that are never deleted (repositories
-and rows of `blobs`). For other records it is the index of the current entry, because they may have been deleted
-earlier.
+A result that reports a missing record still has a mod index. It is 0 for repositories, which are never deleted, and
+for rows of `blobs`, which are deleted weeks after their last use. For other records it is the index of the current
+entry, because they may have been deleted earlier.
 
 The content of a valid command never causes an exception. An entry that this build cannot apply is never skipped: it
 raises `VersionUnsupported`. That error and disk errors (`sqlite3.Error`, `OSError`) stop the process that owns the
@@ -55,6 +55,8 @@ from consensus.state.codec import command_name, decode
 from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
 from consensus.state.context import ApplyContext
 from consensus.state.images import promotion, removal
+from consensus.state.intents import commands as intent_commands
+from consensus.state.intents import handlers as intents
 from consensus.state.notifications import replicated, webhooks
 from consensus.state.rules import history_usage
 from consensus.state.rules.enforcement import apply_within_rules
@@ -74,6 +76,9 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.MountBlob: blobs.mount_blob,
     commands.MountBlobIfUnchanged: blobs.mount_blob_if_unchanged,
     commands.DeleteBlob: blobs.delete_blob,
+    intent_commands.OpenIntent: intents.open_intent,
+    intent_commands.EndIntents: intents.end_intents,
+    intent_commands.RecordPendingBlob: intents.record_pending_blob,
     commands.StageContent: manifests.stage,
     commands.PutManifest: manifests.put_manifest,
     commands.PutStagedManifest: manifests.put_staged_manifest,

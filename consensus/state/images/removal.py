@@ -28,6 +28,7 @@ from consensus.state.context import (
     repository_by_id,
 )
 from consensus.state.events import EventType
+from consensus.state.intents.fences import add_fence
 
 MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
 MAX_REMOVED_ROWS = 100_000  # A removal ends once it has changed this many rows. A later run removes the rest.
@@ -201,6 +202,7 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
             ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)
             gc.unmark(ctx, repository, [blob])
             gc.record_unlinked(ctx, repository, [blob])
+            add_fence(ctx, repository, digest)
             tombstones.add(ctx, repository, tombstones.LINK, digest.packed)
             events.record(ctx, EventType.BLOB_PURGED, command.repository, digest=digest)
     return ctx.done(ctx.index)

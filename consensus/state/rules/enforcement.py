@@ -18,6 +18,8 @@ from consensus.model.rules import Violation
 from consensus.state import blobs, commands
 from consensus.state.commands import Command, CommandResult, ResultReason
 from consensus.state.context import ApplyContext, project_exists
+from consensus.state.intents.commands import RecordPendingBlob
+from consensus.state.intents.handlers import residency_violation
 from consensus.state.rules import quotas
 from consensus.state.rules.limits import LimitSource
 from consensus.state.tags import TagRuleBroken
@@ -51,6 +53,8 @@ def apply_within_rules(
     try:
         result = handler(ctx, command)
         violation = _missing_project(ctx, source.projects, targets) or _first_excess(ctx, limits, before)
+        if isinstance(command, RecordPendingBlob):
+            violation = violation or residency_violation(ctx, command)
     except TagRuleBroken as error:
         violation = error.violation
 
@@ -59,8 +63,9 @@ def apply_within_rules(
         ctx.write("ROLLBACK TO command")
         ctx.last_event, ctx.catalog_mod_index = saved
         result = refusal(ctx, violation)
-        if isinstance(command, commands.RecordBlobs):
-            blobs.record_refused_blobs(ctx, command, list(before))
+        refused = command.ordinary_command() if isinstance(command, RecordPendingBlob) else command
+        if isinstance(refused, commands.RecordBlobs):
+            blobs.record_refused_blobs(ctx, refused, list(before))
     ctx.write("RELEASE command")
     return result
 
@@ -92,7 +97,7 @@ def _growing_repositories(ctx: ApplyContext, command: Command) -> list[str]:
     """Return the sorted repositories to which a command can add. Retention and purges check the rules themselves."""
     checks_blobs = ctx.cluster_version >= PROJECTS_VERSION
     match command:
-        case commands.PutManifest() | commands.PutStagedManifest() | commands.RestoreImages():
+        case commands.PutManifest() | commands.PutStagedManifest() | commands.RestoreImages() | RecordPendingBlob():
             return [command.repository.value]
         case commands.RecordBlobs(create_links=True) | commands.MountBlob() | commands.MountBlobIfUnchanged():
             return [command.repository.value] if checks_blobs else []

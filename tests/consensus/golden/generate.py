@@ -27,6 +27,7 @@ from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
 from consensus.state import commands as c
 from consensus.state.codec import command_name, encode, encode_command
+from consensus.state.intents import commands as intents
 from consensus.state.machine import StateMachine
 from consensus.state.scans import commands as scans
 from consensus.state.scans.commands import Job, JobKind
@@ -141,6 +142,7 @@ def write_commands(log: LogWriter) -> None:
     _write_webhooks(log)
     _write_scans(log)
     _write_usage(log)
+    _write_intents(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
@@ -153,6 +155,23 @@ def _write_imports(log: LogWriter) -> None:
     log.propose(manifest, source_time=c.SourceTime(c.MAX_TIME_MS, "created"))
     log.propose(manifest, source_time=c.SourceTime(START_MS - 2, "all"))
     log.propose(manifest, source_time=c.SourceTime(START_MS - 1, "changed"))
+
+
+def _write_intents(log: LogWriter) -> None:
+    members = (Member("eu-1", "1" * 16, "eu", voter=True), Member("ap-1", "3" * 16, "ap"))
+    membership = Membership("c" * 32, 1, members)
+    log.change_members(membership)
+    ended, removed, kept = (digit * 32 for digit in "123")
+    for intent, member in ((ended, "eu-1"), (removed, "ap-1"), (kept, "eu-1")):
+        log.propose(intents.OpenIntent(intent, CI, member, EU))
+
+    upload = intents.RecordPendingBlob(ended, log.last_index, CI, EU, blob("pending"))
+    log.propose(upload)
+    log.propose(c.DeleteBlob(CI, upload.blob.digest))
+    log.propose(upload, c.ResultStatus.REJECTED)
+    log.propose(replace(upload, blob=blob("unknown"), source=CI), c.ResultStatus.NOT_FOUND)
+    log.propose(intents.EndIntents((ended,)))
+    log.change_members(membership.without("ap-1"))
 
 
 def _write_usage(log: LogWriter) -> None:

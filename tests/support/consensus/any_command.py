@@ -17,6 +17,7 @@ from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
 from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
 from consensus.state import commands
 from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
+from consensus.state.intents import commands as intents
 from consensus.state.scans import commands as scans
 from consensus.state.usage import commands as usage
 from tests.support.consensus import strategies
@@ -119,11 +120,15 @@ NOTICES = short_tuples(
         OPTIONAL_LABELS,
     )
 )
+INTENTS = st.sampled_from(["1" * 32, "2" * 32])
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     commands.RegisterProposer: (LABELS,),
     commands.RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
     commands.MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
     commands.MountBlobIfUnchanged: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, COUNTS),
+    intents.OpenIntent: (INTENTS, REPOSITORIES, LABELS, STORES),
+    intents.EndIntents: (short_tuples(INTENTS),),
+    intents.RecordPendingBlob: (INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES),
     commands.PutStagedManifest: (REPOSITORIES, DIGESTS),
     commands.DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
     commands.DeleteManifest: (REPOSITORIES, DIGESTS),

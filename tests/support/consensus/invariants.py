@@ -155,6 +155,7 @@ _USAGE_VIOLATIONS = {
             UNION ALL SELECT repository, 256 FROM removed_tags UNION ALL SELECT repository, 64 FROM manifest_blobs
             UNION ALL SELECT repository, 64 FROM deleted_manifest_blobs
             UNION ALL SELECT repository, 128 FROM unlinked_blobs
+            UNION ALL SELECT repository, 64 FROM intent_fences
             UNION ALL SELECT repository, 140 FROM manifest_children
             UNION ALL SELECT repository, length(annotations) FROM referrers
             UNION ALL SELECT repository, 768 + size_bytes FROM manifests JOIN contents ON id = content

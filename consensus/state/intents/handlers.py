@@ -1,0 +1,71 @@
+"""The command handlers for write intents."""
+
+from __future__ import annotations
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.policy import RESIDENCY_KIND, ResidencyRule
+from consensus.model.rules import Violation
+from consensus.state import blobs, cluster
+from consensus.state.commands import CommandResult, MountBlob, ResultReason
+from consensus.state.context import ApplyContext, ResourceRows
+from consensus.state.intents.commands import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.intents.fences import is_superseded
+
+
+def open_intent(ctx: ApplyContext, command: OpenIntent) -> CommandResult:
+    """Open an intent, unless its member has been removed or is leaving."""
+    membership = cluster.stored_membership(ctx.connection)
+    member = membership.get(command.member) if membership else None
+    if member is None or member.leaving:
+        return ctx.done(ctx.index)
+
+    row = (command.intent, command.repository.value, command.member, command.store, ctx.index)
+    is_new = ctx.write("INSERT OR IGNORE INTO write_intents VALUES (?, ?, ?, ?, ?)", *row) > 0
+    return ctx.done(ctx.index, created=is_new)
+
+
+def end_intents(ctx: ApplyContext, command: EndIntents) -> CommandResult:
+    """End those of the intents that are open."""
+    ctx.write_in("DELETE FROM write_intents WHERE id IN", (), command.intents)
+    return ctx.done(ctx.index)
+
+
+def record_pending_blob(ctx: ApplyContext, command: RecordPendingBlob) -> CommandResult:
+    """Link the blob to its repository, unless the record has been superseded."""
+    if is_superseded(ctx.rows, command):
+        return ctx.rejected(ResultReason.SUPERSEDED, mod_index=ctx.index)
+
+    change = command.ordinary_command()
+    if isinstance(change, MountBlob):
+        return blobs.mount_blob(ctx, change)
+    return blobs.record_blobs(ctx, change)
+
+
+def residency_violation(ctx: ApplyContext, command: RecordPendingBlob) -> Violation | None:
+    """Return the residency rule that forbids a pending record. It can be newer than the member's own check.
+
+    An upload must not be in a region that is denied to its repository. A mount must not let a blob into a region that
+    is denied to its source.
+    """
+    rules = ctx.compiled((RESIDENCY_KIND,), _residency_rules)
+    denied_to_target = _denied_regions(rules, command.repository.value)
+    if command.source is None:
+        rule = denied_to_target.get(ctx.region)
+        return Violation("residency", rule, command.repository.value) if rule else None
+
+    for region, rule in _denied_regions(rules, command.source.value).items():
+        if region not in denied_to_target:
+            return Violation("residency", rule, command.repository.value)
+    return None
+
+
+def _denied_regions(rules: dict[str, ResidencyRule], repository: str) -> dict[str, str]:
+    """Return the regions that are denied to a repository, each with the name of a rule that denies it."""
+    matching = {name: rule for name, rule in rules.items() if globs.matches(rule.repositories, repository)}
+    return {region: name for name, rule in matching.items() for region in rule.regions}
+
+
+def _residency_rules(rows: ResourceRows) -> dict[str, ResidencyRule]:
+    return {name: msgspec.json.decode(spec, type=ResidencyRule) for _, name, spec in sorted(rows)}

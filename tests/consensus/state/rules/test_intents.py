@@ -1,0 +1,83 @@
+"""Tests of the state machine's checks on the records of blobs that were acknowledged under a write intent."""
+
+import pytest
+from msgspec.structs import replace
+
+from consensus.log.port import Entry
+from consensus.model.members import Member, Membership
+from consensus.model.names import RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.state import commands as c
+from consensus.state.codec import encode
+from consensus.state.intents.commands import EndIntents, OpenIntent, RecordPendingBlob
+from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource
+from tests.support.consensus.state_node import STORES
+
+APP = RepositoryName("team/app")
+SOURCE = RepositoryName("team/source")
+INTENT = "1" * 32
+LAYER = c.BlobDescriptor(digest("layer"), BLOB_BYTES)
+HOLDER = Member("ap-1", "2" * 16, "ap")
+MEMBERSHIP = Membership("c" * 32, 1, (Member("eu-1", "1" * 16, "eu", voter=True), HOLDER))
+
+
+def change_members(images: ImageNode, membership: Membership) -> None:
+    payload = replace(membership, actor="test").encode()
+    images.state.apply([Entry(images.state.applied + 1, payload, is_membership=True)])
+
+
+def count(images: ImageNode, table: str) -> int:
+    return int(images.connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0])
+
+
+@pytest.fixture
+def upload(images: ImageNode) -> RecordPendingBlob:
+    change_members(images, MEMBERSHIP)
+    images.run(manifest("a", into=APP.value), OpenIntent(INTENT, APP, HOLDER.name, STORES[0]))
+    return RecordPendingBlob(INTENT, images.state.applied, APP, STORES[0], LAYER)
+
+
+def test_record_can_be_repeated_until_its_blob_is_deleted(images: ImageNode, upload: RecordPendingBlob) -> None:
+    images.run(upload, upload, c.DeleteBlob(APP, LAYER.digest))
+    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+    images.run(replace(upload, after_index=images.state.applied))
+    assert count(images, "links") == 1
+
+
+def test_fences_end_with_the_last_intent(images: ImageNode, upload: RecordPendingBlob) -> None:
+    other = OpenIntent("2" * 32, APP, "eu-1", STORES[1])
+    images.run(other, upload, c.DeleteBlob(APP, LAYER.digest), EndIntents((other.intent,)))
+    assert count(images, "intent_fences") == 1
+    images.run(EndIntents((INTENT,)))
+    assert count(images, "intent_fences") == 0
+    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+
+
+def test_intent_covers_only_its_repository(images: ImageNode, upload: RecordPendingBlob) -> None:
+    assert images.refuse(replace(upload, repository=SOURCE)).reason is c.ResultReason.SUPERSEDED
+
+
+def test_removing_a_member_ends_its_intents(images: ImageNode, upload: RecordPendingBlob) -> None:
+    change_members(images, MEMBERSHIP.with_member(replace(HOLDER, leaving=True)))
+    images.run(OpenIntent("2" * 32, APP, HOLDER.name, STORES[0]))
+    assert count(images, "write_intents") == 1
+
+    change_members(images, MEMBERSHIP.without(HOLDER.name))
+    images.run(OpenIntent("3" * 32, APP, HOLDER.name, STORES[0]))
+    assert count(images, "write_intents") == 0
+    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+
+
+def test_mount_needs_its_source(images: ImageNode, upload: RecordPendingBlob) -> None:
+    images.run(manifest("b", into="other/app", blobs=["layer"]))
+    assert images.refuse(replace(upload, source=SOURCE)).reason is c.ResultReason.BLOB_UNKNOWN
+
+
+@pytest.mark.parametrize(("region", "links"), [("ap", 0), ("us", 1)])
+def test_upload_in_a_denied_region_is_recorded_in_no_repository(
+    images: ImageNode, upload: RecordPendingBlob, region: str, links: int
+) -> None:
+    images.run(resource(RESIDENCY_KIND, repositories=["team/**"], regions=["ap"]))
+    index = images.state.applied + 1
+    images.state.apply([Entry(index, encode(c.Envelope(1, index, index - 1, 1, upload, region=region)))])
+    assert (count(images, "links"), count(images, "blob_locations")) == (links, 1)

@@ -260,6 +260,11 @@ class RuleViolated(RegistryError):
     def __init__(self, violation: Violation, rules: Rules | None = None) -> None:
         if violation.kind == "project":
             message = _describe_missing_project(violation)
+        elif violation.kind == "residency":
+            message = (
+                f"ResidencyRule {violation.rule} took effect during this push, and does not allow one of its blobs in "
+                f"{violation.repository}. Push the image again, to a region that the rule allows."
+            )
         elif violation.kind in _QUOTA_ADVICE:
             message = _describe_quota(violation)
         else:
@@ -421,6 +426,16 @@ class UpstreamRateLimited(UpstreamUnavailable):
 
 class OutcomeUnknown(RegistryError):
     """The command may or may not have been applied."""
+
+
+class IntentHolderUnreachable(RegistryError):
+    """A blob is missing, but a member that cannot be asked may have acknowledged it (`node.registry.intents`)."""
+
+    def __init__(self, member: str, digest: Digest, reason: str) -> None:
+        super().__init__(
+            f"blob {digest} may just have been pushed to member {member}, which cannot confirm that ({reason}). "
+            "Retry, or push the image again."
+        )
 
 
 class ClientsRefused(RegistryError):

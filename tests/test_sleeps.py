@@ -45,6 +45,7 @@ TIMERS = {
     "operations/members": ["the retry of a membership change", "the releases of other members"],
     "operations/regions": ["the health checks, for DNS", "the health checks, for the leadership"],
     "placement/gc": ["the CPU limit of the preview"],
+    "placement/intents": ["the pending records in files"],
     "placement/replication": ["blobs to arrive in the store"],
     "placement/settings": ["the configuration of other members"],
     "registries/distribution": ["the retry of a copy"],

@@ -25,6 +25,7 @@ PACKAGES = (
     "operations.faults",
     "placement.gc",
     "content.history",
+    "placement.intents",
     "operations.etcd",
     "registries.mirrors",
     "identity.projects",

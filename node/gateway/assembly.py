@@ -103,7 +103,9 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
         withdrawal=_first_reason([hook.withdrawal for hook in hooks if hook.withdrawal]),
         has_peers=lambda: bool(cluster.others),
     )
-    services = _create_services(inputs, _create_registry(inputs, hooks), cluster, probe)
+    registry = _create_registry(inputs, hooks, cluster)
+    stack.push_async_callback(registry.intents.close)
+    services = _create_services(inputs, registry, cluster, probe)
 
     issue_token = None
     if launch.config.auth.mode != "none":
@@ -136,7 +138,7 @@ def _standalone_client(config: Config, blobs: NodeStore) -> ClusterClient:
     return ClusterClient(member, (), None)
 
 
-def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Registry:
+def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks], cluster: ClusterClient) -> Registry:
     admission = only_hook(hook.admission for hook in hooks)
     if admission is None:
         raise ValueError("no feature checks admission, so the gateway would ignore the stored policies")
@@ -151,6 +153,7 @@ def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks]) -> Re
         config=inputs.launch.config,
         health=inputs.health.table,
         admission=admission,
+        cluster=cluster,
         upstreams=only_hook(hook.upstreams for hook in hooks) or NO_UPSTREAMS,
         consistency=inputs.consistency,
         remote=inputs.cluster.remote if inputs.cluster else None,

@@ -26,6 +26,7 @@ from node.http.server import HttpServer
 from node.management.services import Services
 from node.pki.peer_tls import PeerVerifier, server_context
 from node.registry.durability.replica import COPY_CALLS
+from node.registry.intents.holder import INTENT_CALLS
 from node.resources.keys import KEY_CALLS, KeyFiles
 from replication.peers.client import UPLOADS_PATH
 
@@ -48,6 +49,7 @@ async def serve_peer_api(
         # These packages are below `Services`, so their handlers cannot refer to it.
         **peer_routes(KEY_CALLS, KeyFiles(config)),
         **peer_routes(COPY_CALLS, cluster.copy_holder),
+        **peer_routes(INTENT_CALLS, services.registry.intents.holder),
         f"{UPLOADS_PATH}/".encode(): upload_tail_route(cluster.upload_tails),
     }
     inventory = inventory_file(config, launch.incarnation)

@@ -114,6 +114,8 @@ async def serve(launch: ProcessSpec) -> None:
         if inputs is None:
             return
         gateway = await assemble_gateway(inputs, stack)
+        if config.cluster.members:  # Otherwise the first push would wait for the other regions once more.
+            await stack.enter_async_context(in_background(inputs.proposer.open_session()))
         can_replay_log = disk.has_room(config.data, files.INDEX_ROOM_BYTES)
         if not config.cluster.members and can_replay_log:
             await unless_stopped(wait_until_caught_up(inputs.watch), stopping)

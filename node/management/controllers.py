@@ -33,6 +33,7 @@ from node.metadata.outcomes import propose
 from node.metadata.watch import CLUSTER_VERSION, LEADERSHIP, StateWatch, Subscription, Topic
 from node.registry.artifacts import ArtifactWriter
 from node.registry.checks import ContentChecks
+from node.registry.intents.parts import WriteIntents, create_intents
 from node.registry.purposes import Purpose, Requester
 from node.resources.keys import KeyFiles, Keyring
 from node.resources.kinds import KindCatalog
@@ -120,6 +121,11 @@ class ControllerContext:
     def checks(self) -> ContentChecks:
         """The checks that a controller makes before it reads or adds content."""
         return ContentChecks(self.config.node.region, self.read)
+
+    @property
+    def intents(self) -> WriteIntents:
+        """The access to this member's write intents, and to the blobs that are pending at any member."""
+        return create_intents(self.config, self.blobs, self.proposer, self.cluster, self.checks)
 
     def requester(self, purpose: Purpose) -> Requester:
         """Return this controller as an argument for `checks`."""

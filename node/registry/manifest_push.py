@@ -4,14 +4,17 @@ The state machine makes the final decision, but a push that is bound to fail is 
 rejection is a read like any other, so it comes from a single read of sufficiently fresh state. If the local state has
 all references and no tag needs to be read, the references are not read again and only the result of the proposal
 counts. If the replication policy requires copies in several regions, they are made before the manifest is proposed.
+
+A manifest does not wait for this member's pending records (`node.registry.intents`). They were proposed first, so the
+log nearly always has them first. If it does not, the manifest is proposed again once they have been committed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
@@ -50,6 +53,7 @@ from node.metadata.consistency import Consistency
 from node.metadata.outcomes import error_for_result, propose
 from node.registry.checks import ContentChecks
 from node.registry.conditions import UNCONDITIONAL, Condition
+from node.registry.intents.lookup import AskedMember, IntentLookup, holders_of
 from node.registry.policy import durability_policy
 from node.registry.purposes import CONTINUATION, Exemption
 from node.registry.rules import Addition
@@ -117,6 +121,7 @@ class _Lookup(NamedTuple):
     `facts` has every child classified as a blob or a manifest. `missing` lists references that are not in the
     repository. `size_mismatches` has the actual sizes of references whose declared size is wrong. `current` is the
     tag's target, if the condition is not static. `policy` is set if the push must wait for copies.
+    `absent` lists the references that may be pending at one of the `holders` of intents, including optional ones.
     """
 
     facts: ManifestFacts
@@ -124,6 +129,8 @@ class _Lookup(NamedTuple):
     size_mismatches: dict[Digest, int]
     current: Digest | None
     policy: ReplicationPolicy | None
+    absent: list[Digest]
+    holders: list[AskedMember]
 
 
 class ManifestPusher:
@@ -139,6 +146,7 @@ class ManifestPusher:
         proposer: Proposer,
         *,
         checks: ContentChecks,
+        intents: IntentLookup,
         sparse: bool,
         durability: CopyWaiter | None,
     ) -> None:
@@ -146,6 +154,7 @@ class ManifestPusher:
         self._consistency = consistency
         self._proposer = proposer
         self._checks = checks
+        self._intents = intents
         self._sparse = sparse
         self._durability = durability
         self._staging = FairQueue(_MAX_CONCURRENT_STAGING)
@@ -180,11 +189,30 @@ class ManifestPusher:
         else:
             digest, parsed = await asyncio.to_thread(_hash_and_parse, push)
 
+        is_plain = _is_small(parsed) and not (parsed.ambiguous or parsed.optional)
+        pending = await self._intents.own_pending(repository, parsed.facts.blobs) if is_plain else {}
+        if pending:
+            with suppress(ManifestIncomplete):
+                return await self._commit(repository, push, digest, parsed, pending)
+        return await self._commit(repository, push, digest, parsed, {})
+
+    async def _commit(
+        self,
+        repository: RepositoryName,
+        push: ManifestPush,
+        digest: Digest,
+        parsed: ParsedManifest,
+        pending: Mapping[Digest, int],
+    ) -> ManifestPushResult:
+        """Commit a manifest. The blobs in `pending`, which has their sizes, are assumed to reach the log first."""
         tag = None if push.condition.is_static or not push.tags else push.tags[0]
         sparse = self._sparse or push.sparse
-        is_small = len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH
-        look_up = self._look_up if is_small else self._look_up_in_batches
-        lookup = await look_up(repository, parsed, tag, sparse)
+        if _is_small(parsed):
+            lookup = await self._look_up(repository, parsed, tag, sparse, pending)
+        else:
+            lookup = await self._look_up_in_batches(repository, parsed, tag, sparse)
+        if pending and lookup.policy:  # A durability rule was added during the push. Copies need recorded blobs.
+            raise ManifestIncomplete(list(pending))
 
         location_commands: Sequence[RecordBlobs] = ()
         previous_targets = list[Digest | None]()
@@ -225,16 +253,19 @@ class ManifestPusher:
         return ManifestPushResult(digest, parsed.facts.subject)
 
     async def _look_up(
-        self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
+        self,
+        repository: RepositoryName,
+        parsed: ParsedManifest,
+        tag: Tag | None,
+        sparse: bool,
+        pending: Mapping[Digest, int],
     ) -> _Lookup:
         """Check the manifest's references, and return the state that the push depends on."""
-        find = partial(self._find, repository=repository, parsed=parsed, tag=tag, sparse=sparse)
+        find = partial(_find, repository=repository, parsed=parsed, tag=tag, sparse=sparse, pending=pending)
         needs_fresh_state = parsed.ambiguous or parsed.optional or tag
         lookup = None if needs_fresh_state else self._views.read(find)
         if lookup is None or lookup.missing:
-            lookup = await self._consistency.read(find)
-            if lookup.missing:
-                raise ManifestIncomplete(lookup.missing)
+            lookup = await self._read_with_pending(find)
         elif self._durability:  # The policy may have been replaced through another node.
             (policy,) = await self._consistency.read(lambda txn: (durability_policy(txn, repository),))
             lookup = lookup._replace(policy=policy)
@@ -246,12 +277,26 @@ class ManifestPusher:
             )
         return lookup
 
+    async def _read_with_pending(self, find: Callable[[ReadTxn], _Lookup]) -> _Lookup:
+        """Make a linearizable lookup that includes every acknowledged blob, and raise if a reference is missing."""
+        lookup = await self._consistency.read(find)
+
+        async def read_again() -> bool:
+            nonlocal lookup
+            lookup = await self._consistency.read(find)
+            return not lookup.absent
+
+        refusal = await self._intents.commit(lookup.holders, lookup.absent, read_again)
+        if lookup.missing:
+            raise RuleViolated(refusal) if refusal else ManifestIncomplete(lookup.missing)
+        return lookup
+
     async def _look_up_in_batches(
         self, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
     ) -> _Lookup:
         lookups = []
         for batch in _batches(parsed):
-            lookups.append(await self._look_up(repository, batch, tag, sparse))
+            lookups.append(await self._look_up(repository, batch, tag, sparse, {}))
             await asyncio.sleep(0)
 
         blobs = tuple(dict.fromkeys(chain.from_iterable(lookup.facts.blobs for lookup in lookups)))
@@ -293,19 +338,6 @@ class ManifestPusher:
             for command in location_commands:
                 group.create_task(propose(self._proposer, command))
             group.create_task(put_operation)
-
-    def _find(
-        self, txn: ReadTxn, *, repository: RepositoryName, parsed: ParsedManifest, tag: Tag | None, sparse: bool
-    ) -> _Lookup:
-        facts = _classify_children(txn, repository, parsed)
-        missing, sizes = txn.check_references(repository, facts.blobs, facts.manifests)
-        if sparse:
-            children = set(facts.manifests)
-            missing = [digest for digest in missing if digest not in children]
-        size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
-        view = txn.resolve(repository, tag) if tag else None
-        current = view.digest if view else None
-        return _Lookup(facts, missing, size_mismatches, current, durability_policy(txn, repository))
 
     async def _put(self, command: PutManifest, condition: Condition, current: Digest | None) -> None:
         """Move a tag if its current target satisfies the condition.
@@ -375,6 +407,37 @@ async def _slot(slots: FairQueue) -> AsyncIterator[None]:
         yield
     finally:
         slots.release(share)
+
+
+def _is_small(parsed: ParsedManifest) -> bool:
+    return len(parsed.sizes) + len(parsed.optional) <= _LOOKUP_BATCH
+
+
+def _find(
+    txn: ReadTxn,
+    *,
+    repository: RepositoryName,
+    parsed: ParsedManifest,
+    tag: Tag | None,
+    sparse: bool,
+    pending: Mapping[Digest, int],
+) -> _Lookup:
+    facts = _classify_children(txn, repository, parsed)
+    recorded = [blob for blob in facts.blobs if blob not in pending]  # Reading the others would wait for the log.
+    missing, sizes = txn.check_references(repository, recorded, facts.manifests)
+    sizes |= pending
+
+    may_be_blobs = (*facts.blobs, *parsed.ambiguous.intersection(facts.manifests), *parsed.optional)
+    absent = [digest for digest in dict.fromkeys(may_be_blobs) if digest not in sizes]
+    holders = holders_of(txn, repository) if absent else []
+    if sparse:
+        children = set(facts.manifests)
+        missing = [digest for digest in missing if digest not in children]
+
+    size_mismatches = {digest: size for digest, size in sizes.items() if parsed.sizes.get(digest, size) != size}
+    view = txn.resolve(repository, tag) if tag else None
+    current = view.digest if view else None
+    return _Lookup(facts, missing, size_mismatches, current, durability_policy(txn, repository), absent, holders)
 
 
 def _batches(parsed: ParsedManifest) -> Iterator[ParsedManifest]:

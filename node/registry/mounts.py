@@ -10,15 +10,15 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.proposer import Proposer
-from consensus.state.commands import MountBlob, MountBlobIfUnchanged
+from consensus.state.commands import BlobDescriptor, MountBlob, MountBlobIfUnchanged
 from consensus.state.gc_queries import is_marked
 from consensus.state.view import ReadTxn, StateReader
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import BlobUnknown
-from node.metadata.consistency import Consistency
-from node.metadata.outcomes import propose
+from node.registry import queries
 from node.registry.checks import REFUSALS, ContentChecks, ContentDestination, record_read, require_access
+from node.registry.intents.parts import WriteIntents
+from node.registry.intents.writer import StableIntent
 from node.registry.purposes import Requester
 from node.registry.rules import Addition, ArrivingBlob
 from replication.placement.scan import mount_sources
@@ -38,8 +38,7 @@ class BlobMounts:
     """The mounts of one gateway. `is_available` returns whether a store still has a blob of the given size."""
 
     views: StateReader
-    consistency: Consistency
-    proposer: Proposer
+    intents: WriteIntents
     checks: ContentChecks
     is_available: Callable[[Digest, int], Awaitable[bool]]
 
@@ -55,24 +54,34 @@ class BlobMounts:
         destination = ContentDestination(repository=repository)
         with suppress(BlobUnknown, *REFUSALS):
             require_access(requester, sources, Action.PULL, destination=destination, digest=str(digest))
-            plan = await self._plan(repository, digest, source)
-            await self._link(requester, repository, digest, plan)
+            size_bytes = (await self.intents.lookup.own_pending(repository, [digest])).get(digest)
+            if size_bytes is None:
+                intent = await self.intents.writer.stable_intent(repository)
+                plan = await self._plan(repository, digest, source, may_answer_early=intent is not None)
+                await self._link(requester, repository, digest, plan, intent)
+                size_bytes = plan.size_bytes
             try:
-                return await self.is_available(digest, plan.size_bytes)
+                return await self.is_available(digest, size_bytes)
             except StoreUnavailable:  # An unreachable store has not lost the blob.
                 return True
         return False
 
-    async def _plan(self, repository: RepositoryName, digest: Digest, source: RepositoryName | None) -> _Plan:
+    async def _plan(
+        self, repository: RepositoryName, digest: Digest, source: RepositoryName | None, *, may_answer_early: bool
+    ) -> _Plan:
         query = partial(_plan_mount, repository, digest, source)
         plan = self.views.read(query)
-        if plan is None or not isinstance(plan.command, MountBlobIfUnchanged):  # Otherwise the state machine decides.
-            plan = await self.consistency.read(query)
+        state_machine_decides = plan and isinstance(plan.command, MountBlobIfUnchanged) and not may_answer_early
+        if not state_machine_decides:
+            searched = {repository, source} if source else {None}
+            plan = await self.intents.lookup.read(query, searched, digest, is_optional=True)
         if plan is None:
             raise BlobUnknown(repository, digest)
         return plan
 
-    async def _link(self, requester: Requester, repository: RepositoryName, digest: Digest, plan: _Plan) -> None:
+    async def _link(
+        self, requester: Requester, repository: RepositoryName, digest: Digest, plan: _Plan, intent: StableIntent | None
+    ) -> None:
         # Check the GC mark with a separate local read. The mark is only as fresh as the whole state, and a consistent
         # read of the whole state would wait for all other regions.
         if plan.source == repository and not self.views.read(lambda txn: is_marked(txn, repository, digest)):
@@ -82,7 +91,11 @@ class BlobMounts:
         addition = Addition(repository, arriving=ArrivingBlob(digest, plan.size_bytes))
         async with self.checks.reserving(requester, addition):
             record_read(requester, plan.source, blob=digest, destination=destination)
-            await propose(self.proposer, plan.command)
+            # Garbage collection could take an unreferenced blob from the source before a pending record is applied.
+            if intent and not self.views.read(lambda txn: queries.is_referenced(txn, plan.source, digest)):
+                intent = None
+            blob = BlobDescriptor(digest, plan.size_bytes)
+            await self.intents.writer.record(plan.command, intent, repository, blob, plan.source)
 
 
 def _plan_mount(

@@ -28,6 +28,7 @@ class Exemption(Enum):
     INSPECTS_BLOCKED_IMAGES = ContentCheck.ADMISSION, "Scanners and people must examine an image that is blocked."
     KEEPS_BLOCKED_IMAGES = ContentCheck.ADMISSION, "A backup has the policies too, so they apply after a restore."
     MOVES_NO_BLOB_DATA = ContentCheck.REGION, "Tags, manifests and links are in the log, which reaches every region."
+    NOT_RECORDED_YET = ContentCheck.OWNERSHIP, "The repository's pending record of the blob is on its way to the log."
     NOT_STORED_YET = (
         ContentCheck.OWNERSHIP | ContentCheck.ADMISSION,
         "The repository's upstream is delivering the content. Under an enforcing policy, a manifest is stored first.",

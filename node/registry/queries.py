@@ -36,3 +36,11 @@ def is_repository_used(txn: ReadTxn, repository: RepositoryName) -> bool | None:
     """Return whether a repository counts towards `max_repositories`, or None if it has never existed."""
     rows = txn.query("SELECT manifests + pending_blobs FROM repositories WHERE name = ?", repository.value)
     return rows[0][0] > 0 if rows else None
+
+
+def is_referenced(txn: ReadTxn, repository: RepositoryName, blob: Digest) -> bool:
+    """Return whether a manifest in the repository references a blob."""
+    query = (
+        "SELECT 1 FROM manifest_blobs WHERE repository = ? AND blob = (SELECT id FROM blobs WHERE digest = ?) LIMIT 1"
+    )
+    return bool(txn.query(query, txn.repository_id(repository), blob.packed))

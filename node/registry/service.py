@@ -29,6 +29,7 @@ from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, Stat
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant
+from node.cluster.client import ClusterClient
 from node.cluster.settings import current_settings
 from node.cluster.stores import is_leaving
 from node.config.schema import Config
@@ -58,6 +59,7 @@ from node.registry.blob_access import BlobAccess, RemoteBlobSource
 from node.registry.checks import ContentChecks, reader_of
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.fast_pull import FastPulls
+from node.registry.intents.parts import create_intents
 from node.registry.manifest_cache import ManifestCache
 from node.registry.manifest_push import CopyWaiter, ManifestPush, ManifestPusher, ManifestPushResult
 from node.registry.mounts import BlobMounts
@@ -118,6 +120,7 @@ class Registry:
         config: Config,
         health: HealthTable,
         admission: AdmissionCheck,
+        cluster: ClusterClient,
         upstreams: UpstreamAccess = NO_UPSTREAMS,
         consistency: Consistency | None = None,
         remote: RemoteRegions | None = None,
@@ -141,12 +144,15 @@ class Registry:
         self._manifest_cache = ManifestCache(config.limits.manifest_cache_bytes)
 
         self.checks = ContentChecks(self._region, reader_of(views), self._consistency.read, admission)
-        self.mount_blob = BlobMounts(views, self._consistency, proposer, self.checks, self._access.is_available).mount
+        self.intents = create_intents(config, blobs, proposer, cluster, self.checks)
+        mounts = BlobMounts(views, self.intents, self.checks, self._access.is_available)
+        self.mount_blob = mounts.mount
         self._pushes = ManifestPusher(
             views,
             self._consistency,
             proposer,
             checks=self.checks,
+            intents=self.intents.lookup,
             sparse=config.registry.sparse_indexes,
             durability=remote.durability if remote else None,
         )
@@ -164,7 +170,7 @@ class Registry:
         return UploadService(
             uploads,
             self._blobs,
-            self._proposer,
+            intents=self.intents.writer,
             mount=self.mount_blob,
             upload_ids=upload_ids,
             limits=limits,
@@ -289,20 +295,26 @@ class Registry:
 
     # Blobs
 
-    async def blob(self, repository: RepositoryName, digest: Digest, *, prefetch: bool = False) -> BlobView:
+    async def pending_blob(self, repository: RepositoryName, digest: Digest) -> int | None:
+        """Return the size in bytes of a blob that this member has acknowledged and is still recording, or None."""
+        size_bytes = (await self.intents.lookup.own_pending(repository, [digest])).get(digest)
+        return size_bytes if size_bytes is not None and await self._access.is_available(digest, size_bytes) else None
+
+    async def blob(self, repository: RepositoryName, digest: Digest, *, will_read: bool = False) -> BlobView:
         """Look up a blob in the repository.
 
-        Set `prefetch` if the blob is about to be read. If it is not local, this starts fetching it and the other blobs
+        Set `will_read` if the blob is about to be read. If it is not local, this starts fetching it and the other blobs
         of its image.
 
         Raises:
             BlobUnknown: the repository has no such blob.
+            IntentHolderUnreachable: with `will_read`, a member that cannot be asked may have the blob.
         """
         find = partial(_find_blob, repository, digest)
-        if prefetch:
+        if will_read:
             await self._prefetch_image(repository, digest)
         try:
-            view = await self._consistency.read(find)
+            view = await self.intents.lookup.read(find, [repository], digest, is_optional=not will_read)
         except StateUnconfirmed:
             options = read_options.get()
             if options is not None and options.never_stale:
@@ -386,7 +398,7 @@ class Registry:
         """
         if not self._config.delete_blobs:
             raise OperationDisabled("deleting blobs is disabled on this registry (registry.delete_blobs is false)")
-        if await self._consistency.read(lambda txn: txn.blob(repository, digest)) is None:
+        if await self.intents.lookup.read(lambda txn: txn.blob(repository, digest), [repository], digest) is None:
             raise BlobUnknown(repository, digest)
         if not condition.holds(digest):
             raise ConditionFailed(digest)

@@ -15,7 +15,6 @@ from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import MIN_MULTIPART_BYTES
-from consensus.proposer import Proposer
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from consensus.system.backoff import Backoff
@@ -28,8 +27,8 @@ from node.errors import (
     UploadProgress,
     UploadUnknown,
 )
-from node.metadata.outcomes import propose
 from node.registry.checks import ContentChecks
+from node.registry.intents.writer import IntentWriter
 from node.registry.purposes import CONTINUATION, Requester
 from node.registry.rules import Addition, ArrivingBlob
 from node.registry.upload_ids import UploadIds, split_offset
@@ -55,6 +54,7 @@ from replication.stores import (
 
 LOCK_WAIT_SECONDS = 5.0  # Long enough for a stalled request to release the upload.
 FINISH_WAIT_SECONDS = 30.0  # A repeated final request may also have to wait for the first one to commit the blob.
+KEEP_OPEN_SECONDS = 10.0  # How often a long upload keeps the write intent of its repository from ending.
 MAX_LOCK_WAITERS = 256  # Per gateway. Further requests for a locked upload fail immediately.
 
 _MIN_POLL_SECONDS = 0.01
@@ -103,8 +103,8 @@ class UploadService:
         self,
         sessions: UploadStore,
         blobs: BlobStore,
-        proposer: Proposer,
         *,
+        intents: IntentWriter,
         mount: Mount,
         upload_ids: UploadIds,
         limits: UploadLimits,
@@ -119,7 +119,7 @@ class UploadService:
         """
         self._sessions = sessions
         self._blobs = blobs
-        self._proposer = proposer
+        self._intents = intents
         self._mount = mount
         self._upload_ids = upload_ids
         self._limits = limits
@@ -228,23 +228,31 @@ class UploadService:
         declared_bytes: int = 0,
         *,
         on_start: Callable[[str], None] | None = None,
+        until_recorded: bool = False,
     ) -> None:
         """Upload a whole blob in one call. On failure the upload is removed. Errors are as for `begin` and `finish`.
 
-        `on_start` is called with the signed ID of the upload.
+        `on_start` is called with the signed ID of the upload. With `until_recorded`, the call uses no write intent, so
+        the state has the blob when it returns.
         """
         chunks = self._within_quotas(repository, digest, chunks, 0, declared_bytes)
         upload = await self._begin(repository, digest.algorithm, client)
         if on_start:
             on_start(self._upload_ids.sign(upload.upload_id, repository))
-        await self._fill_and_commit(repository, upload, chunks, digest)
+        await self._fill_and_commit(repository, upload, chunks, digest, until_recorded=until_recorded)
 
     async def _fill_and_commit(
-        self, repository: RepositoryName, upload: Upload, chunks: Chunks, digest: Digest
+        self,
+        repository: RepositoryName,
+        upload: Upload,
+        chunks: Chunks,
+        digest: Digest,
+        *,
+        until_recorded: bool = False,
     ) -> None:
         try:
             await self._receive(repository, upload, chunks, None, body=self._body_writer(repository, upload, "", None))
-            await self._commit(repository, upload, digest)
+            await self._commit(repository, upload, digest, until_recorded=until_recorded)
         except BaseException:
             await upload.abort()
             raise
@@ -370,6 +378,7 @@ class UploadService:
         self, repository: RepositoryName, upload: Upload, chunks: Chunks, span: ChunkRange | None, *, body: BodyWriter
     ) -> None:
         is_announced = False
+        kept_open_at = clock.monotonic()
         async with yield_if_stalled(upload, chunks) as watched_chunks:
             async for chunk in watched_chunks:
                 if span and body.size_bytes + len(chunk) > span.length:
@@ -380,6 +389,9 @@ class UploadService:
                     await body.write(chunk)
                 except ResentBytesDiffer as error:
                     raise UploadOutOfOrder(self._progress(repository, upload)) from error
+                if clock.monotonic() - kept_open_at > KEEP_OPEN_SECONDS:
+                    await self._intents.keep_open(repository)
+                    kept_open_at = clock.monotonic()
                 if not is_announced and upload.offset >= MIN_MULTIPART_BYTES:  # Smaller blobs are quick to copy later.
                     is_announced = True
                     if listener := self._listener_for(repository):
@@ -402,19 +414,26 @@ class UploadService:
         with suppress(StoreError):
             await upload.abort()
 
-    async def _commit(self, repository: RepositoryName, upload: Upload, digest: Digest) -> None:
-        """Check residency and quotas again, commit the upload, and record the blob in the log.
+    async def _commit(
+        self, repository: RepositoryName, upload: Upload, digest: Digest, *, until_recorded: bool = False
+    ) -> None:
+        """Check residency and quotas again, commit the upload, and record the blob in the log or as pending.
 
         A residency rule may have been added since the upload started. If one is added after this check, residency
         enforcement finds the blob in the log and removes it like any existing blob.
         """
+        intent = None if until_recorded else await self._intents.stable_intent(repository)
         addition = Addition(repository, arriving=ArrivingBlob(digest, upload.offset))
         async with self._checks.reserving(CONTINUATION, addition):
             started = clock.monotonic()
             fact = await upload.commit(digest)
             if listener := self._listener_for(repository):
                 listener.on_committed(self._upload_ids.sign(upload.upload_id, repository), fact)
-            await propose(self._proposer, RecordBlobs(repository, self._blobs.store_id, (fact,)))
+            command = RecordBlobs(repository, self._blobs.store_id, (fact,))
+            if until_recorded:
+                await self._intents.record_now(command)
+            else:
+                await self._intents.record(command, intent, repository, fact)
 
         await require_not_erased(self._blobs, digest, fact.size_bytes, started)
         self._check_accepting()  # The removal of this member may not wait for a blob that was recorded after it began.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar, cast
@@ -13,6 +13,7 @@ from consensus.proposer import ProposalChannel, Proposer
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
+from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
 from node.errors import StateUnconfirmed
@@ -26,6 +27,7 @@ from node.registry.manifest_push import ManifestPush
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.storage.base import NodeStore
+from replication.peers.messages import PeerRequester
 from tests.support.storage.memory_store import MemoryStore, MemoryUploads
 
 APP = RepositoryName("team/app")
@@ -72,6 +74,9 @@ def make_registry(
     consistency: Consistency | None = None,
     config: Config | None = None,
     blobs: MemoryStore | None = None,
+    *,
+    others: Collection[str] = (),
+    peers: PeerRequester | None = None,
 ) -> Registry:
     """Return a registry that stores its blobs in `blobs`, or in a new, empty in-memory store."""
     blobs = blobs or MemoryStore(STORE_ID)
@@ -84,6 +89,7 @@ def make_registry(
         proposer=proposer,
         health=HealthTable(),
         admission=AdmissionGate(read, this_member, proposer, watch),
+        cluster=ClusterClient(this_member, others, peers),
         blobs=blobs,
         uploads=MemoryUploads(blobs),
         upload_ids=UploadIds("1" * 32, b"s" * 32),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from consensus.model.names import Digest, RepositoryName
@@ -24,6 +25,15 @@ from replication.peers.messages import REGION_HEADER
 from replication.stores import BlobReader
 
 
+class _PendingBlob(NamedTuple):
+    """A blob that this member has acknowledged and is still recording. Only HEAD is answered without waiting."""
+
+    size_bytes: int
+
+
+_FoundBlob = BlobView | UnstoredBlob | _PendingBlob
+
+
 async def get_blob(context: Context, request: Request, repository: RepositoryName, text: str) -> Response:
     """Serve a blob or ranges of it (end-2). HEAD returns its size, and a matching If-None-Match returns 304."""
     digest = Digest.parse(text)
@@ -31,6 +41,8 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
     requester = requester_of(context, request, Purpose.PULL)
     if isinstance(view, UnstoredBlob):
         requester = requester.exempt(Exemption.NOT_STORED_YET)
+    elif isinstance(view, _PendingBlob):
+        requester = requester.exempt(Exemption.NOT_RECORDED_YET)
     grant = await context.registry.checks.authorize_read(requester, repository, blob=digest, dry_run=True)
     response = await _serve_blob(context, request, grant, view)
     if request.method == "GET":
@@ -38,7 +50,7 @@ async def get_blob(context: Context, request: Request, repository: RepositoryNam
     return response
 
 
-async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view: BlobView | UnstoredBlob) -> Response:
+async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view: _FoundBlob) -> Response:
     repository = grant.repository
     digest = grant.digest
     headers = (*blob_headers(digest), blob_location(repository, digest))
@@ -66,14 +78,17 @@ async def _serve_blob(context: Context, request: Request, grant: ReadGrant, view
     return await _blob_response(headers, open_reader, ranges, view.size_bytes)
 
 
-async def _find_blob(
-    context: Context, request: Request, repository: RepositoryName, digest: Digest
-) -> BlobView | UnstoredBlob:
+async def _find_blob(context: Context, request: Request, repository: RepositoryName, digest: Digest) -> _FoundBlob:
     """Look up a blob, and fetch it from the repository's upstream if it is missing."""
+    if request.method == "HEAD":
+        size_bytes = await context.registry.pending_blob(repository, digest)
+        if size_bytes is not None:
+            return _PendingBlob(size_bytes)
+
     find = partial(context.registry.blob, repository, digest)
     upstreams = upstreams_for(context, request)
     try:
-        return await find(prefetch=request.method == "GET")
+        return await find(will_read=request.method == "GET")
     except BlobUnknown as unknown:
         if not upstreams.is_cached(repository):
             raise

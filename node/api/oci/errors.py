@@ -62,6 +62,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     │   ├── UpstreamRefused     403 DENIED
     │   └── UpstreamRateLimited 429 TOOMANYREQUESTS, Retry-After
     ├── OutcomeUnknown          503 UNAVAILABLE, Retry-After
+    ├── IntentHolderUnreachable 503 UNAVAILABLE, Retry-After
     ├── ClientsRefused          503 UNAVAILABLE, Retry-After
     └── StateUnconfirmed        503 UNAVAILABLE, Retry-After
     RequestError                node.http.errors
@@ -219,6 +220,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.UpstreamRefused: ErrorRule(403, "DENIED"),
     errors.UpstreamRateLimited: ErrorRule(429, "TOOMANYREQUESTS"),
     errors.OutcomeUnknown: _UNAVAILABLE,
+    errors.IntentHolderUnreachable: ErrorRule(503, "UNAVAILABLE", 2),
     errors.ClientsRefused: ErrorRule(503, "UNAVAILABLE", 2),
     errors.StateUnconfirmed: ErrorRule(503, "UNAVAILABLE", 2),
     http_errors.RouteUnknown: ErrorRule(404, "UNSUPPORTED"),

@@ -8,21 +8,26 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from typing import Any
 
 import httpx
 import pytest
 
+from chaos.harness import oci
+from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.slow_members import MIN_SUSPENSION_SECONDS
+from consensus.state.intents.queries import Intent, intents_on
+from consensus.state.view import StateReader
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.config.schema import RegistryConfig
 from node.metadata.lease_reads import READ_TIMEOUT_SECONDS
 from node.metadata.service import CAUGHT_UP_TTL_SECONDS
 from tests.support.cli import meridian
+from tests.support.gateway.node import image
 from tests.support.nodes import frozen_child
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
@@ -330,3 +335,29 @@ def test_metrics_report_leases_and_reads(regions: IsolatedRegions) -> None:
     assert values["meridian_stable_index"] > 0
     assert values["meridian_last_confirmed_age_seconds"] < LEASE_SECONDS
     assert values["meridian_partitioned"] == 0
+
+
+def open_intents(regions: IsolatedRegions, region: int) -> list[Intent]:
+    with closing(StateReader(regions.nodes[region].data_dir / "state")) as state:
+        return state.read(partial(intents_on, repository=None))
+
+
+def test_layers_are_acknowledged_under_a_write_intent_that_a_clean_stop_ends(regions: IsolatedRegions) -> None:
+    region = follower(regions)
+    other = regions.leader()
+    repository = "team/layers"
+    layers = [b"layer %d" % number for number in range(40)]
+    early_before = metrics(regions, region).get("meridian_intent_blobs_total", 0)
+    for content in (b"{}", *layers):
+        oci.send(regions.clients[region], oci.post_blob(repository, content)).raise_for_status()
+    assert metrics(regions, region)["meridian_intent_blobs_total"] - early_before == len(layers)
+
+    assert oci.send(regions.clients[other], oci.get_blob(repository, digest_of(layers[-1]))).content == layers[-1]
+    oci.send(regions.clients[other], oci.put_manifest(repository, "v1", image(*layers))).raise_for_status()
+
+    assert [intent.member for intent in open_intents(regions, other)] == [MEMBERS[region]]
+    regions.nodes[region].stop()
+    try:
+        assert not open_intents(regions, other)
+    finally:
+        regions.start(region)

@@ -49,6 +49,7 @@ WITHOUT_CONTENT = """
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
     update_member upgrade version delete_unknown_blobs get_unknown_blobs purge_blobs scan_store
+    write-intents commit_pending
 """
 # Members copy blobs to each other by digest. tests/node/multiregion crosses these entry points with residency rules.
 BETWEEN_MEMBERS = """
@@ -95,6 +96,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "registry/checks.py": (1, "creates the ReadGrant"),
     "registry/durability/gate.py": (1, "records locations, and adds nothing to a repository"),
     "registry/fast_pull.py": (1, "ContentChecks.pullable_until"),
+    "registry/intents/writer.py": (1, "continues an upload or a mount"),
     "registry/manifest_push.py": (1, "continues a push"),
     "registry/mounts.py": (2, "Purpose.MOUNT"),
     "registry/remote/reader.py": (1, "continues Registry.open_blob"),
@@ -104,7 +106,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
 # These packages implement the stores, or move blobs between members, or are clients of the OCI API.
 BELOW_THE_CHECKS = ("storage/", "replicator/", "features/registries/distribution/")
 
-_ADDING_COMMANDS = "RecordBlobs|PutManifest|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
+_ADDING_COMMANDS = "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
 _CONTENT_CALL = re.compile(
     rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|S3Store)"
     r"|.*(blobs|store)\.(open|path|adopt)|.*uploads\.(begin|push|append|finish)|.*(txn|registry)\.manifest"

@@ -82,7 +82,7 @@ USE_CASES: dict[str, tuple[int, UseCase]] = {
     "delete tag": (1, lambda registry: registry.delete_tag(APP, V1, TAG_EXISTS)),
     "delete missing tag": (1, lambda registry: registry.delete_tag(APP, Tag("v2"), TAG_EXISTS)),
     "delete manifest": (1, lambda registry: registry.delete_manifest(APP, ONE)),
-    "blob": (1, lambda registry: registry.blob(APP, LAYER_DIGEST, prefetch=True)),
+    "blob": (1, lambda registry: registry.blob(APP, LAYER_DIGEST, will_read=True)),
     "mount": (0, lambda registry: registry.mount_blob(CONTINUATION, OTHER, LAYER_DIGEST, APP)),
     "mount linked blob": (1, lambda registry: registry.mount_blob(CONTINUATION, APP, LAYER_DIGEST, OTHER)),
     "mount missing blob": (1, lambda registry: registry.mount_blob(CONTINUATION, APP, MISSING, OTHER)),

@@ -22,6 +22,7 @@ from node.errors import ContentTooLarge, UploadOutOfOrder, UploadProgress
 from node.http.errors import ClientClosedRequest
 from node.registry import upload_retries, uploads
 from node.registry.checks import AddGrant
+from node.registry.intents import writer
 from node.registry.upload_ids import UploadIds, with_offset
 from node.registry.uploads import ChunkRange, UploadLimits, UploadService
 from replication.stores import (
@@ -144,7 +145,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
     service = UploadService(
         MemoryUploads(blobs),
         blobs,
-        Mock(),
+        intents=AsyncMock(),
         mount=lambda requester, repository, digest, source: asyncio.sleep(0, blobs.contains(digest)),
         upload_ids=UploadIds("1" * 32, b"s" * 32),
         limits=UploadLimits(1, 1, blob_bytes),
@@ -158,7 +159,7 @@ def memory_client(style: Style, blob_bytes: int = MIB) -> ModelClient:
 
 @pytest.fixture
 def no_log(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(uploads, "propose", AsyncMock())
+    monkeypatch.setattr(writer, "propose", AsyncMock())
 
 
 SCENARIOS: dict[str, list[Step]] = {
@@ -235,7 +236,7 @@ async def test_final_put_is_resent_after_log_failure(
     client = await client_of(node, style).begin()
     await client.patch(A, A)
     with monkeypatch.context() as failing:
-        failing.setattr(uploads, "propose", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(writer, "propose", AsyncMock(side_effect=LogError("no quorum")))
         for _ in range(2):
             with pytest.raises(LogError):
                 await client.put(A + A + B, B)
@@ -249,7 +250,7 @@ async def test_stalled_retry_of_final_put_releases_committed_upload(
     monkeypatch.setattr(upload_retries, "STALL_SECONDS", 0.05)
     client, has_started = await client_of(node, FOLLOWER).begin(), asyncio.Event()
     with monkeypatch.context() as failing, pytest.raises(LogError):  # noqa: PT012
-        failing.setattr(uploads, "propose", AsyncMock(side_effect=LogError("no quorum")))
+        failing.setattr(writer, "propose", AsyncMock(side_effect=LogError("no quorum")))
         await client.put(A, A)
 
     async def stalling() -> AsyncIterator[bytes]:
@@ -366,7 +367,7 @@ def plans(bodies: st.SearchStrategy[bytes]) -> st.SearchStrategy[list[Step]]:
 
 def run_push(style: Style, steps: Sequence[Step]) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr(uploads, "propose", AsyncMock())
+        monkeypatch.setattr(writer, "propose", AsyncMock())
         asyncio.run(memory_client(style).push(steps))
 
 

@@ -120,9 +120,10 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     The images that contain the digest are deleted too, with their tags, attachments and the children and blobs that
     nothing else uses. That includes deleted manifests which could still be restored. Pins do not prevent a purge.
     """
+    digest = Digest.parse(request.digest)
+    await services.registry.intents.lookup.commit_everywhere(digest)
     purges, shared = await read_in_background(services, partial(_plan, request))
     contents = tuple(purge.content for purge in purges)
-    digest = Digest.parse(request.digest)
     other_copies = await services.read(_other_copies)
     not_found = f"no repository that matches {request.repositories} has {request.digest}"
 

@@ -115,9 +115,11 @@ def delete_resources_except(connection: sqlite3.Connection, kinds: Collection[st
 
 
 def replace_cluster(connection: sqlite3.Connection, cluster_id: str) -> None:
-    """Delete the leases, proposals and stores of the old cluster, and set the cluster id."""
+    """Delete the leases, write intents, proposals and stores of the old cluster, and set the cluster id."""
     for table in ("lease_holders", "proposers", "results", "staged", "stores", "blob_locations"):
         connection.execute(f"DELETE FROM {table}")  # noqa: S608
+    if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'write_intents'").fetchone():
+        connection.execute("DELETE FROM write_intents")
     connection.execute("UPDATE meta SET cluster_id = ?", (cluster_id,))
 
 

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
+from consensus.state.intents.queries import intents_of
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -202,7 +203,8 @@ def _leaving_members(txn: ReadTxn) -> list[str]:
 async def finish_removal(context: ControllerContext, name: str) -> None:
     """Remove a leaving member if no blob depends on it any more.
 
-    An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none.
+    An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none. A
+    member that is reachable first ends its write intents.
 
     Raises:
         Conflict: the removal is blocked.
@@ -214,6 +216,11 @@ async def finish_removal(context: ControllerContext, name: str) -> None:
         return
 
     layout = await survey_layout(context.config, context.cluster, context.read)
+    is_reachable = any(holder.name == name and holder.reachable for holder in layout.holders)
+    intents = await context.read(partial(intents_of, member=name))
+    if is_reachable and intents:
+        return
+
     removal = await _progress(context.read, membership, layout, name)
     if removal.blocked:
         raise Conflict(removal.blocked)

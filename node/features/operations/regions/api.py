@@ -15,6 +15,7 @@ from msgspec import Meta
 from consensus.errors import LogUnavailable
 from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.intents.queries import intents_on
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
@@ -165,6 +166,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
     if region not in drains or membership is None:
         return _not_drained(region, {report.region for report in reports})
 
+    intents = await services.this_member.read(partial(intents_on, repository=None))  # Their blobs are counted next.
     layout = await services.this_member.read(partial(read_layout, services.config, stores))
     dependent = await _dependent_blobs(services.this_member.read, layout, region)
     progress = DrainProgress(
@@ -177,6 +179,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         leader=leader,
         blobs=dependent.blobs,
         stuck_blob=dependent.stuck_blob,
+        intent_holders={intent.member for intent in intents},
     )
 
     waiting_for = tuple(progress.waiting_for())

@@ -46,6 +46,7 @@ class DrainProgress:
         leader: The leader, or None if no leader has just confirmed these facts.
         blobs: The number of blobs that depend on the region.
         stuck_blob: One of those that no other member may store, or "".
+        intent_holders: The members that may have acknowledged blobs which the log does not have yet.
     """
 
     region: str
@@ -57,6 +58,7 @@ class DrainProgress:
     leader: str | None
     blobs: int = 0
     stuck_blob: str = ""
+    intent_holders: Collection[str] = ()
 
     def waiting_for(self) -> Iterator[str]:
         """Yield a phrase for each condition that must still be met before the region can be stopped."""
@@ -85,6 +87,9 @@ class DrainProgress:
 
         if uploads := sum(report.uploads for report in own):
             yield f"{_count(uploads, 'upload')} to finish"
+        for report in own:
+            if report.member in self.intent_holders:
+                yield f"{report.member} to record the blobs that it has acknowledged"
         for report in own:
             if not report.address:
                 yield f"a response from {report.member}, which may still have clients"

@@ -63,7 +63,9 @@ class GarbageCollector:
         self._blobs = context.blobs
         self._read = context.read
         self._listing = context.cluster.this_member.listing
-        self._eraser = BlobEraser(context.config.data, context.blobs, context.proposer, context.read)
+        self._eraser = BlobEraser(
+            context.config.data, context.blobs, context.proposer, context.read, context.intents.lookup
+        )
         self._jumps = clock.ClockJumps()
 
     async def run(self) -> None:

@@ -17,15 +17,17 @@ from consensus.state.view import ReadTxn
 from node.cluster import calls
 from node.cluster.calls import PeerCall, Q, R, peer_call
 from node.cluster.client import UnreachableMember
+from node.errors import IntentHolderUnreachable, StateUnconfirmed
 from node.features.placement.gc.controller import DIGESTS_PER_COMMAND
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
+from node.registry.intents.lookup import IntentLookup
 from node.runtime import threads
 from node.schemas.base import Schema
 from node.schemas.replication import DigestsRequest
 from node.storage.base import NodeStore
 from node.storage.downloads import discard_partial_copies
-from replication.stores import StoreError, StoreFailed
+from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
 ERASE_SECONDS = 900.0  # The time that a member gets, in which it may have to list a large bucket.
 
@@ -38,6 +40,7 @@ class BlobEraser:
     blobs: NodeStore
     proposer: Proposer
     read: BackgroundReader
+    intents: IntentLookup
 
     @classmethod
     def of(cls, services: Services) -> BlobEraser:
@@ -47,18 +50,27 @@ class BlobEraser:
             services.this_member.store,
             services.proposer,
             services.this_member.read,
+            services.registry.intents.lookup,
         )
 
     async def release(self, digests: Sequence[Digest]) -> list[Digest]:
         """Drop this store's location of the blobs that belong to no repository, and return those blobs.
 
-        The command goes through the log, so the result reflects every push that was acknowledged before this call.
+        The command goes through the log, so the result reflects every push that was acknowledged before this call. The
+        pending records of the members that use this store are committed too.
         """
-        store = self.blobs.store_id
+        await self._drop_locations(digests)
+        try:
+            if digests and await self.intents.commit_in_store(digests):
+                await self._drop_locations(digests)
+        except (IntentHolderUnreachable, StateUnconfirmed) as error:
+            raise StoreUnavailable(f"cannot tell whether a push needs the blobs: {error}") from error
+        return await self.read(partial(_released, store=self.blobs.store_id, digests=digests))
+
+    async def _drop_locations(self, digests: Sequence[Digest]) -> None:
         for start in range(0, len(digests), DIGESTS_PER_COMMAND):
             batch = tuple(digests[start : start + DIGESTS_PER_COMMAND])
-            await self.proposer.propose(DropBlobLocations(store, batch, denied=False))
-        return await self.read(partial(_released, store=store, digests=digests))
+            await self.proposer.propose(DropBlobLocations(self.blobs.store_id, batch, denied=False))
 
     async def purge(self, digests: Sequence[Digest]) -> int:
         """Delete every copy of the blobs that belong to no repository, and return the number of blobs that had one."""

@@ -220,9 +220,8 @@ class UpstreamTransfers:
             uploads = self.services.registry.uploads
             client_key = f"{ACTOR}/{self.route.name}"
             body = counted(await authorize(size_bytes))
-            await uploads.push(
-                repository, body, digest, client_key, size_bytes, on_start=on_start if size_bytes else None
-            )
+            listener = on_start if size_bytes else None
+            await uploads.push(repository, body, digest, client_key, size_bytes, on_start=listener, until_recorded=True)
 
         detail = f"from upstream {self.route.name}"
         self.services.audit(AuditType.BLOB_PUSHED, ACTOR, "", repository.value, digest=str(digest), detail=detail)

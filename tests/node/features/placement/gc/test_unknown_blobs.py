@@ -17,7 +17,7 @@ from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.gc.unknown import UnknownContentScan
 from node.metadata.consistency import StandaloneConsistency
 from node.storage.protection import protected_before_ms, update_checkpoint
-from tests.support.registries import APP
+from tests.support.registries import APP, make_registry
 from tests.support.storage.garbage import store_with_log
 from tests.support.storage.suite import push
 from tests.support.waiting import until
@@ -123,7 +123,8 @@ async def test_unreadable_directory_is_reported_and_keeps_the_protection(tmp_pat
         directory.rmdir()
         directory.touch()
 
-        eraser = BlobEraser(tmp_path, node.store, node.log, StandaloneConsistency(node.views).read)
+        intents = make_registry(node.replica, node.views).intents.lookup
+        eraser = BlobEraser(tmp_path, node.store, node.log, StandaloneConsistency(node.views).read, intents)
         scan = UnknownContentScan(eraser, SettingValues(2, 60), delete=True)
         await scan.run(StoreListing(node.store))
         assert str(directory) in scan.problem

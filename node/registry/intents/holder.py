@@ -1,0 +1,143 @@
+"""The duties of a member that holds intents: committing its pending records, and ending the intents."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from dataclasses import dataclass
+from functools import partial
+from typing import Annotated, Any
+
+from msgspec import Meta
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import Violation
+from consensus.proposer import Proposer, current_actor
+from consensus.state.commands import ResultStatus
+from consensus.state.intents.commands import MAX_ENDED_INTENTS, EndIntents
+from consensus.state.intents.queries import intents_of, intents_on
+from consensus.state.view import ReadTxn
+from consensus.system.tasks import run_all
+from node.cluster.calls import PeerCall, peer_call
+from node.cluster.drains import active_drains
+from node.cluster.stores import is_leaving
+from node.metadata.background_reads import BackgroundReader
+from node.registry.intents.metrics import DROPPED_RECORDS
+from node.registry.intents.pending import PendingRecord, PendingRecords
+from node.schemas.base import Schema
+from node.schemas.replication import MAX_DIGESTS, DigestText
+from node.storage.base import disk_errors
+from replication.stores import BlobNotFound, BlobStore
+
+COMMIT_SECONDS = 10.0  # The time that a holder gets for committing records when another member asks for them.
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class IntentHolder:
+    """One process's access to its member's intents. Any number of processes may do the same work at once.
+
+    `read` reads this member's state. The methods raise LogError and StoreError.
+    """
+
+    member: str
+    region: str
+    records: PendingRecords
+    blobs: BlobStore
+    proposer: Proposer
+    read: BackgroundReader
+
+    def own_intents(self, txn: ReadTxn, repository: RepositoryName | None) -> list[str]:
+        """Return the ids of this member's intents on a repository, or on all repositories for None."""
+        intents = intents_on(txn, repository) if repository else intents_of(txn, self.member)
+        return [intent.id for intent in intents if intent.member == self.member]
+
+    def is_stepping_down(self, txn: ReadTxn) -> bool:
+        """Return whether this member is drained or leaving, in which case it must end its intents."""
+        return self.region in active_drains(txn) or is_leaving(txn, self.member)
+
+    async def find(self, intents: Collection[str], digests: Collection[Digest] | None = None) -> list[PendingRecord]:
+        """Return the pending records that the intents have of the given blobs, or of all blobs for None."""
+        if not intents:
+            return []
+        with disk_errors("reading the pending records"):
+            return await asyncio.to_thread(self.records.find, intents, digests)
+
+    async def commit(self, record: PendingRecord, *, is_new: bool = False) -> None:
+        """Propose a record, and remove its file once every member's reads reflect the result (rule 2).
+
+        Unless the record `is_new`, the store may have lost its upload, for example while this member was down.
+        """
+        command = record.command
+        refusal = None
+        if is_new or command.source or await self._is_stored(command.blob.digest):
+            token = current_actor.set(record.actor)
+            try:
+                result = await self.proposer.propose(command)
+            finally:
+                current_actor.reset(token)
+            refusal = result.violation
+            if result.status is not ResultStatus.DONE:
+                _report_dropped(record, result.reason)
+        else:
+            _report_dropped(record, "the store does not have the blob")
+
+        with disk_errors("removing a pending record"):
+            await asyncio.to_thread(self.records.remove, record, refusal)
+
+    async def commit_blobs(self, repository: RepositoryName | None, digests: Collection[Digest]) -> list[Violation]:
+        """Commit the pending records of some blobs, and return the reasons for which the log refused any of them."""
+        intents = await self.read(partial(self.own_intents, repository=repository))
+        if not intents:
+            return []
+        await run_all(self.commit(record) for record in await self.find(intents, digests))
+        with disk_errors("reading the pending records"):
+            return await asyncio.to_thread(self.records.refusals, intents, digests)
+
+    async def end(self, intents: Collection[str]) -> None:
+        """End those of the intents that have no pending records (rule 5)."""
+        with disk_errors("closing write intents"):
+            closed = await asyncio.to_thread(self.records.close_intents, intents)
+        for start in range(0, len(closed), MAX_ENDED_INTENTS):
+            await self.proposer.propose(EndIntents(tuple(closed[start : start + MAX_ENDED_INTENTS])))
+
+    async def _is_stored(self, digest: Digest) -> bool:
+        try:
+            await self.blobs.stat(digest)
+        except BlobNotFound:
+            return False
+        return True
+
+
+def _report_dropped(record: PendingRecord, reason: str) -> None:
+    fields = {"repository": record.command.repository.value, "digest": str(record.command.blob.digest)}
+    log.warning("pending_record_dropped", extra={**fields, "reason": reason})
+    DROPPED_RECORDS.inc()
+
+
+class CommitRequest(Schema, frozen=True):
+    """A request to commit the pending records of some blobs in a repository, or in all repositories for ""."""
+
+    repository: Annotated[str, Meta(max_length=255)]
+    digests: Annotated[tuple[DigestText, ...], Meta(max_length=MAX_DIGESTS)]
+
+
+class CommitReply(Schema, frozen=True):
+    """The reasons for which the log has refused records of the blobs. Reads now reflect all of their other records."""
+
+    member: str
+    region: str
+    refusals: tuple[Violation, ...] = ()
+
+
+@peer_call("intents/commits", processing_seconds=lambda _: COMMIT_SECONDS)
+async def commit_pending(holder: IntentHolder, request: CommitRequest) -> CommitReply:
+    """Commit the member's pending records of some blobs (rule 3)."""
+    repository = RepositoryName.parse(request.repository) if request.repository else None
+    refusals = await holder.commit_blobs(repository, [Digest.parse(text) for text in request.digests])
+    return CommitReply(holder.member, holder.region, tuple(refusals[:1]))
+
+
+INTENT_CALLS: tuple[PeerCall[IntentHolder, Any, Any], ...] = (commit_pending,)

@@ -1,0 +1,189 @@
+"""The search for blobs that a member has acknowledged, and that the log may not have yet (rule 3)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import Violation
+from consensus.state.intents.queries import intents_on, is_current, members_writing_to
+from consensus.state.view import ReadTxn
+from node.cluster.client import ClusterClient, UnreachableMember
+from node.errors import IntentHolderUnreachable
+from node.metadata.background_reads import BackgroundReader
+from node.registry.intents.holder import CommitRequest, IntentHolder, commit_pending
+from node.registry.intents.metrics import UNANSWERED_LOOKUPS
+from node.schemas.replication import MAX_DIGESTS
+
+OPTIONAL_SECONDS = 4.0  # How long an optional lookup waits for a holder.
+PROBE_SECONDS = 1.0  # The pause between attempts to reach a holder that did not answer in that time.
+
+T = TypeVar("T")
+
+
+class AskedMember(NamedTuple):
+    """A member that may have pending records for a repository, or for any repository if that is None."""
+
+    member: str
+    repository: RepositoryName | None
+
+
+def holders_of(txn: ReadTxn, repository: RepositoryName | None) -> list[AskedMember]:
+    """Return the holders of intents on a repository, or on any repository for None."""
+    members = {intent.member for intent in intents_on(txn, repository)}
+    return [AskedMember(member, repository) for member in sorted(members)]
+
+
+async def _never() -> bool:
+    return False
+
+
+class IntentLookup:
+    """One process's lookups. `confirm` makes a linearizable read. The methods can raise LogError and StoreError.
+
+    A lookup is *optional* if a client that is told "not found" simply uploads the blob. It then ignores a holder that
+    does not answer, and the caller must `close` this object. Any other lookup raises IntentHolderUnreachable.
+    """
+
+    def __init__(self, holder: IntentHolder, cluster: ClusterClient, confirm: BackgroundReader) -> None:
+        self._holder = holder
+        self._cluster = cluster
+        self._confirm = confirm
+        self._probes: dict[str, asyncio.Task[None]] = {}  # Of the members that optional lookups do not wait for.
+
+    async def read(
+        self,
+        query: Callable[[ReadTxn], T | None],
+        repositories: Collection[RepositoryName | None],
+        digest: Digest,
+        *,
+        is_optional: bool = False,
+    ) -> T | None:
+        """Run a linearizable query that returns None if the repositories lack a blob, including a pending one."""
+        holders: list[AskedMember] = []
+        result: T | None
+
+        def query_with_holders(txn: ReadTxn) -> T | None:
+            found = query(txn)
+            if found is None:
+                holders[:] = [holder for repository in repositories for holder in holders_of(txn, repository)]
+            return found
+
+        async def read_again() -> bool:
+            nonlocal result
+            result = await self._confirm(query)
+            return result is not None
+
+        result = await self._confirm(query_with_holders)
+        if result is None and holders:
+            await self.commit(holders, [digest], read_again, is_optional=is_optional)
+        return result
+
+    async def commit(
+        self,
+        holders: Collection[AskedMember],
+        digests: Sequence[Digest],
+        is_found: Callable[[], Awaitable[bool]] = _never,
+        *,
+        is_optional: bool = False,
+    ) -> Violation | None:
+        """Have the holders commit their pending records of some blobs. Return a reason if the log refused one of them.
+
+        `is_found` is called after each answer, which a linearizable read then reflects. Once it returns true, the
+        remaining holders do not matter.
+        """
+        ask = self._ask_if_reachable if is_optional else self._ask
+        batches = [digests[start : start + MAX_DIGESTS] for start in range(0, len(digests), MAX_DIGESTS)]
+        requests = [asyncio.create_task(ask(holder, batch)) for holder in holders for batch in batches]
+        refusals: list[Violation] = []
+        unreachable = None
+        try:
+            for answer in asyncio.as_completed(requests):
+                try:
+                    refusals += await answer
+                except IntentHolderUnreachable as error:
+                    UNANSWERED_LOOKUPS.inc()
+                    unreachable = error
+                if await is_found():
+                    return None
+        finally:
+            await _cancel(requests)
+
+        if unreachable and not is_optional:
+            raise unreachable
+        return refusals[0] if refusals else None
+
+    async def commit_everywhere(self, digest: Digest) -> None:
+        """Have all members that answer commit their pending records of a blob, in any repository."""
+        holders = await self._confirm(partial(holders_of, repository=None))
+        await self.commit(holders, [digest], is_optional=True)
+
+    async def commit_in_store(self, digests: Sequence[Digest]) -> bool:
+        """Have the members that use this store commit their pending records of blobs. Return whether any was asked."""
+        members = await self._confirm(partial(members_writing_to, store=self._holder.blobs.store_id))
+        await self.commit([AskedMember(member, None) for member in members], digests)
+        return bool(members)
+
+    async def own_pending(self, repository: RepositoryName, digests: Collection[Digest]) -> dict[Digest, int]:
+        """Return the sizes in bytes of those blobs that are pending at this member. This never waits for the log."""
+        intents = await self._holder.read(partial(self._holder.own_intents, repository=repository))
+        commands = [record.command for record in await self._holder.find(intents, digests)]
+        if not commands:
+            return {}
+
+        def sizes(txn: ReadTxn) -> dict[Digest, int]:
+            txn.policy()  # The read also confirms the residency rules, which the caller is about to check.
+            current = [command for command in commands if is_current(txn, command)]
+            return {command.blob.digest: command.blob.size_bytes for command in current}
+
+        return await self._confirm(sizes)
+
+    async def close(self) -> None:
+        """Stop trying to reach the holders that did not answer."""
+        await _cancel(list(self._probes.values()))
+
+    async def _ask(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
+        if holder.member == self._holder.member:
+            return await self._holder.commit_blobs(holder.repository, digests)
+
+        repository = holder.repository.value if holder.repository else ""
+        reply = await self._cluster.call(
+            holder.member, commit_pending, CommitRequest(repository, tuple(map(str, digests)))
+        )
+        if isinstance(reply, UnreachableMember):
+            raise IntentHolderUnreachable(holder.member, digests[0], reply.reason)
+        return list(reply.refusals)
+
+    async def _ask_if_reachable(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
+        """Ask a holder, unless it has not responded since an earlier request timed out."""
+        member = holder.member
+        if member == self._holder.member:
+            return await self._ask(holder, digests)
+
+        if member not in self._probes:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(OPTIONAL_SECONDS):
+                    return await self._ask(holder, digests)
+        if member not in self._probes:
+            self._probes[member] = asyncio.create_task(self._probe(member), name="intent holder probe")
+        raise IntentHolderUnreachable(member, digests[0], "it does not respond")
+
+    async def _probe(self, member: str) -> None:
+        try:
+            while member in self._cluster.others:
+                reply = await self._cluster.call(member, commit_pending, CommitRequest("", ()))
+                if not isinstance(reply, UnreachableMember):
+                    return
+                await asyncio.sleep(PROBE_SECONDS)
+        finally:
+            del self._probes[member]
+
+
+async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

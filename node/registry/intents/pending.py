@@ -1,0 +1,147 @@
+"""The pending records of one node, which all of its processes share.
+
+Each intent has a directory, and each record is a file in it. The file system arbitrates between a gateway that adds a
+record and a process that ends the intent: only an empty directory can be removed, no file can be created in a removed
+one, and a directory is never created twice. Every method blocks, and raises OSError if the disk fails.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.errors import DECODE_ERRORS, InvalidCommand
+from consensus.model.names import Digest
+from consensus.model.rules import Violation
+from consensus.state.codec import decode_command, encode_command
+from consensus.state.commands import Actor
+from consensus.state.intents.commands import RecordPendingBlob
+from consensus.system import atomic_file, directories, disk, entropy
+
+DIRECTORY = "intents"
+
+_PENDING = ".pending"
+_REFUSED = ".refused"
+
+
+class PendingRecord(NamedTuple):
+    """A command that must reach the log, the client on whose behalf it is proposed, and its file."""
+
+    command: RecordPendingBlob
+    actor: Actor
+    path: Path
+
+
+class _StoredRecord(msgspec.Struct, frozen=True):
+    command: bytes
+    actor: Actor
+
+
+class PendingRecords:
+    """The pending records in a node's data directory."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self._root = data_dir / DIRECTORY
+
+    def create_intent(self) -> str:
+        """Durably create the directory of a new intent, and return the intent's id."""
+        intent = entropy.token_bytes(16).hex()
+        directories.make_directory(self._root / intent)
+        return intent
+
+    def intents(self) -> dict[str, int]:
+        """Return the intents that have a directory, each with a number that changes when the intent is used."""
+        versions = {}
+        for intent in _names(self._root):
+            with suppress(FileNotFoundError):
+                versions[intent] = (self._root / intent).stat().st_mtime_ns
+        return versions
+
+    def touch(self, intent: str) -> None:
+        """Mark an intent as being in use. Raises FileNotFoundError if it has been closed."""
+        os.utime(self._root / intent)
+
+    def add(self, command: RecordPendingBlob, actor: Actor) -> PendingRecord:
+        """Durably store a record. Raises FileNotFoundError if its intent has been closed."""
+        path = self._new_path(command, _PENDING)
+        atomic_file.put(path, msgspec.msgpack.encode(_StoredRecord(encode_command(command), actor)))
+        return PendingRecord(command, actor, path)
+
+    def find(self, intents: Collection[str], digests: Collection[Digest] | None = None) -> list[PendingRecord]:
+        """Return the records that the intents have of the given blobs, or of all blobs for None."""
+        records = []
+        for path in self._files(intents, digests, _PENDING):
+            try:
+                stored = msgspec.msgpack.decode(path.read_bytes(), type=_StoredRecord)
+                command = decode_command(stored.command)
+            except FileNotFoundError:  # It has just been recorded.
+                continue
+            except (InvalidCommand, *DECODE_ERRORS):
+                path.unlink(missing_ok=True)  # A damaged record is lost, and must not keep its intent open.
+                continue
+            assert isinstance(command, RecordPendingBlob)
+            records.append(PendingRecord(command, stored.actor, path))
+        return records
+
+    def remove(self, record: PendingRecord, refusal: Violation | None = None) -> None:
+        """Remove a record, and keep the reason if the log has refused it. A power loss can bring the record back."""
+        if refusal:
+            with suppress(OSError):  # The manifest then fails only because the blob is missing.
+                self._new_path(record.command, _REFUSED).write_bytes(msgspec.msgpack.encode(refusal))
+        record.path.unlink(missing_ok=True)
+
+    def refusals(self, intents: Collection[str], digests: Collection[Digest]) -> list[Violation]:
+        """Return the reasons for which the log has refused records of the given blobs."""
+        violations = []
+        for path in self._files(intents, digests, _REFUSED):
+            with suppress(FileNotFoundError, *DECODE_ERRORS):
+                violations.append(msgspec.msgpack.decode(path.read_bytes(), type=Violation))
+        return violations
+
+    def close_intents(self, intents: Collection[str]) -> list[str]:
+        """Durably remove the directories of the intents that have no records, and return those that now have none."""
+        closed = [intent for intent in intents if _remove_unless_pending(self._root / intent)]
+        if closed and self._root.exists():
+            disk.sync_directory(self._root)
+        return closed
+
+    def _new_path(self, command: RecordPendingBlob, suffix: str) -> Path:
+        return self._root / command.intent / f"{command.blob.digest.hex}.{entropy.token_bytes(8).hex()}{suffix}"
+
+    def _files(self, intents: Collection[str], digests: Collection[Digest] | None, suffix: str) -> Iterator[Path]:
+        wanted = None if digests is None else {digest.hex for digest in digests}
+        for intent in intents:
+            for name in _names(self._root / intent):
+                digest_hex, _, _ = name.partition(".")
+                if name.endswith(suffix) and (wanted is None or digest_hex in wanted):
+                    yield self._root / intent / name
+
+
+def _names(directory: Path) -> list[str]:
+    try:
+        return sorted(os.listdir(directory))  # noqa: PTH208
+    except FileNotFoundError:
+        return []
+
+
+def _remove_unless_pending(directory: Path) -> bool:
+    """Remove an intent's directory unless it has a record, and return whether it is gone."""
+    names = _names(directory)
+    if any(name.endswith(_PENDING) for name in names):
+        return False
+    for name in names:  # Refusals, and records that are unfinished and so have not been acknowledged.
+        (directory / name).unlink(missing_ok=True)
+
+    try:
+        directory.rmdir()
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.ENOTEMPTY):
+            raise
+        return error.errno == errno.ENOENT
+    return True

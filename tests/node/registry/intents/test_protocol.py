@@ -1,0 +1,297 @@
+"""Pushes under a write intent, while the log holds back the records of their blobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import cast
+
+import httpx
+import pytest
+
+from chaos.harness import oci
+from chaos.harness.images import digest_of
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.rules import QUOTA_KIND
+from consensus.state.commands import DeleteBlob, PurgeImages, PutManifest
+from consensus.state.intents.queries import intents_on
+from node.features.placement.gc.erasure import BlobEraser
+from node.features.placement.intents import controller
+from node.features.placement.intents.controller import IntentController
+from node.registry.checks import reader_of
+from node.registry.intents import lookup, writer
+from node.registry.intents.holder import IntentHolder
+from node.storage.base import NodeStore
+from replication.stores import StoreUnavailable
+from tests.support.consensus.images import resource
+from tests.support.gateway.node import descriptor_for_digest, error_code, image
+from tests.support.gateway.shared_log import SharedLogCluster, SharedLogMember, shared_log_cluster
+from tests.support.waiting import until
+
+APP = "team/app"
+UNKNOWN = "sha256:" + "0" * 64
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path) -> AsyncIterator[SharedLogCluster]:
+    async with shared_log_cluster(tmp_path) as running:
+        yield running
+
+
+@pytest.fixture
+async def ap(cluster: SharedLogCluster) -> SharedLogMember:
+    """A member that holds an intent on APP, which has the empty config blob."""
+    await cluster.members["ap"].upload(APP, b"{}")
+    return cluster.members["ap"]
+
+
+@pytest.fixture
+async def layer(cluster: SharedLogCluster, ap: SharedLogMember) -> str:
+    """The digest of a layer that `ap` has acknowledged, and that the log does not have."""
+    digest = await ap.upload(APP, b"layer")
+    await until(lambda: cluster.log.held)
+    assert not is_linked(cluster, digest)
+    return digest
+
+
+def is_linked(cluster: SharedLogCluster, digest: str, repository: str = APP) -> bool:
+    return cluster.state.read(lambda txn: txn.blob(RepositoryName(repository), Digest.parse(digest))) is not None
+
+
+def open_intents(cluster: SharedLogCluster) -> int:
+    return len(cluster.state.read(lambda txn: intents_on(txn, None)))
+
+
+async def put_image(member: SharedLogMember, *layers: str, repository: str = APP) -> httpx.Response:
+    return await member.send(oci.put_manifest(repository, "v1", image(*layers)))
+
+
+def restarted_holder(cluster: SharedLogCluster, member: SharedLogMember) -> IntentHolder:
+    """Return the holder of another process of the member, whose commands the log does not hold back."""
+    holder = member.registry.intents.holder
+    return IntentHolder(holder.member, holder.region, holder.records, holder.blobs, cluster.direct, holder.read)
+
+
+async def test_push_of_40_layers_waits_for_two_writes(cluster: SharedLogCluster) -> None:
+    ap = cluster.members["ap"]
+    layers = []
+    for content in (*(b"layer %d" % number for number in range(40)), b"{}"):
+        assert await ap.head(APP, digest_of(content)) == 404
+        layers.append(await ap.upload(APP, content))
+        assert await ap.head(APP, layers[-1]) == 200
+    assert (await put_image(ap, *layers[:40])).status_code == 201
+    assert len(cluster.log.waiting_requests) == 2
+
+    cluster.log.waiting_requests.clear()
+    for digest in layers:
+        assert (await ap.send(oci.mount_blob("team/copy", digest, APP))).status_code == 201
+        assert await ap.head("team/copy", digest) == 200
+    assert (await put_image(ap, *layers[:40], repository="team/copy")).status_code == 201
+    assert len(cluster.log.waiting_requests) == 2
+
+
+@pytest.mark.parametrize("name", ["ap", "us"])
+@pytest.mark.parametrize("way", ["head", "get", "manifest", "mount", "mount from anywhere", "delete"])
+async def test_every_member_sees_a_pending_blob(cluster: SharedLogCluster, layer: str, name: str, way: str) -> None:
+    request, status = {
+        "head": (oci.get_blob(APP, layer).as_head(), 200),
+        "get": (oci.get_blob(APP, layer), 200),
+        "manifest": (oci.put_manifest(APP, "v1", image(layer)), 201),
+        "mount": (oci.mount_blob("team/copy", layer, APP), 201),
+        "mount from anywhere": (oci.Request("POST", f"/v2/team/copy/blobs/uploads/?mount={layer}", 201), 201),
+        "delete": (oci.delete_blob(APP, layer), 202),
+    }[way]
+    assert (await cluster.members[name].send(request)).status_code == status
+
+
+async def test_pending_blob_is_in_no_other_repository(cluster: SharedLogCluster, layer: str) -> None:
+    await cluster.members["ap"].upload("team/other", b"{}")
+    assert [await member.head("team/other", layer) for member in cluster.members.values()] == [404] * 3
+
+
+async def test_manifest_that_overtakes_its_blobs_is_proposed_again(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str
+) -> None:
+    cluster.log.overtakes = lambda command: isinstance(command, PutManifest)
+    assert (await put_image(ap, layer)).status_code == 201
+
+
+async def test_size_of_a_pending_blob_is_checked(ap: SharedLogMember, layer: str) -> None:
+    content = image(layer).replace(b'"size": 5', b'"size": 6').replace(b'"size":5', b'"size":6')
+    assert error_code(await ap.send(oci.put_manifest(APP, "v1", content))) == "MANIFEST_INVALID"
+
+
+@pytest.mark.parametrize("name", ["ap", "us"])
+async def test_manifest_references_a_pending_blob_that_is_optional(
+    cluster: SharedLogCluster, layer: str, name: str
+) -> None:
+    foreign = {**descriptor_for_digest(layer), "urls": ["https://example.com/layer"]}
+    foreign["mediaType"] = "application/vnd.oci.image.layer.nondistributable.v1.tar"
+    member = cluster.members[name]
+    content = image().replace(b"[]", httpx.Request("PUT", "/", json=[foreign]).content)
+    assert (await member.send(oci.put_manifest(APP, "v1", content))).status_code == 201
+    assert (await member.send(oci.delete_blob(APP, layer))).status_code == 405
+
+
+async def test_unreachable_holder_makes_the_client_push_again(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str
+) -> None:
+    ap.reachable = False
+    eu = cluster.members["eu"]
+    assert await eu.head(APP, layer) == 404
+    for request in (oci.get_blob(APP, layer), oci.delete_blob(APP, layer), oci.put_manifest(APP, "v1", image(layer))):
+        response = await eu.send(request)
+        assert (response.status_code, error_code(response)) == (503, "UNAVAILABLE")
+        assert "member ap" in response.text
+    assert (await eu.send(oci.get_blob("team/other", layer))).status_code == 404
+
+    cluster.log.overtakes = lambda _: True
+    await eu.upload(APP, b"{}")
+    await eu.upload(APP, b"layer")
+    assert (await put_image(eu, layer)).status_code == 201
+
+
+async def test_frozen_holder_delays_only_one_check_for_a_blob(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    us = cluster.members["us"]
+    ap.frozen = True
+    monkeypatch.setattr(lookup, "OPTIONAL_SECONDS", 0.01)
+    assert await us.head(APP, UNKNOWN) == 404
+    monkeypatch.setattr(lookup, "OPTIONAL_SECONDS", 3600.0)
+    async with asyncio.timeout(3):
+        assert await us.head(APP, UNKNOWN) == 404
+
+    ap.frozen = False
+    await until(lambda: not us.registry.intents.lookup._probes)
+    assert await us.head(APP, layer) == 200
+
+
+@pytest.mark.parametrize("by_purge", [False, True])
+async def test_late_record_does_not_undo_a_deletion(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, by_purge: bool
+) -> None:
+    holder = restarted_holder(cluster, ap)
+    (record,) = await holder.find(list(holder.records.intents()))
+    await holder.proposer.propose(record.command)  # The file stays, as after a crash.
+    digest = Digest.parse(layer)
+    repository = RepositoryName(APP)
+    await cluster.direct.propose(PurgeImages(repository, (), (digest,)) if by_purge else DeleteBlob(repository, digest))
+
+    assert await ap.head(APP, layer) == 404
+    assert not await holder.find(list(holder.records.intents()))
+    assert not is_linked(cluster, layer)
+
+    await ap.upload(APP, b"layer")
+    assert (await put_image(ap, layer)).status_code == 201
+
+
+@pytest.mark.parametrize("name", ["ap", "us"])
+async def test_manifest_fails_with_the_reason_for_a_refused_record(
+    cluster: SharedLogCluster, layer: str, name: str
+) -> None:
+    await cluster.direct.propose(resource(QUOTA_KIND, "tiny", repositories=["team/**"], max_metadata_bytes=1))
+    response = await put_image(cluster.members[name], layer)
+    assert (response.status_code, error_code(response)) == (403, "DENIED")
+    assert "tiny" in response.text
+    assert not is_linked(cluster, layer)
+
+
+async def test_pending_mount_does_not_escape_a_new_residency_rule(
+    cluster: SharedLogCluster, ap: SharedLogMember
+) -> None:
+    await ap.upload("hr/payroll", b"{}")
+    secret = await ap.upload("hr/payroll", b"secret")
+    assert (await put_image(ap, secret, repository="hr/payroll")).status_code == 201
+    assert (await ap.send(oci.mount_blob(APP, secret, "hr/payroll"))).status_code == 201
+    await cluster.direct.propose(resource(RESIDENCY_KIND, "hr", repositories=["hr/**"], regions=["eu"]))
+
+    response = await put_image(ap, secret)
+    assert response.status_code == 403
+    assert "ResidencyRule hr" in response.text
+    assert not is_linked(cluster, secret)
+
+
+async def test_mount_of_an_unreferenced_blob_waits_for_the_log(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
+    unreferenced = await ap.upload("team/other", b"unreferenced")
+    assert (await ap.send(oci.mount_blob(APP, unreferenced, "team/other"))).status_code == 201
+    assert is_linked(cluster, unreferenced)
+
+
+async def test_blobs_beyond_the_limit_wait_for_the_log(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(writer, "MAX_PENDING_PER_SHARE", 1)
+    assert is_linked(cluster, await ap.upload(APP, b"second"))
+
+
+async def test_pending_blobs_use_quota(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
+    await cluster.direct.propose(resource(QUOTA_KIND, repositories=["team/**"], max_bytes=100))
+    statuses = [(await ap.send(oci.post_blob(APP, bytes([number]) * 90))).status_code for number in range(3)]
+    assert statuses == [201, 201, 403]
+
+
+async def test_blobs_wait_for_the_log_under_a_durability_rule(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
+    await cluster.direct.propose(resource("DurabilityRule", repositories=["team/**"], copies=2))
+    assert is_linked(cluster, await ap.upload(APP, b"layer"))
+
+
+async def test_store_keeps_a_blob_that_is_pending_at_another_member(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, tmp_path: Path
+) -> None:
+    us = cluster.members["us"]
+    eraser = BlobEraser(
+        tmp_path, cast(NodeStore, us.blobs), cluster.direct, reader_of(cluster.state), us.registry.intents.lookup
+    )
+    ap.reachable = False
+    with pytest.raises(StoreUnavailable, match="member ap"):
+        await eraser.release([Digest.parse(layer)])
+
+    ap.reachable = True
+    releasing = asyncio.create_task(eraser.release([Digest.parse(layer), Digest.parse(UNKNOWN)]))
+    await until(lambda: len(cluster.log.held) == 2)
+    cluster.log.release()
+    assert await releasing == [Digest.parse(UNKNOWN)]
+
+
+async def test_restarted_member_commits_its_records_and_then_ends_its_intent(
+    cluster: SharedLogCluster, ap: SharedLogMember, layer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder = restarted_holder(cluster, ap)
+    await holder.end(list(holder.records.intents()))
+    assert open_intents(cluster) == 1
+
+    intents_controller = IntentController(holder)
+    assert await intents_controller.run_round()
+    assert is_linked(cluster, layer)
+    assert open_intents(cluster) == 1
+
+    monkeypatch.setattr(controller, "IDLE_SECONDS", 0.0)
+    await intents_controller.run_round()
+    assert open_intents(cluster) == 0
+    assert not await intents_controller.run_round()
+
+
+async def test_record_of_a_lost_upload_is_dropped(cluster: SharedLogCluster, ap: SharedLogMember, layer: str) -> None:
+    await ap.blobs.delete(Digest.parse(layer))
+    await IntentController(restarted_holder(cluster, ap)).run_round()
+    assert not is_linked(cluster, layer)
+
+
+async def test_no_blob_is_acknowledged_early_while_its_intent_is_ending(
+    cluster: SharedLogCluster, ap: SharedLogMember
+) -> None:
+    holder = restarted_holder(cluster, ap)
+    holder.records.close_intents(list(holder.records.intents()))
+    assert is_linked(cluster, await ap.upload(APP, b"layer"))
+    await IntentController(holder).run_round()
+    assert open_intents(cluster) == 0
+
+
+async def test_leaving_member_ends_its_intents_at_once(cluster: SharedLogCluster, ap: SharedLogMember) -> None:
+    await cluster.set_membership(leaving="ap")
+    assert is_linked(cluster, await ap.upload(APP, b"layer"))
+    await IntentController(restarted_holder(cluster, ap)).run_round()
+    assert open_intents(cluster) == 0

@@ -131,6 +131,7 @@ nav:
   - Explanation:
       - Architecture: explanation/architecture.md
       - Consistency: explanation/consistency.md
+      - Write intents: explanation/write-intents.md
       - The embedded Raft: explanation/embedded-raft.md
       - The log on etcd: explanation/etcd.md
       - Clocks: explanation/clocks.md
@@ -213,3 +214,4 @@ nav:
           - decisions/0059-one-table-of-health-checks.md
           - decisions/0060-a-member-repairs-its-database.md
           - decisions/0061-a-project-is-a-namespace-of-resources.md
+          - decisions/0062-write-intents.md

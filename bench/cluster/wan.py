@@ -25,7 +25,7 @@ from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
 from chaos.harness.images import IMAGE_INDEX, build_index
 from chaos.lab.cluster import create_lab
 from chaos.lab.topology import load_topology
-from consensus.errors import LogUnavailable
+from consensus.errors import LogBusy, LogUnavailable
 from consensus.model.names import RepositoryName
 from consensus.state.commands import BlobDescriptor, Command, RecordBlobs, ResultStatus
 from consensus.system import clock
@@ -35,6 +35,7 @@ ROUND_TRIPS = {("eu", "us"): 0.080, ("eu", "ap"): 0.220, ("us", "ap"): 0.150}
 MAX_LATENCY_RATIO = 1.2
 GOAL_RATE = 2000
 IN_FLIGHT = 1000
+RETRY_SECONDS = 30
 HEADING = "Write latency, throughput and leader stability"
 
 
@@ -106,10 +107,25 @@ class MetadataWriter:
         self._in_flight: set[int] = set()
 
     async def write(self) -> float:
-        """Propose a small command that is new each time. See `propose`."""
+        """Propose a small command that is new each time, and return its latency in seconds.
+
+        Like a client, it tries again while the log is busy or the leader changes, and the latency includes that.
+
+        Raises:
+            LogBusy, LogUnavailable: the command did not succeed within `RETRY_SECONDS`.
+        """
         digest = sha256(f"{self._proposer} {self._sequence}".encode())
         blobs = (BlobDescriptor(digest, self._sequence + 1),)
-        return await self.propose(RecordBlobs(RepositoryName("bench/wan"), UNKNOWN_STORE, blobs))
+        started = clock.monotonic()
+        while True:
+            try:
+                await self.propose(RecordBlobs(RepositoryName("bench/wan"), UNKNOWN_STORE, blobs))
+            except (LogBusy, LogUnavailable):
+                if clock.monotonic() > started + RETRY_SECONDS:
+                    raise
+                await asyncio.sleep(0.25)
+            else:
+                return clock.monotonic() - started
 
     async def propose(self, command: Command) -> float:
         """Propose one command and return its latency in seconds.

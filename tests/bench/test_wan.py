@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
-from bench.cluster.wan import LeaderStability, WriteLatency, WriteThroughput, format_section, latency_lower_bound
+from bench.cluster.wan import (
+    LeaderStability,
+    MetadataWriter,
+    WriteLatency,
+    WriteThroughput,
+    format_section,
+    latency_lower_bound,
+)
+from consensus.errors import LogBusy, LogUnavailable
+from consensus.state.commands import ResultStatus
+from node.metadata.rpc import MetadataClient
 
 
 @pytest.mark.parametrize(
@@ -34,3 +46,10 @@ def test_section_shows_latency_throughput_and_stability() -> None:
     assert "| us | eu | 325 | 310 | **1.05** | 1.2 |" in text
     assert "| at the leader (us) | **2,100** | 400 | 900 | 2,000 |" in text
     assert "| idle | 10 | 0 | **0** | 0 |" in text
+
+
+async def test_write_is_repeated_while_the_leader_changes_or_the_log_is_busy() -> None:
+    client = AsyncMock(MetadataClient)
+    client.propose.side_effect = [LogUnavailable("transfer"), LogBusy("busy"), Mock(status=ResultStatus.DONE)]
+    await MetadataWriter(client, 1).write()
+    assert client.propose.await_count == 3

@@ -9,14 +9,15 @@ from __future__ import annotations
 import argparse
 import statistics
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from bench.harness.pages import table
 from bench.harness.run import BenchmarkRun
-from bench.harness.servers import DISTRIBUTION_3
+from bench.harness.servers import DISTRIBUTION_3, ServerSpec
 from bench.pushes.clients import TimedClient
 from bench.pushes.images import new_image
-from bench.pushes.registries import ORIGIN, OTHER_PRODUCTS, describe_setup, registry_lab
+from bench.pushes.registries import ORIGIN, OTHER_PRODUCTS, RegistryLab, describe_setup, registry_lab
 
 REGION = "ap"
 LAYERS = 12
@@ -39,14 +40,33 @@ def measure_round(client: TimedClient, directory: Path, layer_count: int) -> Sec
     }
 
 
-def measure(name: str, client: TimedClient, run: BenchmarkRun, layer_count: int) -> Seconds:
+def measure(name: str, client: TimedClient, directory: Path, layer_count: int, round_count: int) -> Seconds:
     """Return the median duration of each case."""
     rounds = []
-    for _ in range(run.options.rounds):
-        rounds.append(measure_round(client, run.directory, layer_count))
+    for _ in range(round_count):
+        rounds.append(measure_round(client, directory, layer_count))
         durations = ", ".join(f"{case} {seconds:.2f} s" for case, seconds in rounds[-1].items())
         print(f"{name}, {layer_count} layers: {durations}", flush=True)
     return {case: statistics.median(durations[case] for durations in rounds) for case in rounds[0]}
+
+
+def measure_others(registries: RegistryLab, round_count: int) -> dict[str, Seconds]:
+    """Start the other registries, and return the durations of each.
+
+    A round against a remote registry waits for the WAN for over a minute. Each gets one round, and both run at once.
+    """
+
+    def start(product: ServerSpec, region: str) -> tuple[str, TimedClient]:
+        return f"{product.name} in {region}", TimedClient(registries, REGION, registries.start_other(product, region))
+
+    remote = dict(start(product, ORIGIN) for product in OTHER_PRODUCTS)
+    with ThreadPoolExecutor() as pool:
+        futures = {name: pool.submit(measure, name, remote[name], registries.directory, LAYERS, 1) for name in remote}
+    durations = {name: future.result() for name, future in futures.items()}
+
+    local_name, local_client = start(DISTRIBUTION_3, REGION)
+    durations[local_name] = measure(local_name, local_client, registries.directory, LAYERS, round_count)
+    return durations
 
 
 def format_table(meridian: Mapping[int, Seconds], others: Mapping[str, Seconds]) -> str:
@@ -69,22 +89,21 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def main(run: BenchmarkRun) -> None:
-    others = {}
+    round_count = run.options.rounds
     with registry_lab(run.directory) as registries:
         client = TimedClient(registries, REGION, registries.meridian[REGION])
         client.crane_push(new_image(run.directory, 1))  # The first write after a change of leader takes longer.
-        meridian = {count: measure("Meridian", client, run, count) for count in (LAYERS, MANY_LAYERS)}
-
-        placements = [*((product, ORIGIN) for product in OTHER_PRODUCTS), (DISTRIBUTION_3, REGION)]
-        for product, region in [] if run.options.only_meridian else placements:
-            name = f"{product.name} in {region}"
-            client = TimedClient(registries, REGION, registries.start_other(product, region))
-            others[name] = measure(name, client, run, LAYERS)
+        meridian = {
+            layer_count: measure("Meridian", client, run.directory, layer_count, round_count)
+            for layer_count in (LAYERS, MANY_LAYERS)
+        }
+        others = {} if run.options.only_meridian else measure_others(registries, round_count)
 
     method = (
         f"The clients run in {REGION}. Each push has new layers of 100 KB and goes to a new repository. The times are "
-        f"medians of {run.options.rounds} rounds, and include the start of the client and its login. One write is the "
-        f"time of {ONE_WRITE}. Docker's requests are sent by the benchmark itself, for five layers at a time and with "
-        f"a HEAD after each PUT. A distribution in {REGION} replicates nothing, so it shows the time without a WAN."
+        f"medians of {round_count} rounds, except that the other registries in {ORIGIN} get one round. They include "
+        f"the start of the client and its login. One write is the time of {ONE_WRITE}. Docker's requests are sent by "
+        "the benchmark itself, for five layers at a time and with a HEAD after each PUT. A distribution in "
+        f"{REGION} replicates nothing, so it shows the time without a WAN."
     )
     run.report(f"Pushes from {REGION}", f"{describe_setup()}\n\n{method}\n\n{format_table(meridian, others)}")

@@ -16,6 +16,7 @@ from typing import ClassVar
 
 from chaos.disk.volume import SECTOR_BYTES
 from chaos.powercut.exported_files import BackupDirectoryScenario, LayoutScenario
+from chaos.powercut.intent_files import PendingRecordScenario
 from chaos.powercut.member_files import (
     DamagedCopyScenario,
     DataSwapScenario,
@@ -417,6 +418,7 @@ SCENARIOS: tuple[PowerCutScenario, ...] = (
     BlobScenario(),
     StoreCreationScenario(),
     DownloadScenario(),
+    PendingRecordScenario(),
     DamagedCopyScenario(),
     FileRemovalScenario(),
     BackupDirectoryScenario(),

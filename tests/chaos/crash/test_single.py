@@ -77,6 +77,7 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
         ("node/pki/ca.py", 1),
         ("node/runtime/data_swap.py", 1),
         ("consensus/raft/identity.py", 3),
+        ("node/registry/intents/", 1),
         ("node/storage/", 9),
         ("node/features/operations/backup/", 1),
         ("node/features/registries/distribution/layout.py", 1),

@@ -7,8 +7,8 @@ but not an identical one.
 
 In addition to the violations of `chaos.crash.check`, the test reports:
 
-- `minority-ack`: a region without a quorum acknowledged a write.
-- `unavailable`: a region with a quorum acknowledged no write for too long.
+- `minority-ack`: a region without a quorum acknowledged a write, other than a blob while its lease was valid.
+- `unavailable`: a region with a quorum acknowledged no write of a tag or manifest for too long.
 - `unexpected-election`: the term increased although no election was needed.
 - `diverged`: regions returned different values or have different state hashes.
 - `node-failed`: a node did not start or did not shut down cleanly.
@@ -27,7 +27,7 @@ from random import Random
 
 from chaos.crash.check import Violation, differences, find_violations, reset_history
 from chaos.crash.observe import Observations, observe
-from chaos.crash.outages import Outage, acknowledged_writes, blob_existed, build_outage, longest_gap
+from chaos.crash.outages import Outage, acknowledged_writes, build_outage, logged_writes, longest_gap, needs_quorum
 from chaos.crash.workload import run_workload
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
@@ -238,7 +238,7 @@ class _OutageTest:
     async def _wait_recovered(self, names: list[str], since: float) -> None:
         """Wait until one of the named regions acknowledges a write that started after `since`."""
         addresses = [self._cluster.nodes[name].address for name in names]
-        while not any(acknowledged_writes(self._history, address, since, monotonic()) for address in addresses):
+        while not any(logged_writes(self._history, address, since, monotonic()) for address in addresses):
             if monotonic() > since + 2 * MAX_ELECTION_SECONDS:
                 detail = f"{names} acknowledged no write after the kill: {self._cluster.log_tails()}"
                 raise _ViolationsFound((Violation("unavailable", detail),))
@@ -251,13 +251,14 @@ class _OutageTest:
         ack_times = []
         for name, node in self._cluster.nodes.items():
             writes = acknowledged_writes(self._history, node.address, started, ended)
-            new_keys = [write.key for write in writes if not blob_existed(self._history, write.key, started)]
+            new_keys = [write.key for write in writes if needs_quorum(self._history, write, started)]
             if name in fault.isolated and new_keys:
                 detail = f"{name} acknowledged {list(map(str, new_keys))} without a quorum during {fault}"
                 violations.append(Violation("minority-ack", detail))
             if name in majority:
-                ack_times += [write.ended for write in writes]
-                gap = longest_gap([write.ended for write in writes], started, ended)
+                logged_at = [write.ended for write in logged_writes(self._history, node.address, started, ended)]
+                ack_times += logged_at
+                gap = longest_gap(logged_at, started, ended)
                 if not fault.causes_election:
                     self.report.gaps.append(gap)
                 if gap > (MAX_ELECTION_SECONDS if fault.causes_election else MAX_PAUSE_SECONDS):

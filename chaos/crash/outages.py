@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from chaos.harness.history import RegisterKey, WriteHistory
 from chaos.network.control import Pair
+from consensus.leases import LEASE_SECONDS
 
 KILLS = ("leader", "follower", "all", "power")
 PARTITIONS = (
@@ -40,9 +41,9 @@ OUTAGES = (*KILLS, "freeze", *PARTITIONS)
 class Outage:
     """One outage and its expected effect.
 
-    The regions in `isolated` cannot reach a quorum, and must not acknowledge writes sent during the outage. All other
-    regions must stay available. They may pause for an election only if `causes_election` is true. `pairs` lists the
-    links to cut.
+    The regions in `isolated` cannot reach a quorum, and must not acknowledge writes sent during the outage, except as
+    `needs_quorum` allows. All other regions must stay available. They may pause for an election only if
+    `causes_election` is true. `pairs` lists the links to cut.
     """
 
     kind: str
@@ -102,6 +103,24 @@ def blob_existed(history: WriteHistory, key: RegisterKey, at: float) -> bool:
     Mounting such a blob again is only a read, which a node may serve without a quorum while it holds a lease.
     """
     return key.kind == "blob" and any(write.started < at and write.acknowledged for write in history.writes[key])
+
+
+def needs_quorum(history: WriteHistory, write: AcknowledgedWrite, isolated_at: float) -> bool:
+    """Return whether a region that lost its quorum at the time `isolated_at` must not have acknowledged a write.
+
+    Until its lease expires, a region may acknowledge uploads and mounts under a write intent.
+    """
+    if write.key.kind != "blob":
+        return True
+    is_deletion = any(other.started == write.started and other.value is None for other in history.writes[write.key])
+    if is_deletion:
+        return True
+    return write.started >= isolated_at + LEASE_SECONDS and not blob_existed(history, write.key, isolated_at)
+
+
+def logged_writes(history: WriteHistory, address: str, since: float, until: float) -> list[AcknowledgedWrite]:
+    """Return those of the `acknowledged_writes` that show that the log is available, which a blob does not."""
+    return [write for write in acknowledged_writes(history, address, since, until) if write.key.kind != "blob"]
 
 
 def longest_gap(timestamps: Iterable[float], since: float, until: float) -> float:

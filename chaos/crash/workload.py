@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from random import Random
+from typing import NamedTuple
 
 from chaos.harness import images, oci
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
@@ -21,6 +22,11 @@ TAGS = tuple(f"tag-{number}" for number in range(6))
 CAS_TAG = "swapped"  # This tag is only updated by compare-and-swap, and always to a new manifest.
 
 _MAX_CHUNKS = 4
+
+
+class _Image(NamedTuple):
+    manifest: ManifestBytes
+    blobs: list[Descriptor]
 
 
 async def run_workload(client: RecordingClient, *, seed: str, count: int, pause_seconds: float = 0.0) -> None:
@@ -74,10 +80,8 @@ class WorkloadClient:
 
     # Blobs
 
-    async def push_blob(self, repository: str, *, reusable: bool = True) -> Descriptor:
+    async def push_blob(self, repository: str) -> Descriptor:
         """Push a new blob with one of the upload methods of the OCI distribution specification, chosen at random.
-
-        If `reusable` is true, the blob is added to the pool, so that manifests may refer to it.
 
         Raises:
             RequestIndeterminate: a request got no response or a 5xx.
@@ -91,8 +95,6 @@ class WorkloadClient:
             descriptor.digest,
             upload_method(repository, data, descriptor.digest),
         )
-        if reusable:
-            self._history.pool["blob", repository].append(descriptor)
         return descriptor
 
     async def _post_monolithic(self, repository: str, data: bytes, digest: str) -> None:
@@ -127,7 +129,6 @@ class WorkloadClient:
         blob = self._rng.choice(available)
         request = oci.mount_blob(repository, blob.digest, source)
         await self._record_write(RegisterKey("blob", repository, blob.digest), blob.digest, self._send_mount(request))
-        self._history.pool["blob", repository].append(blob)
         return blob
 
     async def _send_mount(self, request: oci.Request) -> None:
@@ -140,7 +141,7 @@ class WorkloadClient:
 
     async def push_and_delete_blob(self, repository: str) -> None:
         """Push a blob that no manifest refers to, and usually delete it again."""
-        blob = await self.push_blob(repository, reusable=False)
+        blob = await self.push_blob(repository)
         if self._rng.random() < 0.7:
             deletion = self._client.send(oci.delete_blob(repository, blob.digest))
             await self._record_write(RegisterKey("blob", repository, blob.digest), None, deletion)
@@ -176,7 +177,7 @@ class WorkloadClient:
 
     # Manifests and tags
 
-    async def _new_image(self, repository: str) -> ManifestBytes:
+    async def _new_image(self, repository: str) -> _Image:
         blobs = []
         for _ in range(self._rng.randint(1, 3)):
             available = self._history.pool["blob", repository]
@@ -188,12 +189,21 @@ class WorkloadClient:
                 blobs.append(self._rng.choice(available))
             else:
                 blobs.append(await self.push_blob(repository))
-        return images.image_manifest(blobs, self._rng)
+        return _Image(images.image_manifest(blobs, self._rng), blobs)
+
+    def _share_blobs(self, repository: str, image: _Image) -> None:
+        """Let all clients reuse the blobs of an acknowledged image.
+
+        Before that, a blob may be pending at one member, and the others answer 503 for it while that member is down.
+        """
+        self._history.pool["blob", repository].extend(image.blobs)
 
     async def push_image(self, repository: str) -> None:
         """Push an image's blobs and then its manifest, either by tag or by digest."""
-        manifest = await self._new_image(repository)
+        image = await self._new_image(repository)
+        manifest = image.manifest
         await self._put(repository, self._rng.choice(TAGS) if self._rng.random() < 0.7 else None, manifest)
+        self._share_blobs(repository, image)
         self._history.pool["manifest", repository].append(Descriptor(manifest.digest, len(manifest.content)))
 
     async def push_index(self, repository: str) -> None:
@@ -218,12 +228,14 @@ class WorkloadClient:
 
     async def swap(self, repository: str) -> None:
         """Move `CAS_TAG` to a new image with a compare-and-swap."""
-        manifest = await self._new_image(repository)
+        image = await self._new_image(repository)
+        manifest = image.manifest
         response = await self._client.send(oci.get_manifest(repository, CAS_TAG).as_head(), also={404})
         current = response.headers["docker-content-digest"] if response.status_code == 200 else None
         condition = oci.precondition(current, if_absent=not current)
         if await self._put(repository, CAS_TAG, manifest, condition=condition):
             self._history.swaps.append(Swap(RegisterKey("tag", repository, CAS_TAG), current, manifest.digest))
+            self._share_blobs(repository, image)
 
     async def delete_tag(self, repository: str) -> None:
         """Delete a tag. A 404 is expected if another client deleted it first."""
@@ -241,8 +253,10 @@ class WorkloadClient:
         """Push a manifest under a unique tag and then delete it by digest, which must remove both atomically."""
         self._unique_tags += 1
         tag = f"own-{self._name}-{self._unique_tags}"[:128]
-        manifest = await self._new_image(repository)
+        image = await self._new_image(repository)
+        manifest = image.manifest
         await self._put(repository, tag, manifest)
+        self._share_blobs(repository, image)
         keys = [RegisterKey("tag", repository, tag), RegisterKey("manifest", repository, manifest.digest)]
         writes = [(key, self._begin(key, None)) for key in keys]
         async with self._remove_if_rejected(writes):

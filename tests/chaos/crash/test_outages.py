@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 from random import Random
+from typing import Any
 
 import pytest
 
-from chaos.crash.outages import OUTAGES, acknowledged_writes, blob_existed, build_outage, longest_gap
+from chaos.crash.outages import (
+    OUTAGES,
+    acknowledged_writes,
+    blob_existed,
+    build_outage,
+    logged_writes,
+    longest_gap,
+    needs_quorum,
+)
 from chaos.harness.history import RegisterKey, WriteHistory
+from consensus.leases import LEASE_SECONDS
 
 pytestmark = pytest.mark.fast
 
@@ -70,3 +80,30 @@ def test_blob_existed_requires_earlier_acknowledged_push() -> None:
     history.begin(unacknowledged, "sha256:1", 1, address="eu")
     assert not blob_existed(history, unacknowledged, 2.5)
     assert not blob_existed(history, TAG, 2.5)  # Writing a tag again always goes through the log.
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "started", "expected"),
+    [
+        ("blob", "sha256:0", LEASE_SECONDS - 0.1, False),
+        ("blob", "sha256:0", LEASE_SECONDS, True),
+        ("blob", None, 0.1, True),
+        ("manifest", "sha256:0", 0.1, True),
+        ("tag", "sha256:0", 0.1, True),
+    ],
+)
+def test_isolated_region_may_only_add_blobs_until_its_lease_expires(
+    kind: Any, value: str | None, started: float, expected: bool
+) -> None:
+    history = WriteHistory()
+    key = RegisterKey(kind, "library/one", "sha256:0")
+    history.acknowledge(history.begin(key, value, started, address="eu"), started + 1)
+    (write,) = acknowledged_writes(history, "eu", 0, 9)
+    assert needs_quorum(history, write, isolated_at=0) == expected
+
+
+def test_blob_does_not_show_that_the_log_is_available() -> None:
+    history = WriteHistory()
+    for key in (RegisterKey("blob", "library/one", "sha256:0"), TAG):
+        history.acknowledge(history.begin(key, "sha256:0", 1, address="eu"), 2)
+    assert logged_writes(history, "eu", 0, 3) == [(1, 2, TAG)]

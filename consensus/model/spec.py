@@ -15,6 +15,11 @@ ResourceName = Annotated[
 ]
 
 
+def since(version: int) -> Meta:
+    """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""
+    return Meta(extra_json_schema={"x-since": version})
+
+
 class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The base class of the spec of every resource kind.
 

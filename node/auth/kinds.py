@@ -14,10 +14,10 @@ from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
 from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, repositories_of, split_name
-from consensus.model.spec import ResourceName, ResourceSpec
+from consensus.model.spec import ResourceName, ResourceSpec, since
 from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.resources.kinds import ResourceKind, Review, since
+from node.resources.kinds import ResourceKind, Review
 
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 cluster-wide resources that a kind can have.

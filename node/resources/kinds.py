@@ -40,11 +40,6 @@ def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
     return {**schema, "$defs": definitions} if definitions else schema
 
 
-def since(version: int) -> Meta:
-    """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""
-    return Meta(extra_json_schema={"x-since": version})
-
-
 @dataclass(frozen=True, slots=True)
 class Review:
     """A proposed change, to which a kind's `review` function adds warnings and notes.

@@ -10,12 +10,12 @@ from msgspec import Meta
 from consensus import replica
 from consensus.db import files
 from consensus.db import upgrades as upgrades
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, since
 from consensus.proposer import Proposer
 from consensus.state import machine
 from consensus.state.commands import RaiseClusterVersion
 from consensus.version import MAX_CLUSTER_VERSION
-from node.resources.kinds import ResourceKind, Secret, since
+from node.resources.kinds import ResourceKind, Secret
 
 NEXT_VERSION = MAX_CLUSTER_VERSION + 1
 

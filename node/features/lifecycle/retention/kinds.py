@@ -12,9 +12,10 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
+from consensus.model.spec import since
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
-from node.resources.kinds import ResourceKind, Review, since
+from node.resources.kinds import ResourceKind, Review
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
 _Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None

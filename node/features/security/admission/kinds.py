@@ -9,13 +9,13 @@ from msgspec import Meta
 from consensus.model.globs import ends_in_single_star
 from consensus.model.projects import PROJECTS_VERSION, split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, since
 from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.resources.kinds import ResourceKind, Review, since
+from node.resources.kinds import ResourceKind, Review
 
 _Choice = Literal["deny", "allow"]
 _Globs = Annotated[tuple[Text, ...], Meta(max_length=32)]

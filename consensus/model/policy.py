@@ -18,8 +18,9 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
+from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
-from consensus.model.spec import QualifiedName, ResourceSpec
+from consensus.model.spec import QualifiedName, ResourceSpec, since
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
@@ -34,6 +35,7 @@ Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_leng
 RegionName = Annotated[str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"])]
 Hour = Annotated[int, Meta(ge=0, le=24)]
 Regions = Annotated[tuple[RegionName, ...], Meta(max_length=MAX_REGIONS)]
+PlatformName = Annotated[str, Meta(max_length=64, examples=["linux/amd64", "linux/arm/v7"])]
 TrafficClass = Literal["demand", "policy", "repair"]
 
 
@@ -42,6 +44,10 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
 
     Without `tags` and `types` (media types or artifact types), the rule matches every manifest in the repositories. If
     `copies` is set, that many of the regions are enough, and the same regions are chosen for a whole repository.
+
+    With `platforms`, such as linux/amd64, the regions store only the images of an index that containerd would pull on
+    those platforms. The others are still pulled on demand, and still get their second copies. A tagged image without an
+    index is always stored. An image that was pushed only by digest is stored once an index lists it.
 
     Rules with a higher `priority` are replicated first. Within one priority, images that can still meet their deadline,
     `deadline_seconds` after the push, go first. `slo` is the fraction of images that must meet the deadline: 0.99 means
@@ -52,6 +58,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     regions: Annotated[Regions, Meta(min_length=1)]
     tags: Patterns = ()
     types: Patterns = ()
+    platforms: Annotated[tuple[PlatformName, ...], Meta(max_length=MAX_PATTERNS), since(PLATFORMS_VERSION)] = ()
     copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)] | None = None
     priority: Annotated[int, Meta(ge=-100, le=100)] = 0
     deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None = None
@@ -59,6 +66,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         _require_distinct(self.regions)
+        _require_platforms(self.platforms)
         if self.copies and self.copies > len(self.regions):
             raise ValueError(f"copies is {self.copies}, but the rule lists only {len(self.regions)} regions")
         if self.slo and not self.deadline_seconds:
@@ -301,6 +309,7 @@ def _project_rule(name: str, encoded: bytes, priority: int, pull_only: tuple[str
         regions=regions,
         tags=spec.tags,
         types=spec.types,
+        platforms=spec.platforms,
         copies=min(spec.copies, len(regions)) if spec.copies else None,
         priority=priority,
     )
@@ -319,6 +328,14 @@ def _decode_durability(encoded: bytes) -> DurabilityRule:
 def _require_distinct(regions: tuple[str, ...]) -> None:
     if len(regions) != len({*regions}):
         raise ValueError(f"regions lists {max(regions, key=regions.count)} twice")
+
+
+def _require_platforms(platforms: tuple[str, ...]) -> None:
+    for text in platforms:
+        try:
+            parse_platform(text)
+        except ValueError as error:
+            raise ValueError(f"platforms lists {text!r}: {error}") from error
 
 
 NO_POLICY = CurrentPolicy(0, 0, ReplicationPolicy())

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterator, Mapping
 from consensus.model.policy import ReplicationPolicy
 from node.cluster.this_member import ThisMember
 from replication.durability.quorum import QuorumCandidate
-from replication.placement.rules import denied_regions, durability_of, likely_regions
+from replication.placement.rules import denied_regions, durability_of, filtered_regions, likely_regions
 from replication.reports import MemberReport
 
 
@@ -23,11 +23,13 @@ def candidates(
 ) -> Iterator[tuple[QuorumCandidate, str]]:
     """Yield this member and each known member, with the reason why its copies do not count (empty if they do).
 
-    This member ranks first, followed by the regions in which the policy places the repository's images. The `drained`
-    regions rank last. Within a group, nearer members rank first.
+    This member ranks first, followed by the regions in which the policy places the repository's images. Regions that
+    want only some platforms follow the others, and the `drained` regions rank last. Within a group, nearer members
+    rank first.
     """
     denied = denied_regions(policy, repository)
     likely = likely_regions(policy, repository)
+    filtered = filtered_regions(policy, repository)
 
     def exclusion_reason(region: str) -> str:
         if region in denied:
@@ -42,8 +44,10 @@ def candidates(
         # The replicator reached this member earlier, but has lost contact with it.
         is_unreachable = bool(report.store) and report.round_trip_seconds is None
         group = 1.0 if report.region in likely else 2.0
+        if report.region in filtered:
+            group += 1
         if report.region in drained:
-            group += 2
+            group += 3
         # Round the round-trip time, so that members at a similar distance do not swap places from blob to blob.
         distance = round(report.round_trip_seconds or 0.0, 2)
         yield QuorumCandidate(name, report.region, (group, distance), is_unreachable), exclusion_reason(report.region)

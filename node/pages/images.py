@@ -63,7 +63,8 @@ async def show_image(view: View) -> Response:
         selected = view["platform"] if view["platform"] in platforms else platforms[0]
         shown = await view.api.call(images.describe_image, ImageQuery(repository, selected))
 
-    status = await view.soon(view.api.call(replication.get_image, ImageQuery(repository, image.summary.digest)))
+    progress_query = replication.ImageProgressQuery(repository, image.summary.digest)
+    status = await view.soon(view.api.call(replication.get_image, progress_query))
     copies = copies_by_region(status) if status else None
     repository_pins = await view.api.call(list_pins, PinQuery(repository))
     pins = [pin for pin in repository_pins.items if pin.digest == image.summary.digest]
@@ -75,7 +76,8 @@ async def replicate(view: View) -> Response:
     """Have one member, or all members, fetch the missing blobs of an image."""
     repository = view["repository"]
     reference = view["reference"]
-    request = replication.FetchImageRequest(repository, reference, (view["member"],) if view["member"] else None)
+    members = (view["member"],) if view["member"] else None
+    request = replication.FetchImageRequest(repository, reference, members, all_platforms=bool(view["all_platforms"]))
     response = await view.api.call(replication.fetch_image, request)
 
     messages = []

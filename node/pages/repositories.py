@@ -11,6 +11,7 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
 from node.features.placement.replication.api import LocationsQuery, locate_images
+from node.features.placement.replication.placement import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
 
 PAGES = PageGroup(__file__, Tab("Repositories", "/repositories", position=10))
@@ -28,6 +29,8 @@ class RegionCopy(NamedTuple):
         """The state in a few words."""
         if self.member.denied:
             return "Forbidden by a residency rule"
+        if self.lacks_other_platforms:
+            return f"Stored for {' and '.join(self.member.platforms)}"
         if self.member.state != "incomplete":
             return "Stored" if self.member.state == "complete" else "Unreachable"
         return f"{self.percent}% stored" if self.percent or self.member.in_flight_bytes else "Not stored"
@@ -36,7 +39,14 @@ class RegionCopy(NamedTuple):
     def tone(self) -> str:
         """The CSS class of the state."""
         tones = {"Stored": "good", "Unreachable": "bad", "Not stored": "absent"}
+        if self.lacks_other_platforms:
+            return "good"
         return "absent forbidden" if self.member.denied else tones.get(self.label, "warn")
+
+    @property
+    def lacks_other_platforms(self) -> bool:
+        """Whether the region has the platforms that its replication rules select, but not the whole image."""
+        return self.member.state == "complete" and self.member.skipped_blobs > 0
 
     @property
     def can_replicate(self) -> bool:
@@ -46,12 +56,13 @@ class RegionCopy(NamedTuple):
 
 def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
     """Return the state of an image in each region, sorted by region."""
-    worst_first = sorted(image.members, key=lambda member: (member.state != "unreachable", member.present_bytes))
+    worst_first = sorted(image.members, key=completeness)
     best_by_region = {member.region or member.member: member for member in worst_first}
 
     copies = []
     for region, member in sorted(best_by_region.items()):
-        percent = 100 * (member.present_bytes + member.in_flight_bytes) // max(image.size_bytes, 1)
+        needed_bytes = image.size_bytes - member.skipped_bytes
+        percent = 100 * (member.present_bytes + member.in_flight_bytes) // max(needed_bytes, 1)
         copies.append(RegionCopy(region, member, percent))
     return copies
 

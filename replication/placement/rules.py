@@ -10,7 +10,7 @@ Adding or removing a region moves nothing between the other regions, and no coor
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
+
+Platforms = tuple[str, ...]  # The platforms of a rule. An empty tuple means all.
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,16 +44,24 @@ class Placement:
     unsatisfiable_rules: tuple[str, ...]
 
 
-def place(policy: ReplicationPolicy, repository: str, selectors: Sequence[ManifestSelectors]) -> Placement:
+def place(
+    policy: ReplicationPolicy,
+    repository: str,
+    selectors: Sequence[ManifestSelectors],
+    by_platforms: Mapping[Platforms, Sequence[ManifestSelectors]] | None = None,
+) -> Placement:
     """Return the placement of a manifest, given the tags and types of itself and its related manifests.
 
-    A rule that selects an index or an image also selects its children and its referrers.
+    A rule that selects an index or an image also selects its children and its referrers. For a rule with platforms,
+    `by_platforms` replaces `selectors`. It has no selectors for platforms that do not select the manifest.
     """
     denied = denied_regions(policy, repository)
     requirements: dict[str, RegionRequirement] = {}
     unsatisfiable_rules = []
     for rule in rules_of(policy, repository):
-        if not _rule_matches(rule, selectors):
+        related = (by_platforms or {}).get(rule.platforms, ()) if rule.platforms else selectors
+        is_excluded = bool(rule.platforms) and not related
+        if is_excluded or not _rule_matches(rule, related):
             continue
         allowed = [region for region in rule.regions if region not in denied]
         if len(allowed) < (rule.copies or 1):
@@ -61,14 +71,30 @@ def place(policy: ReplicationPolicy, repository: str, selectors: Sequence[Manife
     return Placement(requirements, denied, tuple(unsatisfiable_rules))
 
 
+def split_by_platforms(
+    policy: ReplicationPolicy, repository: str, requirement: RegionRequirement
+) -> dict[Platforms, RegionRequirement]:
+    """Divide a requirement by the platforms of its rules, so that a priority or deadline applies only to those."""
+    parts: dict[Platforms, RegionRequirement] = {}
+    for rule in policy.rules_for(project_of(repository)):
+        if rule.name in requirement.rules:
+            parts[rule.platforms] = _merge_requirement(parts.get(rule.platforms), rule)
+    return parts
+
+
 def rules_of(policy: ReplicationPolicy, repository: str) -> list[ReplicationRule]:
     """Return the rules whose repository patterns match the repository."""
     return [rule for rule in policy.rules_for(project_of(repository)) if matches(rule.repositories, repository)]
 
 
 def filters_by_manifest(rules: Sequence[ReplicationRule]) -> bool:
-    """Return whether any rule filters by tag or type, and so depends on the manifest and its parents."""
-    return any(rule.tags or rule.types for rule in rules)
+    """Return whether any rule without platforms filters by tag or type, and so needs all related manifests."""
+    return any(rule.tags or rule.types for rule in rules if not rule.platforms)
+
+
+def combines_manifests(rule: ReplicationRule) -> bool:
+    """Return whether a new index or tag can make the rule match a manifest below it, without matching itself."""
+    return bool(rule.types and (rule.tags or rule.platforms))
 
 
 def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
@@ -110,16 +136,31 @@ def non_quorum_regions(policy: ReplicationPolicy, repository: str) -> frozenset[
 
 
 def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
-    """Return the regions in which a rule may require the repository's images, ignoring tags and types.
+    """Return the regions in which a rule may require all platforms of the repository's images.
 
-    A copy in one of these regions is unlikely to be wasted.
+    Tags and types are ignored. A copy in one of these regions is unlikely to be wasted.
     """
+    return _chosen_regions(policy, repository, [rule for rule in rules_of(policy, repository) if not rule.platforms])
+
+
+def filtered_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
+    """Return the regions in which rules require only some platforms of the repository's images.
+
+    Copies for durability cover all platforms, so they go to these regions only if too few others are available.
+    """
+    rules = [rule for rule in rules_of(policy, repository) if rule.platforms]
+    if not rules:
+        return frozenset()
+    return _chosen_regions(policy, repository, rules) - likely_regions(policy, repository)
+
+
+def _chosen_regions(policy: ReplicationPolicy, repository: str, rules: Iterable[ReplicationRule]) -> frozenset[str]:
     denied = denied_regions(policy, repository)
-    likely = []
-    for rule in rules_of(policy, repository):
+    chosen = []
+    for rule in rules:
         allowed = [region for region in rule.regions if region not in denied]
-        likely += _rank_regions(repository, allowed)[: rule.copies]
-    return frozenset(likely)
+        chosen += _rank_regions(repository, allowed)[: rule.copies]
+    return frozenset(chosen)
 
 
 def allows_prefetch(policy: ReplicationPolicy, repository: str, region: str) -> bool:

@@ -1,14 +1,18 @@
 """Scans the metadata for the blobs that a region has to fetch, one manifest at a time in log order.
 
 A manifest is present once the region has its blobs, the blobs of its children, and the blobs of all their referrers.
+A rule with platforms leaves out some children (see `replication.placement.platforms`).
 Each push and each new tag is evaluated separately, because it can make a region require everything below that manifest.
 A scan therefore misses nothing if it sees every log entry after some index, and everything before that index once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
+from functools import cache, partial
+from itertools import chain
+from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
@@ -16,20 +20,24 @@ from consensus.model.projects import project_of
 from consensus.state.view import PushedManifest, ReadTxn
 from replication.fetch.sources import BlobRequest, Priority
 from replication.placement.backlog import PlannedFetch
-from replication.placement.queries import ProjectPosition, project_manifests
+from replication.placement.platforms import PlatformFilter
+from replication.placement.queries import ProjectPosition, descendants, project_manifests
 from replication.placement.rules import (
     Placement,
     RegionRequirement,
+    combines_manifests,
     denied_regions,
     filters_by_manifest,
     place,
     rules_of,
+    split_by_platforms,
 )
 
 BATCH_SIZE = 64  # Manifests per step.
 MAX_RELATED_MANIFESTS = 1000  # The indexes and subjects above a manifest. Its children do not count.
 # Per image, including its children and referrers. One manifest has up to about 58,000 blobs or 45,000 children.
 MAX_BLOBS = 100_000
+MAX_DESCENDANTS = 128  # The manifests below a new push that are evaluated one by one. A full scan finds the rest.
 FIRST_REPOSITORIES = 16  # Usually enough to find one that allows the blob in a region.
 MAX_REPOSITORIES = 10_000
 
@@ -61,6 +69,14 @@ class ScanCursor:
         return replace(self, version=version, projects=(*others, *map(ProjectPosition, sorted(projects))))
 
 
+class _RulePlan(NamedTuple):
+    """The requirement of some rules for one manifest, and the fetches that meet it. `blobs` counts present ones too."""
+
+    requirement: RegionRequirement
+    missing: list[PlannedFetch]
+    blobs: int
+
+
 def ignore_push(requirement: RegionRequirement, missing: list[PlannedFetch]) -> None:
     """Do nothing. This is the default for `PolicyScan.on_push`."""
 
@@ -71,8 +87,9 @@ class PolicyScan:
 
     `is_present` returns whether a blob is in the local store. `was_present` may return a cached answer, which is good
     enough for old images; it defaults to `is_present`. `on_push` is called for each new push that the region must
-    store, with the missing blobs. `on_truncated` is called for a new push whose manifests together have too many blobs
-    to plan at once. The caller must then scan the older manifests again, which plans each of them separately.
+    store, with the missing blobs. Rules with different platforms get separate calls. `on_truncated` is called for a new
+    push that has too many manifests or blobs to plan at once. The caller must then scan the older manifests again,
+    which plans each of them separately.
     """
 
     policy: ReplicationPolicy
@@ -95,10 +112,9 @@ class PolicyScan:
         for pushed, rest in _with_rest(tuple(batch)):
             if len(fetches) >= new_limit:
                 break
-            if requirement := self._requirement(txn, pushed):
-                missing = self._missing_blobs(txn, pushed, requirement)
-                fetches += missing
-                self.on_push(requirement, missing)
+            for plan in self._plan_new_push(txn, pushed):
+                fetches += plan.missing
+                self.on_push(plan.requirement, plan.missing)
             cursor = replace(cursor, newest=pushed.entry - 1 if rest else pushed.entry, new_rest=rest)
 
         if cursor.projects and len(fetches) < old_limit:
@@ -108,8 +124,7 @@ class PolicyScan:
 
     def fetches_for(self, txn: ReadTxn, pushed: PushedManifest) -> list[PlannedFetch]:
         """Return fetches for the missing blobs that this manifest requires in the region."""
-        requirement = self._requirement(txn, pushed)
-        return self._missing_blobs(txn, pushed, requirement) if requirement else []
+        return [fetch for plan in self._plan_manifest(txn, pushed) for fetch in plan.missing]
 
     def _scan_next_project(self, txn: ReadTxn, cursor: ScanCursor, fetches: list[PlannedFetch]) -> ScanCursor:
         """Scan one batch of the project whose turn it is, and append to `fetches`. Return the new cursor."""
@@ -148,16 +163,56 @@ class PolicyScan:
                 cursor = replace(cursor, oldest=cursor.newest, level=cursor.level + 1)
         return cursor if cursor.level < len(levels) else replace(cursor, oldest=0, level=0)
 
-    def _requirement(self, txn: ReadTxn, pushed: PushedManifest) -> RegionRequirement | None:
-        return placement_of(txn, self.policy, pushed.repository, pushed.digest).requirements.get(self.region)
+    def _plan_new_push(self, txn: ReadTxn, pushed: PushedManifest) -> list[_RulePlan]:
+        """Plan a new manifest or tag, and the manifests below it that a rule matches only together with it."""
+        plans = list(self._plan_manifest(txn, pushed))
+        matched = {name for plan in plans for name in plan.requirement.rules}
+        rules = [rule for rule in rules_of(self.policy, str(pushed.repository)) if self.region in rule.regions]
+        unmatched = tuple(rule for rule in rules if combines_manifests(rule) and rule.name not in matched)
+        if not unmatched:
+            return plans
 
-    def _missing_blobs(
-        self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement
-    ) -> list[PlannedFetch]:
+        below = descendants(txn, pushed.repository, pushed.digest, MAX_DESCENDANTS)
+        scan = replace(self, policy=ReplicationPolicy(rules=unmatched, residency=self.policy.residency))
+        platform_filter = PlatformFilter(txn, pushed.repository)  # The manifests share its limit.
+        blobs = 0
+        for digest in below:
+            for plan in scan._plan_manifest(txn, pushed._replace(digest=digest), platform_filter):
+                plans.append(plan)
+                blobs += plan.blobs
+            if blobs >= MAX_BLOBS:
+                break
+
+        is_truncated = len(below) == MAX_DESCENDANTS or blobs >= MAX_BLOBS
+        if is_truncated and self.on_truncated:
+            self.on_truncated()
+        return plans
+
+    def _plan_manifest(
+        self, txn: ReadTxn, pushed: PushedManifest, platform_filter: PlatformFilter | None = None
+    ) -> Iterator[_RulePlan]:
+        """Yield a plan for each list of platforms among the rules that require the manifest in the region."""
+        platform_filter = platform_filter or PlatformFilter(txn, pushed.repository)
+        placement = placement_of(txn, self.policy, pushed.repository, pushed.digest, platform_filter)
+        requirement = placement.requirements.get(self.region)
+        if requirement is None:
+            return
+
+        for platforms, part in split_by_platforms(self.policy, str(pushed.repository), requirement).items():
+            selected = platform_filter.selected_blobs(pushed.digest, platforms) if platforms else None
+            blobs = list((selected.pulled | selected.attached).items()) if selected else self._all_blobs(txn, pushed)
+            if selected is None or blobs:  # An index without any of the platforms does not count towards an SLO.
+                yield _RulePlan(part, self._missing_blobs(txn, pushed, part, blobs), len(blobs))
+
+    def _all_blobs(self, txn: ReadTxn, pushed: PushedManifest) -> list[tuple[Digest, int]]:
         blobs = txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
         if len(blobs) == MAX_BLOBS and self.on_truncated:
             self.on_truncated()
+        return blobs
 
+    def _missing_blobs(
+        self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement, blobs: Iterable[tuple[Digest, int]]
+    ) -> list[PlannedFetch]:
         fetches = []
         repository = str(pushed.repository)
         for digest, size_bytes in blobs:
@@ -179,10 +234,13 @@ class PolicyScan:
         referencing = txn.manifests_referencing(digest, MAX_RELATED_MANIFESTS)
         if len(referencing) == MAX_RELATED_MANIFESTS:
             return True
-        return any(
-            self.region in placement_of(txn, self.policy, RepositoryName(name), manifest).requirements
-            for name, manifest in referencing
-        )
+
+        filter_of = cache(partial(PlatformFilter, txn))  # The manifests of one repository share a limit.
+        for name, manifest in referencing:
+            repository = RepositoryName(name)
+            if self.region in placement_of(txn, self.policy, repository, manifest, filter_of(repository)).requirements:
+                return True
+        return False
 
 
 def _with_rest(batch: tuple[PushedManifest, ...]) -> Iterator[tuple[PushedManifest, tuple[PushedManifest, ...]]]:
@@ -192,11 +250,60 @@ def _with_rest(batch: tuple[PushedManifest, ...]) -> Iterator[tuple[PushedManife
         yield pushed, batch[position + 1 : ends[pushed.entry]]
 
 
-def placement_of(txn: ReadTxn, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest) -> Placement:
-    """Return the placement of a manifest. Related manifests are read only if a rule filters by tag or type."""
+def placement_of(
+    txn: ReadTxn,
+    policy: ReplicationPolicy,
+    repository: RepositoryName,
+    digest: Digest,
+    platform_filter: PlatformFilter | None = None,
+) -> Placement:
+    """Return the placement of a manifest. Related manifests are read only if a rule filters by tag, type or platform.
+
+    Pass a `platform_filter` for the repository if several calls should share its limit.
+    """
     rules = rules_of(policy, str(repository))
     selectors = txn.related_manifests(repository, digest, MAX_RELATED_MANIFESTS) if filters_by_manifest(rules) else []
-    return place(policy, str(repository), selectors)
+
+    platform_filter = platform_filter or PlatformFilter(txn, repository)
+    by_platforms = {
+        platforms: platform_filter.related_manifests(digest, platforms, MAX_RELATED_MANIFESTS)
+        for platforms in dict.fromkeys(rule.platforms for rule in rules if rule.platforms)
+    }
+    return place(policy, str(repository), selectors, by_platforms)
+
+
+class RequiredPart(NamedTuple):
+    """The part of an image that the rules of one region require. `blobs` includes those of referrers.
+
+    `pulled` has the blobs that clients on the `platforms` pull. It is empty if the image has none of the platforms.
+    """
+
+    platforms: tuple[str, ...]
+    blobs: frozenset[Digest]
+    pulled: frozenset[Digest]
+
+
+def required_parts(
+    txn: ReadTxn, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest
+) -> dict[str, RequiredPart]:
+    """Return the required part of an image for each region whose rules all leave out some of its platforms."""
+    if not any(rule.platforms for rule in rules_of(policy, str(repository))):
+        return {}
+
+    platform_filter = PlatformFilter(txn, repository)
+    selected_blobs = cache(partial(platform_filter.selected_blobs, digest))
+    parts = {}
+    for region, requirement in placement_of(txn, policy, repository, digest, platform_filter).requirements.items():
+        lists = split_by_platforms(policy, str(repository), requirement)
+        selections = [selected for platforms in lists if platforms and (selected := selected_blobs(platforms))]
+        if len(selections) < len(lists):  # One of the rules requires the whole image.
+            continue
+
+        names = tuple(dict.fromkeys(chain.from_iterable(lists)))
+        pulled = frozenset(chain.from_iterable(selected.pulled for selected in selections))
+        attached = frozenset(chain.from_iterable(selected.attached for selected in selections))
+        parts[region] = RequiredPart(names, pulled | attached, pulled)
+    return parts
 
 
 def is_allowed(txn: ReadTxn, region: str, digest: Digest) -> bool:

@@ -3,6 +3,7 @@
 import gzip
 import json
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,16 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from tests.clients.inspection import RegistryInspector
-from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, encode_json, layer, only_digest
+from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, children_of, encode_json, layer, only_digest
+from tests.clients.security import Security
 from tests.clients.workspace import Workspace
+from tests.support.cli import meridian
+from tests.support.management import document
+from tests.support.regions import AP, EU, IsolatedRegions
+from tests.support.waiting import eventually
 
 NO_TLS_VERIFY = ("--src-tls-verify=false", "--dest-tls-verify=false")
+FILTERED_REPOSITORY = "platforms/app"
 
 
 @pytest.fixture
@@ -162,3 +169,68 @@ def test_encrypted_layer_is_stored_without_its_plaintext(
 
     copy(workspace, f"{target}:v1", f"oci:{tmp_path}/back:v1", f"--decryption-key={private}")
     assert plain.content in Layout(tmp_path / "back").tree(only_digest(tmp_path / "back")).values()
+
+
+@pytest.fixture
+def only_amd64_in_ap(regions: IsolatedRegions) -> Iterator[None]:
+    """The rules for one repository. They are removed afterwards, because other tests share the cluster."""
+    spec = {"repositories": [FILTERED_REPOSITORY], "regions": ["ap"], "platforms": ["linux/amd64"]}
+    second_copies = {"repositories": [FILTERED_REPOSITORY], "copies": 2}  # The test cluster makes none by default.
+    regions.nodes[EU].apply(
+        document("ReplicationRule", "platforms", spec), document("CopyRule", "platforms", second_copies)
+    )
+    yield
+    for kind in ("ReplicationRule", "CopyRule"):
+        regions.nodes[EU].api(f"/resources/{kind}/platforms", method="DELETE").raise_for_status()
+
+
+@pytest.mark.usefixtures("only_amd64_in_ap")
+def test_region_stores_one_platform_and_serves_the_other_on_demand(
+    regions: IsolatedRegions, regions_security: Security, tmp_path: Path
+) -> None:
+    eu = regions.nodes[EU]
+    ap = regions.nodes[AP]
+    skopeo = Workspace(tmp_path / "home", "127.0.0.1:1", security=regions_security)
+    credentials = ":".join(regions_security.robot)
+    copy_all = ("skopeo", "copy", "--all", *NO_TLS_VERIFY)
+
+    images = Layout(tmp_path / "images")
+    digest = images.tag("v1", images.add_index(seed="platforms"))
+    amd, arm = (set(children_of(images.content(child))) for child in children_of(images.content(digest)))
+    skopeo.run(
+        *copy_all,
+        "--dest-creds",
+        credentials,
+        f"oci:{images.directory}:v1",
+        f"docker://{eu.address}/{FILTERED_REPOSITORY}:v1",
+    )
+
+    def regions_with(blob: str) -> set[str]:
+        members = eu.api(f"/replication/blobs/{blob}").raise_for_status().json()["members"]
+        return {member["region"] for member in members if member["state"] == "present"}
+
+    def reporting_regions() -> set[str]:
+        events = eu.api(f"/events?types=image.replicated&repositories={FILTERED_REPOSITORY}").raise_for_status().json()
+        return {event["region"] for event in events["items"]}
+
+    def wait_for_ap(*options: str) -> str:
+        result = meridian(
+            "replication", "wait", f"{FILTERED_REPOSITORY}:v1", "--region", "ap", *options, cwd=eu.directory
+        )
+        assert result.returncode == 0, result.stderr
+        return result.stdout
+
+    assert "is complete for linux/amd64" in wait_for_ap("--no-fetch")
+    eventually(lambda: "ap" in reporting_regions())
+    eventually(lambda: all(len(regions_with(blob)) >= 2 for blob in arm))
+    assert all("ap" in regions_with(blob) for blob in amd)
+    assert all(regions_with(blob) == {"eu", "us"} for blob in arm - amd)
+
+    pulled = tmp_path / "pulled"
+    skopeo.run(
+        *copy_all, "--src-creds", credentials, f"docker://{ap.address}/{FILTERED_REPOSITORY}:v1", f"oci:{pulled}:v1"
+    )
+    assert only_digest(pulled) == digest
+    assert Layout(pulled).tree(digest) == images.tree(digest)
+
+    assert "is complete: " in wait_for_ap("--all-platforms", "--no-fetch")

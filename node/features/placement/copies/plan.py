@@ -19,7 +19,7 @@ from consensus.model.projects import NO_PROJECT
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ResourceRows
 from node.resources.kinds import ResourceKind
-from replication.placement.rules import durability_of, likely_regions, non_quorum_regions
+from replication.placement.rules import durability_of, filtered_regions, likely_regions, non_quorum_regions
 
 
 class CopyRule(ResourceSpec, frozen=True, kw_only=True):
@@ -129,8 +129,9 @@ class Layout:
     def targets(self, blob: Blob) -> list[CopyTarget]:
         """Return the members that could store the blob's next copy, best first, or nothing if it needs none.
 
-        Drained regions come last, and regions in which the policy places the repository first. Otherwise a hash of
-        the repository decides, so that an image stays together.
+        Drained regions come last, and regions in which the policy places the repository first. Regions that want
+        only some platforms come just before the drained ones. Otherwise a hash of the repository decides, so that an
+        image stays together.
         """
         for repository in blob.repositories:
             excluded = non_quorum_regions(self.policy, repository)
@@ -180,10 +181,11 @@ class Layout:
 
     def _best_first(self, holders: Iterable[Holder], repository: str) -> list[Holder]:
         likely = likely_regions(self.policy, repository)
+        filtered = filtered_regions(self.policy, repository)
 
-        def rank(holder: Holder) -> tuple[bool, bool, bytes]:
+        def rank(holder: Holder) -> tuple[bool, bool, bool, bytes]:
             tie_breaker = hashlib.sha256(f"{repository} {holder.name}".encode()).digest()
-            return holder.region in self.drained, holder.region not in likely, tie_breaker
+            return holder.region in self.drained, holder.region in filtered, holder.region not in likely, tie_breaker
 
         return sorted(holders, key=rank)
 

@@ -28,6 +28,10 @@ from node.schemas.replication import MAX_MEMBERS, DigestText, MemberStatus
 
 _IMAGE = "images/{repository}/manifests/{reference}"
 
+AllPlatforms = Annotated[
+    bool, Meta(description="Include the platforms that the replication rules of a region do not select.")
+]
+
 
 class BlobQuery(ApiRequest, frozen=True):
     """A request about one blob."""
@@ -35,10 +39,17 @@ class BlobQuery(ApiRequest, frozen=True):
     digest: Annotated[DigestText, Meta(description="The digest of the blob, as sha256:<64 hexadecimal digits>.")]
 
 
+class ImageProgressQuery(ImageQuery, frozen=True):
+    """A request about the replication progress of an image."""
+
+    all_platforms: AllPlatforms = False
+
+
 class FetchImageRequest(ImageQuery, frozen=True):
     """A request to fetch the missing blobs of an image at the given members. Null selects all members."""
 
     members: Annotated[tuple[Annotated[str, Meta(max_length=63)], ...], Meta(max_length=MAX_MEMBERS)] | None = None
+    all_platforms: AllPlatforms = False
 
 
 class LocationsQuery(ApiRequest, frozen=True):
@@ -75,9 +86,9 @@ async def get_blob(services: Services, query: BlobQuery) -> BlobStatus:
 
 
 @operation("GET", f"/replication/{_IMAGE}", Action.PULL, NotFound, TooLarge)
-async def get_image(services: Services, query: ImageQuery) -> ImageStatus:
+async def get_image(services: Services, query: ImageProgressQuery) -> ImageStatus:
     """Get each member's replication progress for an image, including the children of an index. This fetches nothing."""
-    return await ReplicationStatus(services).image(*query.parse())
+    return await ReplicationStatus(services).image(*query.parse(), all_platforms=query.all_platforms)
 
 
 @operation("GET", "/repositories/{repository}/locations", Action.PULL)
@@ -94,7 +105,9 @@ async def locate_images(services: Services, query: LocationsQuery) -> Page[Image
 @operation("POST", f"/replication/{_IMAGE}", Action.PUSH, NotFound, status=202)
 async def fetch_image(services: Services, request: FetchImageRequest) -> FetchImageResponse:
     """Queue an image's missing blobs for fetching, at a lower priority than client pulls. This does not wait."""
-    return await ReplicationStatus(services).fetch_image(*request.parse(), request.members)
+    return await ReplicationStatus(services).fetch_image(
+        *request.parse(), request.members, all_platforms=request.all_platforms
+    )
 
 
 @operation("GET", "/replication/policy", Action.INSPECT)

@@ -14,6 +14,7 @@ from node.cluster.client import PresenceReply
 from node.features.placement.replication.schemas import MemberBlobStatus, MemberImageStatus, MissingBlob
 from node.schemas.replication import MAX_LISTED, BlobPresence
 from node.telemetry.logs import timestamp
+from replication.placement.scan import RequiredPart
 from replication.reports import FailureReport
 
 
@@ -69,12 +70,24 @@ def member_blob_status(reply: PresenceReply, blob: BlobDetails, replies: Sequenc
 
 
 def member_image_status(
-    reply: PresenceReply, blobs: Sequence[BlobDetails], replies: Sequence[PresenceReply], *, is_denied: bool = False
+    reply: PresenceReply,
+    blobs: Sequence[BlobDetails],
+    replies: Sequence[PresenceReply],
+    *,
+    is_denied: bool = False,
+    part: RequiredPart | None = None,
 ) -> MemberImageStatus:
-    """Return the replication progress of an image at one member, whose region a residency rule may deny."""
+    """Return the replication progress of an image at one member, whose region a residency rule may deny.
+
+    If the region needs only a `part` of the image, the other blobs do not count as missing.
+    """
     presence = reply.presence
     present = set(presence.present) if presence else set()
-    missing_blobs = [blob for blob in blobs if blob.digest not in present]
+    absent = [blob for blob in blobs if blob.digest not in present]
+    needed = set(map(str, part.blobs)) if part else {blob.digest for blob in absent}
+    missing_blobs = [blob for blob in absent if blob.digest in needed]
+    skipped = [blob for blob in absent if blob.digest not in needed]
+
     missing_digests = {blob.digest for blob in missing_blobs}
     in_flight = [transfer for transfer in presence.in_flight if transfer.digest in missing_digests] if presence else []
 
@@ -87,12 +100,15 @@ def member_image_status(
         member=reply.member,
         region=reply.region,
         state="incomplete" if missing_blobs else "complete",
-        present_blobs=len(blobs) - len(missing_blobs),
+        present_blobs=len(blobs) - len(absent),
         present_bytes=sum(blob.size_bytes for blob in blobs if blob.digest in present),
         in_flight_bytes=sum(transfer.received_bytes for transfer in in_flight),
         bytes_per_second=sum(transfer.bytes_per_second for transfer in in_flight),
         missing=tuple(missing),
         reason="",
+        skipped_blobs=len(skipped),
+        skipped_bytes=sum(blob.size_bytes for blob in skipped),
+        platforms=part.platforms if part and skipped else (),
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

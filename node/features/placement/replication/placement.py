@@ -20,6 +20,7 @@ from node.features.placement.replication.schemas import (
 )
 from node.schemas.replication import MemberPullStats
 from replication.placement.rules import Placement, denied_regions, durability_of, non_quorum_regions, rules_of
+from replication.placement.scan import RequiredPart
 
 MAX_SAMPLES = 1000
 MAX_MATCH_STEPS = 5_000_000  # Per check. One step matches one character of a sample against one rule.
@@ -32,16 +33,23 @@ def explain_placement(
     pull_stats: Sequence[MemberPullStats] = (),
     *,
     denying_rules: Mapping[str, Sequence[str]],
+    parts: Mapping[str, RequiredPart],
     confirmed: bool = True,
 ) -> PolicyExplanation:
     """Explain an image's placement in every region that the policy names or that has a member.
 
     `pull_stats` are the members' statistics for images with similar tags. `denying_rules` has the names of the
-    residency rules by region.
+    residency rules by region. `parts` has the regions whose rules require only some platforms of the image.
     """
+    # A rule does not require an index that has none of its platforms.
+    without_match = {region for region, part in parts.items() if not part.pulled}
+    requirements = {region: found for region, found in placement.requirements.items() if region not in without_match}
+    placement = Placement(requirements, placement.denied, placement.unsatisfiable_rules)
+
     member_regions = {member.region for member in image.members if member.region}
     regions = sorted(active.policy.for_project(project_of(image.repository)).named_regions | member_regions)
-    complete_regions = {member.region for member in image.members if member.state == "complete"}
+    complete = [member for member in image.members if member.state == "complete"]
+    complete_regions = {member.region for member in complete if not member.skipped_blobs}
     return PolicyExplanation(
         repository=image.repository,
         digest=image.digest,
@@ -50,7 +58,13 @@ def explain_placement(
         size_bytes=image.size_bytes,
         regions=tuple(
             _region_placement(
-                region, image, active.policy, placement, pull_stats, denied_by=denying_rules.get(region, ())
+                region,
+                image,
+                active.policy,
+                placement,
+                pull_stats,
+                denied_by=denying_rules.get(region, ()),
+                part=parts.get(region),
             )
             for region in regions
         ),
@@ -136,11 +150,12 @@ def _region_placement(
     pull_stats: Sequence[MemberPullStats],
     *,
     denied_by: Sequence[str],
+    part: RequiredPart | None,
 ) -> RegionPlacement:
     requirement = placement.requirements.get(region)
     member = _most_complete([member for member in image.members if member.region == region])
-    present_blobs = member.present_blobs if member else 0
-    present_bytes = member.present_bytes if member else 0
+    settled_blobs = member.present_blobs + member.skipped_blobs if member else 0
+    settled_bytes = member.present_bytes + member.skipped_bytes if member else 0
     regional_replies = [reply for reply in pull_stats if reply.region == region]
     return RegionPlacement(
         region=region,
@@ -149,9 +164,10 @@ def _region_placement(
         priority=requirement.priority if requirement else 0,
         deadline_seconds=requirement.deadline_seconds if requirement else None,
         state=member.state if member else "absent",
-        missing_blobs=image.blobs - present_blobs,
-        missing_bytes=image.size_bytes - present_bytes,
+        missing_blobs=image.blobs - settled_blobs,
+        missing_bytes=image.size_bytes - settled_bytes,
         pull_stats=tuple(stats for reply in regional_replies for stats in reply.pull_stats),
+        platforms=part.platforms if part and requirement else (),
     )
 
 
@@ -166,8 +182,9 @@ def _region_role(
 
 
 def _most_complete(members: Sequence[MemberImageStatus]) -> MemberImageStatus | None:
-    return max(
-        members,
-        key=lambda member: (member.state != "unreachable", member.present_bytes, member.present_blobs),
-        default=None,
-    )
+    return max(members, key=completeness, default=None)
+
+
+def completeness(member: MemberImageStatus) -> tuple[bool, bool, int, int]:
+    """Return a sort key that is highest for the member that has most of what its region needs of an image."""
+    return member.state != "unreachable", member.state == "complete", member.present_bytes, member.present_blobs

@@ -3,6 +3,8 @@
 An image is examined when it gets a tag. If it lacks a blob, it waits in memory until that blob appears in the
 inventory's list of changes, so an image that is never pulled here costs almost nothing. The inventory and the recorded
 locations together list the blobs in the store. The store itself is asked only to confirm an image that seems complete.
+
+If the rules of the region select only some platforms of an index, the blobs of those platforms are enough.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest
+from consensus.model.policy import ReplicationRule
 from consensus.state.commands import RecordReplicated, TaggedImage
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -28,6 +31,7 @@ from node.features.placement.replication.queries import ImageId, blobs_to_pull, 
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import EVENTS
 from replication.placement.rules import denied_regions
+from replication.placement.scan import required_parts
 from replication.stores import StoreError
 
 INTERVAL_SECONDS = 1.0
@@ -57,6 +61,7 @@ class ReplicatedImageTracker:
         self._inventory = inventory
         self._region = context.config.node.region
         self._scanned = 0  # The log index up to which tags have been seen.
+        self._rules: list[ReplicationRule] = []  # The rules of the region, if any of them has platforms.
         self._position = ("", 0, 0)  # The arguments for the next page of the inventory.
         self._due: dict[ImageId, None] = {}  # The images to examine. The last one is first.
         self._waiting: OrderedDict[bytes, list[ImageId]] = OrderedDict()  # Keyed by one blob that the images lack.
@@ -97,6 +102,7 @@ class ReplicatedImageTracker:
     def _examine(self, txn: ReadTxn) -> None:
         with closing(InventoryReader(self._inventory)) as inventory:
             self._notice_blobs(txn, inventory)
+            self._notice_rules(txn)
             images, self._scanned = unreported_images(txn, self._region, self._scanned, MAX_SCANNED_TAGS)
             self._due |= dict.fromkeys(images)
 
@@ -124,6 +130,16 @@ class ReplicatedImageTracker:
         rechecked = [Digest.from_bytes(packed) for packed in oldest]
         self._wake(self._listed(txn, inventory, rechecked))
 
+    def _notice_rules(self, txn: ReadTxn) -> None:
+        """Examine the waiting images again if they may no longer need the blob that they wait for."""
+        rules = [rule for rule in txn.policy().policy.rules if self._region in rule.regions]
+        if not any(rule.platforms for rule in rules):
+            rules = []
+        if rules and rules != self._rules:
+            self._due = dict.fromkeys(chain.from_iterable(self._waiting.values())) | self._due  # New tags stay first.
+            self._waiting.clear()
+        self._rules = rules
+
     def _wake(self, arrived: Iterable[Digest]) -> None:
         for digest in arrived:
             self._due |= dict.fromkeys(self._waiting.pop(digest.packed, ()))
@@ -132,7 +148,8 @@ class ReplicatedImageTracker:
         tags = unreported_tags(txn, self._region, image)
         if not tags or self._region in denied_regions(txn.policy().policy, str(tags[0].repository)):
             return
-        blobs = blobs_to_pull(txn, image, MAX_BLOBS)
+        part = required_parts(txn, txn.policy().policy, tags[0].repository, tags[0].digest).get(self._region)
+        blobs = list(part.pulled) if part and part.pulled else blobs_to_pull(txn, image, MAX_BLOBS)
         if blobs is None:
             return
 

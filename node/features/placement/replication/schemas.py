@@ -75,6 +75,11 @@ class MemberImageStatus(Schema, frozen=True):
         missing: Up to 20 of the missing blobs.
         denied: Whether a residency rule denies the repository in the member's region, which then does not serve it.
             The `state` is then "denied", whichever blobs the member still has.
+        skipped_blobs: The absent blobs that the region does not need, because its replication rules select only
+            `platforms`. They do not count as missing. The member has the whole image if the `state` is "complete" and
+            this is 0.
+        skipped_bytes: The size of those blobs.
+        platforms: The platforms that the region's rules select, or an empty list if no blob is skipped.
     """
 
     member: str
@@ -87,6 +92,9 @@ class MemberImageStatus(Schema, frozen=True):
     missing: tuple[MissingBlob, ...]
     reason: str
     denied: bool = False
+    skipped_blobs: int = 0
+    skipped_bytes: int = 0
+    platforms: tuple[str, ...] = ()
 
 
 class ImageStatus(Schema, frozen=True):
@@ -175,6 +183,8 @@ class RegionPlacement(Schema, frozen=True):
         state: The state at the region's member that has most of the image, or "absent" if the region has no known
             member.
         pull_stats: If the policy enables prefetching, whether images with similar tags are prefetched.
+        platforms: The only platforms of the image that `rules` require, or an empty list if they require all. The state
+            and the missing blobs cover only these.
     """
 
     region: str
@@ -186,6 +196,7 @@ class RegionPlacement(Schema, frozen=True):
     missing_blobs: int
     missing_bytes: int
     pull_stats: tuple[PullStatsReport, ...] = ()
+    platforms: tuple[str, ...] = ()
 
 
 class PolicyExplanation(Schema, frozen=True):
@@ -195,7 +206,7 @@ class PolicyExplanation(Schema, frozen=True):
         unsatisfiable_rules: The names of rules that require more copies than there are regions that may store the
             image.
         durability: The durability rule that pushes to the repository wait for, or null if there is none.
-        durable_regions: The regions that have the complete image and whose copies count towards durability.
+        durable_regions: The regions that have all platforms of the image and whose copies count towards durability.
         confirmed: Whether the policy is confirmed to be the latest. If false, a newer version may exist.
     """
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Collection, Sequence
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -51,7 +53,7 @@ from node.schemas.replication import (
 )
 from replication.placement.pull_model import tag_pattern_of
 from replication.placement.rules import allows_prefetch, denied_regions
-from replication.placement.scan import placement_of
+from replication.placement.scan import RequiredPart, placement_of, required_parts
 
 MAX_LOCATED_BLOBS = 5000
 
@@ -97,14 +99,18 @@ class ReplicationStatus:
             lost_stores=lost_stores(blob, replies),
         )
 
-    async def image(self, repository: RepositoryName, reference: Reference) -> ImageStatus:
+    async def image(
+        self, repository: RepositoryName, reference: Reference, *, all_platforms: bool = False
+    ) -> ImageStatus:
         """Return the replication progress of an image at every member.
+
+        A region needs only the platforms that its rules select, unless `all_platforms` is true.
 
         Raises:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
         """
         digest, digests = await self._resolve_image(repository, reference)
-        return (await self._progress(repository, {digest: digests}))[0]
+        return (await self._progress(repository, {digest: digests}, all_platforms=all_platforms))[0]
 
     async def images(self, repository: RepositoryName, digests: Sequence[Digest]) -> list[ImageStatus]:
         """Return the progress of those images that exist and fit within MAX_LOCATED_BLOBS, in one round trip."""
@@ -124,17 +130,25 @@ class ReplicationStatus:
 
         return await self._progress(repository, await self._this_member.read(read))
 
-    async def _progress(self, repository: RepositoryName, images: dict[Digest, list[Digest]]) -> list[ImageStatus]:
+    async def _progress(
+        self, repository: RepositoryName, images: dict[Digest, list[Digest]], *, all_platforms: bool = False
+    ) -> list[ImageStatus]:
         distinct_blobs = list(dict.fromkeys(chain.from_iterable(images.values())))
         recorded = await self._this_member.lookup_blobs(distinct_blobs)
         denied = await self._this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
+        parts = await self._this_member.read(
+            lambda txn: {digest: {} if all_platforms else _needed_parts(repository, digest, txn) for digest in images}
+        )
         replies = await self._cluster.presence(list(recorded))
 
         statuses = []
         for digest, digests in images.items():
             blobs = [_blob_details(blob, recorded[blob]) for blob in digests if blob in recorded]
             members = tuple(
-                member_image_status(reply, blobs, replies, is_denied=reply.region in denied) for reply in replies
+                member_image_status(
+                    reply, blobs, replies, is_denied=reply.region in denied, part=parts[digest].get(reply.region)
+                )
+                for reply in replies
             )
             size_bytes = sum(blob.size_bytes for blob in blobs)
             statuses.append(ImageStatus(str(repository), str(digest), len(blobs), size_bytes, members))
@@ -142,11 +156,17 @@ class ReplicationStatus:
         return statuses
 
     async def fetch_image(
-        self, repository: RepositoryName, reference: Reference, members: Collection[str] | None
+        self,
+        repository: RepositoryName,
+        reference: Reference,
+        members: Collection[str] | None,
+        *,
+        all_platforms: bool = False,
     ) -> FetchImageResponse:
         """Request that `members` (all members if None) fetch their missing blobs of an image.
 
         A member in a region that is denied the repository fetches nothing, even if other repositories share the blobs.
+        A member fetches only the platforms that the rules of its region select, unless `all_platforms` is true.
 
         Raises:
             MemberUnknown: one of the names is not a member of the cluster.
@@ -154,19 +174,29 @@ class ReplicationStatus:
         """
         if members and (unknown := self._cluster.unknown(members)):
             raise MemberUnknown(unknown)
-        _, digests = await self._resolve_image(repository, reference)
+        digest, digests = await self._resolve_image(repository, reference)
         everyone = (self._this_member.member, *self._cluster.others)
         selected = [name for name in everyone if members is None or name in members]
 
         active, _ = await self._active_policy()
         denied = denied_regions(active.policy, repository.value)
+        parts = {} if all_platforms else await self._this_member.read(partial(_needed_parts, repository, digest))
         skipped = {}
-        if denied:
+        part_by_member = {}
+        if denied or parts:
             for reply in await self._cluster.presence([]):  # This finds the region of each member.
                 if reply.region in denied or not reply.region:
                     skipped[reply.member] = _skipped_fetch(reply, len(digests))
+                part_by_member[reply.member] = parts.get(reply.region)
 
-        fetches = await self._cluster.request_fetch(digests, {*selected} - skipped.keys())
+        members_by_part: defaultdict[RequiredPart | None, list[str]] = defaultdict(list)
+        for name in {*selected} - skipped.keys():
+            members_by_part[part_by_member.get(name)].append(name)
+        requests = [
+            self._cluster.request_fetch(list(part.blobs) if part else digests, names)
+            for part, names in members_by_part.items()
+        ]
+        fetches = chain.from_iterable(await asyncio.gather(*requests))
         results = skipped | {result.member: result for result in fetches}
         return FetchImageResponse(members=tuple(_to_fetch_result(results[name]) for name in selected))
 
@@ -203,9 +233,12 @@ class ReplicationStatus:
         image = await self.image(repository, reference)
         digest = Digest.parse(image.digest)
         placement = await self._this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
+        parts = await self._this_member.read(lambda txn: required_parts(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
         rules = await self._this_member.read(lambda txn: denying_rules(txn, repository))
-        return explain_placement(image, active, placement, pull_stats, denying_rules=rules, confirmed=confirmed)
+        return explain_placement(
+            image, active, placement, pull_stats, denying_rules=rules, parts=parts, confirmed=confirmed
+        )
 
     async def _pull_stats(
         self, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest
@@ -259,6 +292,12 @@ class ReplicationStatus:
         if len(digests) > MAX_IMAGE_BLOBS:
             raise TooLarge(f"the image and its child manifests reference more than {MAX_IMAGE_BLOBS} blobs")
         return view.digest, digests
+
+
+def _needed_parts(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> dict[str, RequiredPart]:
+    """Return the regions in which a part of an image counts as complete. An empty part never does."""
+    parts = required_parts(txn, txn.policy().policy, repository, digest)
+    return {region: part for region, part in parts.items() if part.pulled}
 
 
 def _blob_details(digest: Digest, recorded: BlobRecord) -> BlobDetails:

@@ -21,6 +21,7 @@ from node.features.placement.replication.cli.policy import policy
 from node.features.placement.replication.cli.progress import (
     member_label,
     member_row,
+    platforms_suffix,
     policy_lines,
     render_statuses,
     show_lines,
@@ -195,12 +196,23 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
     help="Maximum time to wait, such as 90s, 5m or 1h.",
 )
 @click.option("--no-fetch", is_flag=True, help="Only wait. Do not trigger fetches of the missing blobs.")
+@click.option("--all-platforms", is_flag=True, help="Include the platforms that a region's rules do not select.")
 @json_option
-def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, no_fetch: bool, as_json: bool) -> None:
+def wait(
+    client: ApiClient,
+    *,
+    image: str,
+    regions: str | None,
+    timeout: float,
+    no_fetch: bool,
+    all_platforms: bool,
+    as_json: bool,
+) -> None:
     """Wait until an image is fully replicated.
 
-    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. For an image index, all child images are included. The regions start
-    fetching their missing blobs, unless --no-fetch is given.
+    REF is REPOSITORY:TAG or REPOSITORY@DIGEST. For an image index, all child images are included, unless the
+    replication rules of a region select only some of its platforms. The regions start fetching their missing blobs,
+    unless --no-fetch is given.
 
     Exits with code 0 once the selected regions have every blob. On a timeout, lists the missing blobs of each member
     with the reason, and exits with code 3. A region that a residency rule denies is skipped. If --region names it,
@@ -214,15 +226,15 @@ def wait(client: ApiClient, *, image: str, regions: str | None, timeout: float, 
     deadline = clock.monotonic() + timeout
     repository, reference = parse_image(image)
     client.linearizable = True  # A stale tag could point to an older image that is already complete.
-    waiter = ImageWaiter(client, repository, reference, _parse_names(regions))
+    waiter = ImageWaiter(client, repository, reference, _parse_names(regions), all_platforms)
     done = waiter.run(deadline, fetch=not no_fetch)
     if as_json:
         show_json(waiter.status)
     elif done:
         for member in waiter.selected:
             click.echo(
-                f"{member_label(member)}: {image} is complete: {member.present_blobs} blobs, "
-                f"{format_size(member.present_bytes)}"
+                f"{member_label(member)}: {image} is complete{platforms_suffix(member.platforms)}: "
+                f"{member.present_blobs} blobs, {format_size(member.present_bytes)}"
             )
         for member in waiter.skipped:
             click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")

@@ -10,6 +10,7 @@ from node.client.connection import pass_client
 from node.client.options import parse_image
 from node.client.output import json_option, show_json, show_table, warn
 from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
+from node.features.placement.replication.cli.progress import platforms_suffix
 from node.features.placement.replication.placement import warning_lines
 from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.schemas.api import ApiRequest
@@ -18,7 +19,18 @@ from node.telemetry.logs import timestamp
 from node.units import format_duration, format_size
 from replication.reports import PullStatsReport
 
-_RULE_COLUMNS = ["rule", "repositories", "tags", "types", "regions", "copies", "priority", "deadline", "slo"]
+_RULE_COLUMNS = [
+    "rule",
+    "repositories",
+    "tags",
+    "types",
+    "platforms",
+    "regions",
+    "copies",
+    "priority",
+    "deadline",
+    "slo",
+]
 _PLACEMENT_COLUMNS = ["region", "role", "rules", "priority", "deadline", "state", "missing"]
 
 
@@ -152,6 +164,7 @@ def _rule_row(rule: ReplicationRule) -> dict[str, object]:
         "repositories": " ".join(rule.repositories),
         "tags": " ".join(rule.tags) or None,
         "types": " ".join(rule.types) or None,
+        "platforms": " ".join(rule.platforms) or None,
         "regions": " ".join(rule.regions),
         "copies": rule.copies or len(rule.regions),
         "priority": rule.priority,
@@ -168,7 +181,7 @@ def _placement_row(placement: RegionPlacement) -> dict[str, object]:
         "rules": " ".join(placement.rules) or None,
         "priority": placement.priority if placement.role == "required" else None,
         "deadline": format_duration(placement.deadline_seconds),
-        "state": placement.state,
+        "state": placement.state + platforms_suffix(placement.platforms),
         "missing": missing if placement.missing_blobs else None,
     }
 

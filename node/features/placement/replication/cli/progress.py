@@ -28,6 +28,11 @@ def member_label(member: MemberStatus | MemberImageStatus) -> str:
     return f"{member.member} [{member.region}]" if member.region else member.member
 
 
+def platforms_suffix(platforms: Sequence[str]) -> str:
+    """Return the words that limit a state to some platforms, such as " for linux/amd64", or "" if there are none."""
+    return f" for {' and '.join(platforms)}" if platforms else ""
+
+
 def member_row(status: MemberStatus) -> dict[str, object]:
     """Return a member's row in the replication status table."""
     row: dict[str, object] = {"member": status.member, "region": status.region or None, "state": status.state}
@@ -215,7 +220,8 @@ class _BarDisplay:
                 self.progress.update(task, completed=self.total_bytes, rate="")
             else:
                 rate = "unreachable" if member.state == "unreachable" else f"{format_size(member.bytes_per_second)}/s"
-                self.progress.update(task, completed=member.present_bytes + member.in_flight_bytes, rate=rate)
+                settled_bytes = member.present_bytes + member.in_flight_bytes + member.skipped_bytes
+                self.progress.update(task, completed=settled_bytes, rate=rate)
 
 
 class _LineDisplay:
@@ -227,7 +233,8 @@ class _LineDisplay:
     def update(self, members: Sequence[MemberImageStatus]) -> None:
         for member in members:
             noun = "blob" if member.present_blobs == 1 else "blobs"
-            line = f"{member_label(member)}: {member.state}, {member.present_blobs} {noun} present"
+            state = member.state + platforms_suffix(member.platforms)
+            line = f"{member_label(member)}: {state}, {member.present_blobs} {noun} present"
             if self._previous.get(member.member) != line:
                 self._previous[member.member] = line
                 click.echo(line, err=True)

@@ -6,16 +6,16 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 import click
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.system import clock
 from node.client.api import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
-from node.features.placement.replication.api import FetchImageRequest, fetch_image, get_image
+from node.features.placement.replication.api import FetchImageRequest, ImageProgressQuery, fetch_image, get_image
 from node.features.placement.replication.cli.progress import image_progress, member_label
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
-from node.schemas.images import ImageQuery
 from node.units import format_size
 
 POLL_SECONDS = 0.5
@@ -27,13 +27,15 @@ MIN_TIMEOUT_SECONDS = 1.0  # The minimum timeout for one request.
 class ImageWaiter:
     """A poller that waits for an image to be complete at some members.
 
-    `names` lists the regions or members to wait for. None selects all members that residency rules allow.
+    `names` lists the regions or members to wait for. None selects all members that residency rules allow. A region
+    needs only the platforms that its replication rules select, unless `all_platforms` is true.
     """
 
     client: ApiClient
     repository: RepositoryName
     reference: Reference
     names: Sequence[str] | None
+    all_platforms: bool = False
     status: ImageStatus | None = None
     last_error: str = ""  # The reason why `status` is out of date, or empty if the last poll succeeded.
 
@@ -95,7 +97,7 @@ class ImageWaiter:
         """Refresh `status`. Transient errors and timeouts are recorded, so that the next poll can retry."""
         self.client.timeout = max(MIN_TIMEOUT_SECONDS, min(REQUEST_TIMEOUT_SECONDS, deadline - clock.monotonic()))
         try:
-            self.status = self.client.call(get_image, ImageQuery(**self._image))
+            self.status = self.client.call(get_image, ImageProgressQuery(**self._image))
             self.last_error = ""
         except ApiUnavailable as error:
             self.last_error = error.message
@@ -130,8 +132,12 @@ class ImageWaiter:
             )
 
     @property
-    def _image(self) -> dict[str, str]:
-        return {"repository": str(self.repository), "reference": str(self.reference)}
+    def _image(self) -> dict[str, Any]:
+        return {
+            "repository": str(self.repository),
+            "reference": str(self.reference),
+            "all_platforms": self.all_platforms,
+        }
 
 
 def print_timeout_report(waiter: ImageWaiter, image: str, timeout: float) -> None:
@@ -148,7 +154,7 @@ def print_timeout_report(waiter: ImageWaiter, image: str, timeout: float) -> Non
         if member.state == "unreachable":
             click.echo(f"  {member_label(member)}: unreachable: {member.reason}", err=True)
         elif member.state == "incomplete":
-            missing_count = waiter.status.blobs - member.present_blobs
+            missing_count = waiter.status.blobs - member.present_blobs - member.skipped_blobs
             click.echo(f"  {member_label(member)}: missing {missing_count} blobs", err=True)
             for missing in member.missing:
                 click.echo(f"    {missing.digest} ({format_size(missing.size_bytes)}): {missing.reason}", err=True)

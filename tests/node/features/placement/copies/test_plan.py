@@ -53,6 +53,17 @@ def test_policy_excludes_and_prefers_regions(region: str) -> None:
     assert targets(replace(THREE, policy=policy), blob("eu"))[0] == f"{region}-1"
 
 
+@pytest.mark.parametrize("region", ["us", "ap"])
+def test_region_that_wants_some_platforms_takes_a_second_copy_if_no_other_can(region: str) -> None:
+    rule = ReplicationRule(name="rule", repositories=ALL, regions=(region,), platforms=("linux/amd64",))
+    layout = replace(THREE, policy=ReplicationPolicy(rules=(rule,)))
+    assert targets(layout, blob("eu"))[1:] == [f"{region}-1"]
+
+    unfiltered = ReplicationRule(name="all", repositories=ALL, regions=(region,))
+    layout = replace(THREE, policy=ReplicationPolicy(rules=(rule, unfiltered)))
+    assert targets(layout, blob("eu"))[0] == f"{region}-1"
+
+
 def test_shared_blob_is_copied_for_the_repository_that_allows_it() -> None:
     shared = blob("eu", repositories=("team/app", "public/app"))
     assert {repository for _, repository in denying("us", "ap").targets(shared)} == {"public/app"}

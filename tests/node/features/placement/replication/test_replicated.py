@@ -26,6 +26,7 @@ from tests.support.gateway.audit import tamper
 from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_blob, put_manifest, set_tags
 from tests.support.management import ManagedNode, document, managed_node
+from tests.support.replication.platforms import entry
 from tests.support.waiting import until
 
 
@@ -103,6 +104,24 @@ async def test_index_waits_for_all_descendants_but_not_for_referrers(
     assert (await member.reported(), member.asked) == ([], 0)
     member.inventory.add_copy(typed_digest(b"2").packed)
     assert (await member.reported(), member.asked) == (["v1"], 2)
+
+
+async def test_index_waits_only_for_the_platforms_that_the_rules_select(member: Member) -> None:
+    async def select(platform: str) -> None:
+        spec = {"repositories": ["**"], "regions": ["eu"], "platforms": [platform]}
+        await member.api.apply(document("ReplicationRule", "rule", spec))
+
+    amd = entry(await member.push_remote_image(b"amd"), "linux/amd64")
+    arm = entry(await member.push_remote_image(b"arm"), "linux/arm64")
+    await put_manifest(member.api, build_index([amd, arm]), "v1", IMAGE_INDEX)
+    member.inventory.add_copy(typed_digest(b"amd").packed)
+    assert await member.reported() == []
+
+    for platform in ("linux/s390x", "linux/arm64"):  # The index lacks the first, and the region lacks the second.
+        await select(platform)
+        assert await member.reported() == []
+    await select("linux/amd64")
+    assert await member.reported() == ["v1"]
 
 
 async def test_listed_blob_that_the_store_lacks_is_looked_up_once(member: Member) -> None:

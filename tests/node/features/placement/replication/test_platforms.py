@@ -1,0 +1,154 @@
+"""Status, fetch requests, dry runs and the console agree with a rule that has platforms, and durability ignores it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index, digest_of
+from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule
+from consensus.state.view import ReadTxn
+from node.cluster.candidates import recipients
+from replication.reports import MemberReport
+from tests.support.console.client import Browser, Document
+from tests.support.content import typed_digest
+from tests.support.gateway.cluster import REPOSITORY, InProcessCluster
+from tests.support.gateway.replication import management_client, push_manifest, three_regions
+from tests.support.http_server import on_uvloop
+from tests.support.identity.project_resources import in_project, projects
+from tests.support.lifecycle.webhooks import put_blob, put_manifest
+from tests.support.management import ManagedNode, document, managed_node, problems
+from tests.support.replication.platforms import entry, image_of
+
+AMD = image_of(b"amd", b"shared")
+ARM = image_of(b"arm64", b"shared")
+INDEX = build_index([entry(AMD, "linux/amd64"), entry(ARM, "linux/arm64")])
+BLOBS = (b"amd", b"arm64", b"shared")
+IMAGE = "images/team/app/manifests/v1"
+
+
+def rule(*platforms: str) -> Json:
+    return document("ReplicationRule", "rule", {"repositories": ["**"], "regions": ["eu"], "platforms": platforms})
+
+
+def only_amd64_in(region: str) -> ReplicationRule:
+    return ReplicationRule(name="rule", repositories=("**",), regions=(region,), platforms=("linux/amd64",))
+
+
+@pytest.fixture
+async def api(data_dir: Path) -> AsyncIterator[ManagedNode]:
+    """A node with the index team/app:v1, whose store lacks the one blob that only arm64 needs."""
+    async with managed_node(data_dir) as node:
+        for blob in BLOBS:
+            await put_blob(node, blob)
+        for image in (AMD, ARM):
+            await put_manifest(node, image, "", IMAGE_MANIFEST)
+        await put_manifest(node, INDEX, "v1", IMAGE_INDEX)
+        await node.node.blobs.delete(typed_digest(b"arm64"))
+        yield node
+
+
+async def status(api: ManagedNode, image: str = IMAGE, **parameters: Any) -> tuple[str, list[str], int, int]:
+    (member,) = (await api.get(f"/replication/{image}", **parameters))["members"]
+    return member["state"], member["platforms"], member["skipped_blobs"], len(member["missing"])
+
+
+async def placement(api: ManagedNode) -> tuple[str, str, list[str], int]:
+    (region,) = (await api.get(f"/replication/policy/{IMAGE}"))["regions"]
+    return region["role"], region["state"], region["platforms"], region["missing_bytes"]
+
+
+async def test_image_is_complete_with_the_selected_platforms_but_is_no_durable_copy(api: ManagedNode) -> None:
+    assert await status(api) == ("incomplete", [], 0, 1)
+    await api.apply(rule("linux/amd64"))
+    assert await status(api) == ("complete", ["linux/amd64"], 1, 0)
+    assert await placement(api) == ("required", "complete", ["linux/amd64"], 0)
+    assert (await api.get(f"/replication/policy/{IMAGE}"))["durable_regions"] == []
+
+    assert await status(api, all_platforms=True) == ("incomplete", [], 0, 1)
+    assert await status(api, f"images/team/app/manifests/{digest_of(ARM)}") == ("incomplete", [], 0, 1)
+
+    await api.node.blobs.delete(typed_digest(b"shared"))
+    assert await status(api) == ("incomplete", ["linux/amd64"], 1, 1)
+    assert await placement(api) == ("required", "incomplete", ["linux/amd64"], len(b"shared"))
+
+
+async def test_index_without_the_platform_is_neither_required_nor_complete(api: ManagedNode) -> None:
+    await api.apply(rule("linux/s390x"))
+    assert await status(api) == ("incomplete", [], 0, 1)
+    assert await placement(api) == ("allowed", "incomplete", [], len(b"arm64"))
+
+
+async def test_dry_run_counts_only_the_selected_platforms(api: ManagedNode) -> None:
+    for platform, amount in ("linux/amd64", "0 blobs (0 bytes)"), ("linux/arm64/v8", "1 blob (5 bytes)"):
+        result = await api.apply(rule(platform), dry_run=True)
+        assert result["notes"] == [f"member eu-1 in eu would fetch {amount}"]
+
+
+async def test_console_names_the_stored_platforms_and_offers_the_others(api: ManagedNode) -> None:
+    await api.apply(rule("linux/amd64"))
+    browser = Browser(api, "http://localhost")
+    assert "Stored for linux/amd64" in Document(await browser.get("/ui/repositories/team/app")).text
+
+    page = Document(await browser.get("/ui/images/team/app:v1"))
+    assert "Stored for linux/amd64" in page.text
+    (form,) = [form for form in page.forms if form.button.startswith("Replicate")]
+    assert form.values["all_platforms"]
+
+
+async def test_rule_of_a_project_keeps_its_platforms(api: ManagedNode) -> None:
+    own = in_project("team", "ReplicationRule", regions=["eu"], platforms=["linux/amd64"])
+    await api.apply(*projects("team"))
+    await api.apply(own)
+    assert await status(api) == ("complete", ["linux/amd64"], 1, 0)
+
+    await api.apply(rule())  # The project's rule cannot narrow a cluster-wide one.
+    assert await status(api) == ("incomplete", [], 0, 1)
+
+
+async def test_invalid_platform_is_reported_with_its_field(api: ManagedNode) -> None:
+    message = problems(await api.try_apply(rule("linux/amd46")))["resources[0].spec.platforms"]
+    assert message.endswith("platforms lists 'linux/amd46': the architecture is unknown; did you mean amd64?")
+
+
+async def test_platforms_are_refused_while_members_of_release_0_10_may_exist(data_dir: Path) -> None:
+    async with managed_node(data_dir, cluster_version=10) as api:
+        found = problems(await api.try_apply(rule("linux/amd64")))
+        assert "platforms needs cluster version 11" in found["resources[0].spec.platforms"]
+
+        await api.apply(rule())
+        ((_, _, spec),) = await api.services.read(lambda txn: txn.rows("SELECT kind, name, spec FROM resources"))
+        assert b"platforms" not in spec
+        assert (await api.services.read(ReadTxn.policy)).policy.rules
+
+
+@on_uvloop
+async def test_each_region_is_asked_to_fetch_only_what_it_needs(cluster: InProcessCluster) -> None:
+    async with three_regions(cluster, ReplicationPolicy(rules=(only_amd64_in("us"),))) as (eu, _, _):
+        for blob in BLOBS:
+            await eu.push(blob)
+        for image in (AMD, ARM):
+            await push_manifest(eu, image, digest_of(image))
+        await push_manifest(eu, INDEX, "v1", IMAGE_INDEX)
+
+        async def requested_blobs(**fields: Any) -> dict[str, int]:
+            async with management_client(eu) as client:
+                response = await client.post(f"/api/v1/replication/images/{REPOSITORY}/manifests/v1", json=fields)
+            results = response.raise_for_status().json()["members"]
+            return {result["region"]: result["queued"] + result["present"] + result["unknown"] for result in results}
+
+        assert await requested_blobs() == {"eu": 3, "us": 2, "ap": 3}
+        assert await requested_blobs(all_platforms=True) == {"eu": 3, "us": 3, "ap": 3}
+
+
+def test_durable_push_uses_a_region_with_platforms_only_if_it_must() -> None:
+    peers = {name: MemberReport(member=name, region=name, store="") for name in ("ap", "us")}
+    for copies, chosen in (2, ("us",)), (3, ("us", "ap")):
+        durability = DurabilityRule(repositories=("**",), copies=copies)
+        policy = ReplicationPolicy(rules=(only_amd64_in("ap"),), durability=(durability,))
+        assert recipients(Mock(member="eu", region="eu"), peers, policy, "app") == chosen
+    assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"us"}) == ("ap", "us")

@@ -53,6 +53,7 @@ class RaftChecker:
         self.acknowledged: dict[bytes, int] = {}
         self.highest_acknowledged = 0  # The highest index that was acknowledged to a client.
         self.leaders: dict[int, str] = {}
+        self.transfers: set[tuple[str, int]] = set()  # The (candidate, term) of each election for a transfer.
         self._entries: dict[EntryId, _ObservedEntry] = {}
         self._votes: dict[int, dict[NodeId, str]] = {}  # The candidate that each node voted for, by term.
         self._terms: dict[str, int] = {}
@@ -78,6 +79,8 @@ class RaftChecker:
             self._record_vote(member, term, receiver)
         elif kind == "request_vote":
             self._record_vote(member, term, member)
+            if message["transfer"]:
+                self.transfers.add((member, term))
         elif kind == "append_entries" and message.get("entries"):
             self._check_no_resend(member, receiver, term, message["entries"])
         for index, entry_term in claimed_entries.items():

@@ -15,7 +15,7 @@ from chaos.simulation.leased import capacity
 from chaos.simulation.mutations.guards import GUARDS
 from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
-from chaos.simulation.plan import ENGINES, ETCD, LEASE_SCENARIOS, RAFT, draw
+from chaos.simulation.plan import ENGINES, ETCD, FAILOVER_SCENARIOS, LEASE_SCENARIOS, RAFT, draw
 from chaos.simulation.world import SimulationOutcome, simulate
 from consensus.model.members import MAX_MEMBERS
 
@@ -32,7 +32,7 @@ _COUNTERS = (
     "snapshot_installs",
     "seconds",
 )
-_TOTALS = ("membership_changes", "wipes", "lost_quorums")
+_TOTALS = ("membership_changes", "wipes", "shortened_waits", "lost_quorums")
 _ALL_EVENTS = 1_000_000
 
 
@@ -59,7 +59,7 @@ _ALL_EVENTS = 1_000_000
 )
 @click.option(
     "--scenario",
-    type=click.Choice(LEASE_SCENARIOS),
+    type=click.Choice([*LEASE_SCENARIOS, *FAILOVER_SCENARIOS]),
     metavar="NAME",
     help="Run this lease scenario in every seed. An unknown name prints the valid names.",
 )
@@ -104,6 +104,8 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
     choices["members"] = int(options["members"]) if options["members"] else None
     if options["engine"] == ETCD and (options["membership"] or options["leases"] is False):
         raise click.UsageError("--engine etcd always runs with leases and fixed members")
+    if options["engine"] == ETCD and options["scenario"] in FAILOVER_SCENARIOS:
+        raise click.UsageError(f"the scenario {options['scenario']} needs --engine raft")
     if options["regions"]:
         _measure(base, options["engine"] or RAFT, options["regions"], choices["members"] or 3, options["write_rates"])
     elif options["trace"]:

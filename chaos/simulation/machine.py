@@ -31,6 +31,7 @@ from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
 from consensus.state.commands import Command, CommandResult
 from consensus.transport.port import Message
+from consensus.version import MAX_CLUSTER_VERSION
 
 _REQUEST_IDS_PER_INCARNATION = 1_000_000  # The size of the request id range that each incarnation gets.
 
@@ -118,6 +119,8 @@ class Machine:
         self.hooks: MachineHooks | None = None
         self.install_snapshot: Callable[[RaftNode], None] = lambda _: None  # Runs after each step.
         self.suspended_seconds = 0.0  # The time for which the machine was suspended since it booted.
+        self.cluster_version = MAX_CLUSTER_VERSION  # The version that Raft sees.
+        self.reports_silence = True  # If not, the member's votes are those of release 0.10.
         self.steps = 0
         self._world = world
         self.faults_stopped = False
@@ -254,6 +257,7 @@ class Machine:
             boottime=self.boottime,
             identity=identity,
         )
+        core.cluster_version = lambda: self.cluster_version
         if identity:
             self._world.checker.members.on_start(self.name, identity.member.id)
 
@@ -480,6 +484,8 @@ class Machine:
                 raise InvariantViolation("members fail only on disk errors", f"{self.name}: {error!r}") from error
 
     def _send(self, receiver: str, message: Message) -> bool:
+        if not self.reports_silence:
+            message = {field: value for field, value in message.items() if field != "silent_ms"}
         claimed_entries = self._claimed_entries(message)
         accepted = self._world.send(self.name, receiver, message, self.volume.busy_seconds)
         if message["type"] in {"response_vote", "pre_vote_granted"} and not self._is_transfer.get(receiver):

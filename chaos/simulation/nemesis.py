@@ -13,6 +13,7 @@ from random import Random
 
 from chaos.simulation.checker import InvariantViolation
 from chaos.simulation.leased.driver import LeaseScenarioDriver
+from chaos.simulation.leased.failover_scenarios import FAILOVER_SCENARIOS
 from chaos.simulation.leased.faults import LEASE_FAULTS, LeaseFault
 from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
 from chaos.simulation.machine import CrashTrigger, Machine
@@ -42,7 +43,8 @@ class Nemesis:
         self._enabled_faults = [*world.plan.faults, *world.plan.lease_faults]
         if world.lease_world and world.plan.lease_scenario:
             lease_driver = LeaseScenarioDriver(self._driver, world.lease_world)
-            self._advance(self._repeat(lambda _: LEASE_SCENARIOS[str(world.plan.lease_scenario)](lease_driver)))
+            lease_scenario = (LEASE_SCENARIOS | FAILOVER_SCENARIOS)[world.plan.lease_scenario]
+            self._advance(self._repeat(lambda _: lease_scenario(lease_driver)))
         elif world.plan.scenario is None:
             self._schedule_fault()
         else:

@@ -91,6 +91,18 @@ LEASE_SCENARIOS = (
     "stalled_leadership",
     "snapshots",
 )
+_MEMBERSHIP_SCENARIOS = ("failover_after_membership_change", "failover_in_migration")
+FAILOVER_SCENARIOS = (  # These lease scenarios run only on Raft.
+    "failed_leader",
+    "silent_voters",
+    "silent_candidate",
+    "late_vote_request",
+    "restarted_witness",
+    "leader_as_witness",
+    "witness_without_report",
+    "failover_in_upgrade",
+    *_MEMBERSHIP_SCENARIOS,
+)
 # These scenarios measure latency, so they run without message loss.
 _LOSSLESS_SCENARIOS = {"hot_tag", "slow_node", "stalling_node"}
 _HIGH_LOAD_SCENARIOS = {
@@ -179,8 +191,14 @@ def draw(
 
     By default, the seed selects 3 or 5 members, and every fourth seed uses leases. Unless `leases` is given, the
     membership changes in every odd seed and in every eighth seed. Half of the seeds with leases and fixed members run
-    on etcd. The engine "etcd", or a lease `scenario`, implies leases and fixed members.
+    on etcd. The engine "etcd", or a lease `scenario`, implies leases and fixed members. A failover scenario implies
+    leases and Raft. Half of the seeds with both leases and membership changes run one.
     """
+    if scenario in FAILOVER_SCENARIOS:
+        plan = _with_leases(_draw(seed, members), members, scenario)
+        changes_members = membership or scenario in _MEMBERSHIP_SCENARIOS
+        return _with_failover(_with_membership(plan, members) if changes_members else plan, scenario)
+
     if engine == ETCD or scenario:
         leases = True
         membership = False
@@ -190,7 +208,9 @@ def draw(
     if membership is None and leases is None:
         membership = seed % 2 == 1 or seed % 8 == 0
     if membership:
-        return _with_membership(plan, members)
+        plan = _with_membership(plan, members)
+        rng = Random(f"failover/{seed}")
+        return _with_failover(plan, rng.choice(FAILOVER_SCENARIOS)) if plan.leases and rng.random() < 0.5 else plan
     if plan.leases and (engine or Random(f"engine/{seed}").choice(ENGINES)) == ETCD:
         return _with_etcd(plan)
     return plan
@@ -320,6 +340,23 @@ def _with_membership(plan: SimulationPlan, members: int | None) -> SimulationPla
         changes_members=True,
         roles=tuple(rng.choice(roles) for _ in range(count)),
         mean_change_interval=rng.choice((0.2, 0.4, 0.8)),
+    )
+
+
+def _with_failover(plan: SimulationPlan, scenario: str) -> SimulationPlan:
+    """Return the plan adapted for a failover scenario.
+
+    Membership changes are rare, because an election soon after one does not shorten the wait for old leases.
+    """
+    rng = Random(f"failover clocks/{plan.seed}")
+    if scenario == "failed_leader":  # An error of 2% of the wait is only detectable if messages are fast.
+        plan = replace(plan, delay=min(plan.delay, 0.005), jitter=min(plan.jitter, 0.005))
+    return replace(
+        plan,
+        lease_scenario=scenario,
+        clock_rates=tuple(rng.choice((0.99, 1.01)) for _ in plan.names),
+        active_seconds=25.0,
+        mean_change_interval=rng.choice((3.0, 8.0)),
     )
 
 

@@ -68,6 +68,7 @@ class SimulationOutcome:
     snapshot_installs: int
     membership_changes: int
     wipes: int
+    shortened_waits: int  # Changes of the leader after which the wait for old leases counted from the votes.
     lost_quorums: int  # 1 if wipes destroyed the quorum, so that only safety was checked.
 
 
@@ -140,6 +141,7 @@ class SimulationWorld:
             snapshot_installs=sum(installer.count for installer in self._installers),
             membership_changes=self.checker.members.changes,
             wipes=len(self._wiped),
+            shortened_waits=len(self.lease_world.failover_checker.shortened_terms) if self.lease_world else 0,
             lost_quorums=int(self._lost_quorum),
         )
 

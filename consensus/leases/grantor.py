@@ -6,8 +6,9 @@ g, slightly later, be the time at which a lease is granted on that confirmation.
 counted from when it was requested, which is before g. It therefore ends at most D after c, or D / 0.99 on a clock that
 is 1% slow.
 
-At least one member that acknowledged that round in this term voted for the next leader afterwards. The next grantor
-therefore took over after c, and only has to wait for D plus the drift margins from then on.
+The next grantor only has to wait for D plus the drift margins, counted from any time that is not before c. Its own
+election is such a time, because a member that acknowledged that round voted for it afterwards. On Raft, the votes
+usually establish an earlier one (`LeaderProof.predecessors_silent_since`).
 """
 
 from __future__ import annotations
@@ -121,13 +122,24 @@ class Grantor:
     like any other member. It requests a lease, which therefore ends at c + D (see the module docstring).
     """
 
-    def __init__(self, local_name: str, term: int, now: float, *, duration: float = LEASE_SECONDS) -> None:
-        """Create the grantor of `term`. `now` may be any time after this node won the election."""
+    def __init__(
+        self,
+        local_name: str,
+        term: int,
+        now: float,
+        *,
+        duration: float = LEASE_SECONDS,
+        predecessors_silent_since: float | None = None,
+    ) -> None:
+        """Create the grantor of `term`. `now` may be any time after this node won the election.
+
+        The wait for old leases counts from `predecessors_silent_since` (see `LeaderProof`), or else from `now`.
+        """
         # Called when writes stop waiting for a node's lease, or with "" for the leases of earlier terms.
         self.on_expired: Callable[[str], None] = lambda _: None
         self.term = term
         self._local_name = local_name
-        self._leader_since = now
+        self._waiting_since = now if predecessors_silent_since is None else predecessors_silent_since
         self._duration = duration
         self._margin = drift_margin(duration)
         self._leader_proof: LeaderProofView | None = None
@@ -236,13 +248,13 @@ class Grantor:
     def is_waiting_for_old_leases(self, now: float) -> bool:
         """Return whether a lease from an earlier term may still be held (rule 7).
 
-        After D plus two drift margins, none can be. The wait ends earlier if every node in the roster has sent a
-        request in this term and the roster has been unchanged for that same period. The second condition is needed
-        because a removed node may keep its lease for that long.
+        None can be held for longer than D plus two drift margins after the last confirmation of an earlier leader. The
+        wait ends earlier if every node in the roster has sent a request in this term and the roster has been unchanged
+        for that same period. The second condition is needed because a removed node may keep its lease for that long.
         """
         if self._leader_proof is None:
             return True
-        if now >= self._leader_since + self._wait_seconds:
+        if now >= self._waiting_since + self._wait_seconds:
             return False
         return not (self._is_roster_settled(now) and self._have_all_requested())
 
@@ -277,7 +289,7 @@ class Grantor:
         """Return the next time at which an expiry may raise the stable index, or infinity."""
         times = [member.lease_until for member in self._members.values() if member.lease_until > now]
         if self._stable is None:
-            since = [self._leader_since, *([self._roster.since] if self._roster else [])]
+            since = [self._waiting_since, *([self._roster.since] if self._roster else [])]
             times += [start + self._wait_seconds for start in since if start + self._wait_seconds > now]
         return min(times, default=float("inf"))
 

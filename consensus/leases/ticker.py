@@ -200,7 +200,8 @@ class LeaseTicker:
             return
 
         if self.grantor is None or self.grantor.term != leader_proof.term:
-            self.grantor = Grantor(self._local_name, leader_proof.term, now)
+            silent_since = leader_proof.predecessors_silent_since
+            self.grantor = Grantor(self._local_name, leader_proof.term, now, predecessors_silent_since=silent_since)
             self.grantor.on_expired = self._io.on_expired
             self.request_now()
 

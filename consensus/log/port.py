@@ -100,12 +100,15 @@ class LeaderProof:
         term_start_index: The index of the leader's first entry in this term. That entry is committed.
         confirmed_at: A time (`clock.boottime()`) at which no other node had taken over as leader.
         commit: The highest index known to be committed.
+        predecessors_silent_since: A time (`clock.boottime()`) after which no leadership of an earlier term was
+            confirmed. It is None unless the votes of a Raft election have established one.
     """
 
     term: int
     term_start_index: int
     confirmed_at: float
     commit: int
+    predecessors_silent_since: float | None = None
 
 
 class Log(Protocol):

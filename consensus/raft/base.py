@@ -15,6 +15,7 @@ from consensus.model.members import Member, Membership, TermStart, histories_con
 from consensus.raft.identity import Position, RaftIdentity
 from consensus.raft.pysyncobj_pin import Node, RaftRole, SyncObjAdapter, now
 from consensus.raft.storage import RaftStorage
+from consensus.system import clock
 from consensus.transport.port import Message
 
 Send = Callable[[str, Message], bool]
@@ -56,7 +57,7 @@ class RaftBase(SyncObjAdapter):
 
     It creates no threads or sockets. The caller drives it with `tick`, and outgoing messages go to `send`. `applied` is
     the index of the last entry that the state machine has applied, which is therefore committed. `random_fraction`
-    returns a number in [0, 1) and randomizes the election timeouts.
+    returns a number in [0, 1) and randomizes the election timeouts. `boottime` is the clock that leases use.
 
     `peers` are the names of the other nodes in the configuration. Without an `identity`, they and this node are a fixed
     set of voters. Tests and simulations use that to run the protocol without membership changes.
@@ -67,9 +68,12 @@ class RaftBase(SyncObjAdapter):
         peers: The other members, by name.
         positions: The highest position that each member is known to have reached, by id.
         cluster_version: Returns the cluster version of this node's state.
+        last_round_at: When this node last sent or accepted a round of AppendEntries, on `boottime`. It starts at the
+            start of the process, because the previous process may have done so until then.
+        predecessors_silent_since: See `LeaderProof`. It describes this node's latest election.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         local_name: str,
         peers: Iterable[str],
@@ -80,6 +84,7 @@ class RaftBase(SyncObjAdapter):
         random_fraction: Callable[[], float],
         applied: int = 0,
         identity: RaftIdentity | None = None,
+        boottime: Callable[[], float] = clock.boottime,
     ) -> None:
         self.identity = identity or RaftIdentity(Member(local_name, ""))
         self.has_fixed_voters = identity is None
@@ -89,6 +94,10 @@ class RaftBase(SyncObjAdapter):
         self.peers: dict[str, Member] = {}
         self.positions: dict[str, Position] = {}
         self.cluster_version: Callable[[], int] = lambda: 0
+        self.last_round_at = boottime()
+        self.predecessors_silent_since: float | None = None
+        self._boottime = boottime
+        self._membership_changed_at = float("-inf")  # When the version of the membership last changed, on `boottime`.
         self._send = send
         self._requester_ids: dict[str, str] = {}
         self._timing = timing
@@ -175,8 +184,12 @@ class RaftBase(SyncObjAdapter):
 
     def update_membership(self) -> None:
         """Start using the newest membership in the log. Call this after entries were added or removed."""
-        if self.storage.membership is not self.membership:
-            self._use_membership()
+        newest = self.storage.membership
+        if newest is self.membership:
+            return
+        if newest is None or self.membership is None or newest.version != self.membership.version:
+            self._membership_changed_at = self._boottime()
+        self._use_membership()
 
     def _use_membership(self) -> None:
         self.membership = self.storage.membership

@@ -13,6 +13,11 @@ differ from its own, which can happen only after a disk was rolled back.
 The third rule matters in small clusters with long round trips. Two members that start elections within half a round
 trip of each other split the vote, and both wait for another full timeout. With one of three members down, that would
 happen in about one election in ten.
+
+Each vote also reports how long the voter has been *silent*: the time since it last sent or accepted AppendEntries. A
+leadership confirmation needs a quorum, which overlaps the quorum of the votes. No earlier leader was therefore
+confirmed after the shortest of these silences began, and the wait for its read leases can count from that time. See
+"The wait after an election" in docs/explanation/consistency.md.
 """
 
 from __future__ import annotations
@@ -22,6 +27,10 @@ from typing import Any
 from consensus.raft.base import RaftBase
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.transport.port import Message
+
+SILENCE_VERSION = 11  # The cluster version from which every member reports its silence in its votes.
+# After this time, no read lease is left that the voters of the previous membership have confirmed.
+MEMBERSHIP_SETTLE_SECONDS = 5.0
 
 
 class Election(RaftBase):
@@ -46,9 +55,11 @@ class Election(RaftBase):
         return None if self._has_timed_out and not self.is_leader else self.leader
 
     def send_library_message(self, peer: str, message: Message) -> bool:
-        """Send a message from pysyncobj, flagging vote requests that are part of a leadership transfer."""
+        """Send a message from pysyncobj, with the fields that Meridian adds to vote requests and votes."""
         if message["type"] == "request_vote":
             message = message | {"transfer": self._transferring} | self.history()
+        elif message["type"] == "response_vote":
+            message = message | {"silent_ms": int(1000 * (self._boottime() - self.last_round_at))}
         return super().send_library_message(peer, message)
 
     def on_pre_vote(self, node: Node, message: Message) -> None:
@@ -82,11 +93,30 @@ class Election(RaftBase):
         is_voter = self.is_from_member(node.id, message) and self.peers[node.id].voter
         if is_voter and message["term"] == self.term and node.id not in self._voters:
             self._voters.add(node.id)
+            self._record_silence(message.get("silent_ms"))
             self.pass_to_library(node, message)
 
     def on_timeout_now(self, node: Node, message: Message) -> None:
         """Pass the leader's TimeoutNow message to pysyncobj, which then starts an election."""
         self.pass_to_library(node, message)
+
+    def _record_silence(self, silent_ms: object) -> None:
+        """Take the silence that a vote reports into account. It counts back from now, which is after the vote."""
+        if self.predecessors_silent_since is None:
+            return
+        if type(silent_ms) is not int or silent_ms < 0:  # Release 0.10 reports none.
+            self.predecessors_silent_since = None
+            return
+
+        silent_since = self._boottime() - silent_ms / 1000
+        self.predecessors_silent_since = max(self.predecessors_silent_since, silent_since)
+
+    def _may_use_silence(self) -> bool:
+        """Return whether the election that starts now is an ordinary one, whose votes may shorten the wait."""
+        is_migrating = self.membership is not None and self.membership.etcd is not None
+        is_near_change = self._boottime() < self._membership_changed_at + MEMBERSHIP_SETTLE_SECONDS
+        has_older_members = self.cluster_version() < SILENCE_VERSION
+        return not (self._transferring or is_migrating or is_near_change or has_older_members)
 
     def _has_other_history(self, message: Message) -> bool:
         return self.contradicts(message, min(self.commit, message.get("commit_index", 0)))
@@ -114,6 +144,8 @@ class Election(RaftBase):
         """Set the term and the vote. A new term discards the votes that were counted."""
         if term > self.term:
             self._voters.clear()
+        if voted_for == self.local_name:  # An election starts with the candidate's own vote.
+            self.predecessors_silent_since = self.last_round_at if self._may_use_silence() else None
         super().set_term(term, voted_for)
 
     def may_start_election(self) -> bool:

@@ -130,6 +130,7 @@ class Follower(RaftBase):
 
     def _become_follower(self, node: Node, term: int) -> None:
         self._last_leader_contact = now()
+        self.last_round_at = self._boottime()
         self._has_timed_out = False
         if term > self.term:
             self.is_transfer_target = False

@@ -7,7 +7,6 @@ indexes, and carries out leadership transfers. Learners receive the log like vot
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -17,7 +16,6 @@ from consensus.model.members import MAX_TERMS, Membership, TermStart
 from consensus.raft.base import RaftBase
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
-from consensus.system import clock
 from consensus.transport.port import Message
 
 _BATCH_BYTES = 1024 * 1024
@@ -39,9 +37,8 @@ class Leader(RaftBase):
     read from `boottime`, the clock that leases use.
     """
 
-    def __init__(self, *args: Any, boottime: Callable[[], float] = clock.boottime, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.round = 0
-        self._boottime = boottime
         # The starts of the latest confirmed round and of the unconfirmed rounds after it.
         self._round_starts: deque[_RoundStart] = deque()
         self._acked_round: dict[str, int] = {}
@@ -88,8 +85,9 @@ class Leader(RaftBase):
             return None
         assert self.term_start_index is not None
         round_number, started_at = self._round_starts[0]
-        is_confirmed = round_number <= self._confirmed_round
-        return LeaderProof(self.term, self.term_start_index, started_at, self.commit) if is_confirmed else None
+        if round_number > self._confirmed_round:
+            return None
+        return LeaderProof(self.term, self.term_start_index, started_at, self.commit, self.predecessors_silent_since)
 
     def match_index(self, peer: str) -> int:
         """Return the index up to which a peer has acknowledged this leader's log."""
@@ -241,8 +239,10 @@ class Leader(RaftBase):
         """Send AppendEntries to the followers. Unlike `broadcast`, this does not check that this member leads."""
         self.next_heartbeat_at = now() + self._timing.heartbeat
         self.round += 1
+        started_at = self._boottime()  # This precedes the first message.
+        self.last_round_at = started_at
         if len(self._round_starts) < _MAX_UNCONFIRMED_ROUNDS:
-            self._round_starts.append(_RoundStart(self.round, self._boottime()))  # This precedes the first message.
+            self._round_starts.append(_RoundStart(self.round, started_at))
         self._prune_round_starts()
         for node in self._followers():
             self._replicate(node)

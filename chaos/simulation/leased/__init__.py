@@ -14,6 +14,8 @@ Rule numbers in this package refer to the list in the docstring of `consensus.le
     faults      the faults of leases and of etcd, in addition to network, process and disk faults
     driver      the operations that scenarios are built from
     scenarios   scripted fault sequences for rules that random faults would rarely exercise
+    failover_scenarios, failover_checker
+                the failures of a Raft leader, and the checks of its successor's wait for the old leases
     latency     the scenarios that check how long reads and writes take
     capacity    measures write latency and lease traffic in a cluster with many regions
 """

@@ -11,6 +11,7 @@ from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.etcd import EtcdMachine
 from chaos.simulation.leased.checker import ReadChecker
 from chaos.simulation.leased.client import RegistryClient
+from chaos.simulation.leased.failover_checker import FailoverChecker
 from chaos.simulation.leased.gateway import SimulatedGateway
 from chaos.simulation.leased.metadata import SimulatedMetadataServer
 from chaos.simulation.leased.model import ReferenceModel
@@ -20,6 +21,7 @@ from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.trace import SimulationTrace
 from consensus.state.commands import AddLeaseHolder, Command, CommandResult
+from consensus.version import MAX_CLUSTER_VERSION
 
 # The time until every member has a lease again: the lease duration, two drift margins, and some slack.
 LEASE_RECOVERY_SECONDS = 6.0
@@ -42,12 +44,19 @@ class HostWorld(Protocol):
 class _LeaseHooks:
     """The `chaos.simulation.machine.MachineHooks` that run the lease components of one member."""
 
-    def __init__(self, server: SimulatedMetadataServer, gateway: SimulatedGateway) -> None:
-        self.on_start = server.on_start
+    def __init__(self, server: SimulatedMetadataServer, gateway: SimulatedGateway, checker: FailoverChecker) -> None:
         self.before_step = server.before_step
-        self.after_step = server.after_step
         self._server = server
         self._gateway = gateway
+        self._checker = checker
+
+    def on_start(self) -> None:
+        self._checker.on_start(self._server.machine)
+        self._server.on_start()
+
+    def after_step(self) -> None:
+        self._checker.after_step(self._server.machine)
+        self._server.after_step()
 
     def on_stop(self, *, power_lost: bool) -> None:
         self._server.on_stop(power_lost=power_lost)
@@ -69,6 +78,7 @@ class LeaseWorld:
         self._released_at: dict[str, int] = {}  # The roster's mod index when a node's removal could be acknowledged.
         self.metadata_servers: dict[str, SimulatedMetadataServer] = {}
         self.gateways: dict[str, SimulatedGateway] = {}
+        self.failover_checker = FailoverChecker(self.metadata_servers, world.checker)
         for name, machine in world.machines.items():
             # The label strings seed the generators. Changing one would change the run of every seed with leases.
             server = SimulatedMetadataServer(
@@ -77,10 +87,10 @@ class LeaseWorld:
             gateway = SimulatedGateway(
                 server, directory / f"{name}.state", world, Random(f"gateway/{plan.seed}/{name}")
             )
-            server.on_tick = self._check_removals
+            server.on_tick = self._check_tick
             self.metadata_servers[name] = server
             self.gateways[name] = gateway
-            machine.hooks = _LeaseHooks(server, gateway)
+            machine.hooks = _LeaseHooks(server, gateway, self.failover_checker)
 
     def on_applied(self, index: int, command: Command, result: CommandResult) -> None:
         """Record that a member has applied the command at `index`."""
@@ -94,13 +104,21 @@ class LeaseWorld:
         machine.suspended_seconds += seconds
         self.gateways[machine.name].loop.paused_until = self._world.now + seconds
 
+    def set_clients_stopped(self, *, stopped: bool) -> None:
+        """Stop the clients from sending requests of their own, or let them continue."""
+        for client in self.clients:
+            client.stopped = stopped
+
     def clear_faults(self) -> None:
         """Undo all lease faults."""
+        self.set_clients_stopped(stopped=False)
         self.lease_network.blocked.clear()
         self.lease_network.kept_out_of_roster.clear()
         self.lease_network.delay_override = None
         for machine in self._world.machines.values():
             machine.applier.batch_seconds = 0.0
+            machine.cluster_version = MAX_CLUSTER_VERSION
+            machine.reports_silence = True
             if isinstance(machine, EtcdMachine):
                 machine.watch_stalled = machine.store.frozen = False
         for server in self.metadata_servers.values():
@@ -149,6 +167,10 @@ class LeaseWorld:
         for gateway in self.gateways.values():
             gateway.close()
             gateway.loop.close()
+
+    def _check_tick(self, server: SimulatedMetadataServer) -> None:
+        self._check_removals(server)
+        self.failover_checker.on_tick(server)
 
     def _check_removals(self, server: SimulatedMetadataServer) -> None:
         """Check that a node has no lease from when its removal may be acknowledged until it is added again."""

@@ -35,7 +35,10 @@ from consensus.leases.holder import LeaseHolder
 from consensus.leases.shared_status import LeaseStatusReader
 from consensus.leases.slow_members import Penalty
 from consensus.leases.ticker import LeaseTicker
+from consensus.raft.base import RaftBase
+from consensus.raft.election import Election
 from consensus.raft.follower import Follower
+from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn
@@ -90,7 +93,13 @@ def _start_with_previous_lease(self: SimulatedMetadataServer) -> None:
         self.holder.term = previous.term
 
 
+def _start_without_last_round(self: RaftBase, *args: Any, **kwargs: Any) -> None:
+    _original_raft_init(self, *args, **kwargs)
+    self.last_round_at = -1e6
+
+
 _original_on_start = SimulatedMetadataServer.on_start
+_original_raft_init = RaftBase.__init__
 
 _WAIT_FOR_STABLE = "await self._return_once_stable(result, ReadMode.LEASE, _new_wait_limit())"
 _HAS_LEASE = "clock.boottime() < before.lease_until"
@@ -103,6 +112,10 @@ _KEEP_STATE_OF_EARLIER_INCARNATION = edited(
         (" or member.incarnation != request.incarnation", ""),
         ("was_stalled =", "member.incarnation = request.incarnation; was_stalled ="),
     ],
+)
+_COUNT_SILENCE_FROM_ELECTION_START = (
+    _edit(Election, "set_term", "self._voters.clear()", "self._voters.clear(); self.term_began_at = self._boottime()"),
+    _edit(Election, "_record_silence", "self._boottime()", "self.term_began_at"),
 )
 
 RULES: dict[str, RuleMutation] = {
@@ -269,7 +282,7 @@ RULES: dict[str, RuleMutation] = {
         ETCD,
         "partitioned_leader",
         1,
-        _edit(Grantor, "is_waiting_for_old_leases", "now >= self._leader_since + self._wait_seconds", "True"),
+        _edit(Grantor, "is_waiting_for_old_leases", "now >= self._waiting_since + self._wait_seconds", "True"),
     ),
     "rule 7: a new grantor waits for every node in the roster": RuleMutation(
         RAFT, "partitioned_leader", 2, _returns(Grantor, "_have_all_requested", True)
@@ -298,6 +311,56 @@ RULES: dict[str, RuleMutation] = {
     ),
     "rule 7: a removal waits for the lease to end": RuleMutation(
         RAFT, "removed_holder", 1, _returns(Grantor, "_holds_lease", False)
+    ),
+    "rule 7: the wait counts the silence of each voter": RuleMutation(
+        RAFT, "silent_candidate", 2, _returns(Election, "_record_silence", None)
+    ),
+    "rule 7: the wait counts the candidate's own silence": RuleMutation(
+        RAFT, "silent_voters", 2, _edit(Election, "set_term", "self.last_round_at", "-1e6")
+    ),
+    "rule 7: the wait counts from the shortest silence": RuleMutation(
+        RAFT, "silent_candidate", 1, _edit(Election, "_record_silence", "max(", "min(")
+    ),
+    "rule 7: a silence counts back from the receipt of the vote": RuleMutation(
+        RAFT, "late_vote_request", 2, *_COUNT_SILENCE_FROM_ELECTION_START
+    ),
+    "rule 7: accepting AppendEntries ends a silence": RuleMutation(
+        RAFT, "failed_leader", 1, _edit(Follower, "_become_follower", "self.last_round_at = self._boottime()", "pass")
+    ),
+    "rule 7: leading ends a silence": RuleMutation(
+        RAFT, "leader_as_witness", 1, _edit(Leader, "start_round", "self.last_round_at = started_at", "pass")
+    ),
+    "rule 7: a restart ends a silence": RuleMutation(
+        RAFT, "restarted_witness", 2, (RaftBase, "__init__", _start_without_last_round)
+    ),
+    "rule 7: the shortened wait has drift margins": RuleMutation(
+        RAFT, "failed_leader", 14, _edit(Grantor, "_wait_seconds", " + 2 * self._margin", "")
+    ),
+    "rule 7: a vote without a silence means the full wait": RuleMutation(
+        RAFT,
+        "witness_without_report",
+        2,
+        _edit(Election, "_record_silence", "self.predecessors_silent_since = None", "pass"),
+    ),
+    "rule 7: the full wait applies on etcd": RuleMutation(
+        ETCD,
+        "partitioned_leader",
+        1,
+        _edit(
+            LeaseTicker, "_run_grantor", "proof.predecessors_silent_since", "proof.predecessors_silent_since or -1e6"
+        ),
+    ),
+    "rule 7: the full wait applies in a transfer": RuleMutation(
+        RAFT, "deposed_leader", 1, _edit(Election, "_may_use_silence", "self._transferring or ", "")
+    ),
+    "rule 7: the full wait applies in a migration": RuleMutation(
+        RAFT, "failover_in_migration", 1, _edit(Election, "_may_use_silence", " or is_migrating", "")
+    ),
+    "rule 7: the full wait applies near a membership change": RuleMutation(
+        RAFT, "failover_after_membership_change", 1, _edit(Election, "_may_use_silence", " or is_near_change", "")
+    ),
+    "rule 7: the full wait applies with older members": RuleMutation(
+        RAFT, "failover_in_upgrade", 1, _edit(Election, "_may_use_silence", " or has_older_members", "")
     ),
     "rule 8: slow members lose their lease": RuleMutation(
         RAFT,

@@ -1,6 +1,7 @@
-"""The `failover` benchmark: kill every process of a follower's or the leader's region under load.
+"""The `failover` and `pause` benchmarks: kill every process of a follower's or the leader's region under load.
 
-The goal is that the other regions keep serving reads, and that their writes are delayed only once.
+The goal of `failover` is that the other regions keep serving reads, and that their writes are delayed only once.
+`pause` kills only the leader, always in the same region, and has a goal for the median time for which pushes stop.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from random import Random
 from typing import Literal
 
 from bench.harness.load import percentile
+from bench.harness.pages import table
 from bench.leases.analysis import inconsistent_reads, slow_periods
 from bench.leases.bounds import (
     election_limit_seconds,
@@ -30,6 +32,7 @@ from bench.leases.clients import (
     wait_until_settled,
 )
 from chaos.lab.cluster import Lab
+from consensus.leases import LEASE_SECONDS
 from consensus.system.clock import monotonic
 
 BASELINE_SECONDS = 4.0
@@ -37,9 +40,14 @@ BASELINE_SECONDS = 4.0
 WRITE_RATE = 5.0
 READ_RATE = 10.0
 
+PAUSE_ROUNDS = 10
+PAUSE_GOAL_SECONDS = 4.5
+PAUSE_LEADER = "eu"
+
 _CHANGING_TAGS = 5
 _BLOBS = 10
 _EXTRA_SECONDS = 2.0
+_PAUSE_BASELINE_SECONDS = 1.5
 
 Victim = Literal["follower", "leader"]
 
@@ -134,6 +142,48 @@ class FailoverResults:
 
 
 @dataclass(frozen=True, slots=True)
+class PauseResults:
+    """The results of the `pause` benchmark. The pause of a crash is the whole duration of its slowest write."""
+
+    crashes: tuple[CrashResult, ...]
+
+    @property
+    def median_pause(self) -> float:
+        """The median pause, in seconds."""
+        return statistics.median(crash.slowest_write for crash in self.crashes)
+
+    def missed_goals(self) -> list[str]:
+        """Describe each goal that was not met."""
+        messages = []
+        if self.median_pause > PAUSE_GOAL_SECONDS:
+            messages.append(f"pause: the median is {self.median_pause:.2f} s, the goal is {PAUSE_GOAL_SECONDS:g} s")
+        for number, crash in enumerate(self.crashes, 1):
+            if problems := (*crash.violations, *crash.failed_writes, *crash.failed_reads):
+                messages.append(f"pause, crash {number}: {len(problems)} wrong or failed responses: {problems[0]}")
+        return messages
+
+    def to_markdown(self) -> str:
+        """Format the results as Markdown."""
+        description = (
+            f"The leader is in {PAUSE_LEADER}, and every process of that region receives SIGKILL. Each other region "
+            f"pushes {WRITE_RATE:g} manifests per second. The pause is the whole duration of the slowest push in any "
+            "of these regions, including the time that it takes without a failure."
+        )
+        pauses = sorted(crash.slowest_write for crash in self.crashes)
+        failed_writes = sum(len(crash.failed_writes) for crash in self.crashes)
+        columns = ("kills", "pause, median (s)", "goal (s)", "shortest (s)", "longest (s)", "failed writes")
+        row = (
+            str(len(pauses)),
+            f"**{self.median_pause:.2f}**",
+            f"{PAUSE_GOAL_SECONDS:g}",
+            f"{pauses[0]:.2f}",
+            f"{pauses[-1]:.2f}",
+            str(failed_writes),
+        )
+        return f"{description}\n\n{table(columns, [row], text_columns=0)}"
+
+
+@dataclass(frozen=True, slots=True)
 class ReadDataset:
     """The data for clients to read: tags that never change, blobs stored in every region, and manifests."""
 
@@ -173,6 +223,32 @@ async def measure_failover(cluster: Lab, rounds: int) -> FailoverResults:
     return FailoverResults(
         failover_limit_seconds(cluster.topology), election_limit_seconds(cluster.topology), tuple(crashes)
     )
+
+
+async def measure_pause(cluster: Lab, rounds: int) -> PauseResults:
+    """Run the `pause` benchmark, killing the leader in PAUSE_LEADER in each round."""
+    crashes = []
+    history = RequestHistory()
+    async with open_clients(cluster, history) as region_clients:
+        dataset = await create_dataset(region_clients)
+        survivors = [client for name, client in region_clients.items() if name != PAUSE_LEADER]
+        for number in range(rounds):
+            if number:
+                await cluster.start(PAUSE_LEADER)
+            await cluster.move_leader(PAUSE_LEADER)
+            await wait_until_settled(cluster, region_clients)
+
+            started = monotonic()
+            async with background_load(*build_loads(survivors, dataset, dataset.tags[:_CHANGING_TAGS])):
+                await asyncio.sleep(_PAUSE_BASELINE_SECONDS)
+                killed = monotonic()
+                cluster.kill([PAUSE_LEADER])
+                await asyncio.sleep(LEASE_SECONDS)  # The end of the block waits for the requests in flight.
+
+            limit = write_limit_seconds(cluster.topology)
+            crashes.append(summarize(history, started, killed, limit=limit, victim="leader", region=PAUSE_LEADER))
+            print(f"pause, round {number + 1}: {crashes[-1].slowest_write:.2f} s", flush=True)
+    return PauseResults(tuple(crashes))
 
 
 async def crash_region(

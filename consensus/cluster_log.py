@@ -40,6 +40,7 @@ from consensus.transport.port import LinkCallback, Message, ReceiveCallback, Tra
 
 ETCD_FILE = "etcd"
 SAVE_SECONDS = 2.0
+LEADER_WAIT_SECONDS = 3.0  # How long an append waits for an election. It is shorter than a gateway's RPC timeout.
 
 _DRAIN_SECONDS = 0.5  # The time that the replica gets to read the last Raft entries from memory.
 _MAX_QUEUED_MESSAGES = 1024
@@ -139,6 +140,7 @@ class ClusterLog:
 
     async def append(self, payload: bytes) -> int:
         """Append an entry (see `Log.append`). During the cut-over this fails, and the proposer retries."""
+        await self._wait_for_raft_leader()
         return await self._engine.append(payload)
 
     async def change_membership(self, membership: Membership) -> int:
@@ -236,6 +238,24 @@ class ClusterLog:
         await asyncio.to_thread(self._transport.close)
         if isinstance(self._engine, EtcdLog):
             await self._save(self._engine)
+
+    async def _wait_for_raft_leader(self) -> None:
+        """Wait up to LEADER_WAIT_SECONDS while Raft has a quorum but no leader to which this node is connected.
+
+        An append would fail at once, and the proposer's back-off could then outlast the election by up to a second.
+        """
+        if not self._lacks_raft_leader():
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LEADER_WAIT_SECONDS):
+                while self._lacks_raft_leader():
+                    await self._engine.leadership_changed()
+
+    def _lacks_raft_leader(self) -> bool:
+        if not isinstance(self._engine, RaftLog):
+            return False
+        status = self._engine.status
+        return status.quorum and not status.is_leader and status.leader not in self._connected
 
     # Changing engines
 
@@ -408,10 +428,11 @@ class ClusterLog:
             self._call_soon(self._changed.notify)
 
     def _on_link_change(self, peer: str, up: bool) -> None:
-        if callbacks := self._raft_transport.callbacks:
-            callbacks.on_link_change(peer, up)
+        # This comes first, so that `_connected` is up to date when Raft reports the change.
         self._call_soon(lambda: (self._connected.add if up else self._connected.discard)(peer))
         self._call_soon(self._changed.notify)
+        if callbacks := self._raft_transport.callbacks:
+            callbacks.on_link_change(peer, up)
 
     def _receive(self, peer: str, message: Message) -> None:
         kind = str(message.get("type"))

@@ -29,7 +29,7 @@ from consensus.raft.identity import Fingerprint, Position, RaftIdentity
 from consensus.raft.inbox import RaftInbox
 from consensus.raft.node import POLL_SECONDS, RaftNode
 from consensus.raft.pysyncobj_pin import now
-from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining
+from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining, leadership_state
 from consensus.raft.storage import RaftStorage, to_entry
 from consensus.system import clock, entropy, heartbeats
 from consensus.transport.port import Transport
@@ -233,7 +233,7 @@ class RaftLog:
         return self._leader_proof
 
     async def leadership_changed(self) -> None:
-        """Wait until the leadership confirmation, the term, the known leader or the quorum status changes."""
+        """Wait until the leadership confirmation, the term, the leader, its link or the quorum status changes."""
         self._check_usable()
         await self._wait_for_change(self._leadership_watchers)
 
@@ -500,8 +500,7 @@ class RaftLog:
                 self._loop.call_soon_threadsafe(self.transitions.extend, changes)
 
     def _publish_leadership(self) -> None:
-        core = self._node.core
-        state = LeadershipState(core.term, core.leader, core.leader_proof, core.is_quorum_connected)
+        state = leadership_state(self._node.core)
         if state != self._published_leadership:
             self._published_leadership = state
             with contextlib.suppress(RuntimeError):

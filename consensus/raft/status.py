@@ -24,6 +24,13 @@ class LeadershipState(NamedTuple):
     leader: str | None = None
     proof: LeaderProof | None = None
     has_quorum: bool = True
+    has_link_to_leader: bool = False
+
+
+def leadership_state(core: RaftCore) -> LeadershipState:
+    """Return the current state of the leadership. Call this on the Raft thread."""
+    has_link_to_leader = core.leader_node is not None and core.leader_node in core.connected_nodes
+    return LeadershipState(core.term, core.leader, core.leader_proof, core.is_quorum_connected, has_link_to_leader)
 
 
 def count_members(core: RaftCore) -> MemberCounts:

@@ -114,6 +114,16 @@ def test_failover_reports_each_missed_goal(fields: dict[str, object], missed: st
     assert (missed in result[0] and len(result) == 1) if missed else not result
 
 
+def test_pause_goal_applies_to_the_median_of_the_slowest_writes() -> None:
+    fast = crash_result(slowest_write=4.0)
+    slow = crash_result(slowest_write=4.6)
+    assert not failover.PauseResults((fast, slow, fast)).missed_goals()
+    assert "| 3 | **4.00** | 4.5 | 4.00 | 4.60 | 0 |" in failover.PauseResults((fast, slow, fast)).to_markdown()
+    assert "the median is 4.60 s" in failover.PauseResults((slow, fast, slow)).missed_goals()[0]
+    failed = crash_result(slowest_write=0.1, failed_writes=("a write",))
+    assert "a write" in failover.PauseResults((failed,)).missed_goals()[0]
+
+
 def test_failover_summary_covers_only_surviving_regions() -> None:
     history = RequestHistory(
         [write_response(1, 0.2), write_response(5, 4), write_response(6, 3), read_response(5, None)]

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from chaos.simulation import plan
 from chaos.simulation.campaign import run, run_mutation, run_seeds
 from chaos.simulation.command import simulate_command
+from chaos.simulation.leased.failover_scenarios import FAILOVER_SCENARIOS
 from chaos.simulation.leased.faults import LEASE_FAULTS
 from chaos.simulation.leased.scenarios import LEASE_SCENARIOS
 from chaos.simulation.mutations.leases import RULES
@@ -31,6 +32,9 @@ _SMOKE_RULES = {
     "rule 7: a new grantor waits for old leases",
     "rule 8: a stall counts even after the member has caught up",
 }
+# Of the mutations that need a failover scenario, only these run without the slow tests.
+_FAILOVER_SAMPLE = {"rule 7: the wait counts from the shortest silence", "rule 7: leading ends a silence"}
+_SLOW_RULES = {rule for rule in RULES if RULES[rule].scenario in FAILOVER_SCENARIOS} - _FAILOVER_SAMPLE
 
 
 def first_migrating_seed() -> int:
@@ -40,6 +44,7 @@ def first_migrating_seed() -> int:
 @pytest.mark.fast
 def test_plan_lists_all_lease_scenarios_and_faults() -> None:
     assert set(plan.LEASE_SCENARIOS) == set(LEASE_SCENARIOS)
+    assert set(plan.FAILOVER_SCENARIOS) == set(FAILOVER_SCENARIOS)
     assert set(plan.LEASE_FAULTS) <= set(LEASE_FAULTS) <= {*plan.LEASE_FAULTS, *plan.ETCD_FAULTS}
 
 
@@ -88,6 +93,13 @@ def test_invariants_hold_in_scenario(scenario: str, engine: str) -> None:
     assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
 
 
+def test_votes_shorten_the_wait_in_a_run_with_membership_changes() -> None:
+    outcome = run(2, membership=True, scenario="failed_leader")
+    assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
+    assert outcome.shortened_waits
+    assert outcome.membership_changes
+
+
 @pytest.mark.smoke
 @pytest.mark.parametrize("rule", sorted(_SMOKE_RULES))
 def test_sample_of_disabled_lease_rules_is_detected(rule: str) -> None:
@@ -95,7 +107,9 @@ def test_sample_of_disabled_lease_rules_is_detected(rule: str) -> None:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("rule", RULES)
+@pytest.mark.parametrize(
+    "rule", [pytest.param(rule, marks=[pytest.mark.slow] if rule in _SLOW_RULES else []) for rule in RULES]
+)
 def test_disabled_lease_rule_fails_a_seed_that_otherwise_passes(rule: str) -> None:
     outcome = run_mutation(1, MAX_SEEDS, rule).outcome
     assert outcome.invariant is not None

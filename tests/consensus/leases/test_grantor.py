@@ -409,3 +409,12 @@ def test_paused_leader_does_not_penalize_expired_leases(grantor: Grantor) -> Non
     grantor.on_leader_proof(1000.5, Proof(commit=120))
     assert grantor.stable_index(1010.0) == 120
     assert all(each.suspended_until == 0.0 for each in grantor.member_statuses(1010.0))
+
+
+def test_wait_for_old_leases_counts_from_the_silence_of_earlier_leaders() -> None:
+    grantor = Grantor("eu", 5, 1000.0, predecessors_silent_since=998.0)
+    grantor.on_leader_proof(1000.1, Proof())
+    grantor.on_applied(1000.1, 100, Roster(NAMES, 50, 10.0))
+    assert grantor.next_event(1000.1) == 998.0 + WAIT
+    assert grantor.stable_index(997.99 + WAIT) is None
+    assert grantor.stable_index(998.0 + WAIT) == 100

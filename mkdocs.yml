@@ -215,3 +215,4 @@ nav:
           - decisions/0060-a-member-repairs-its-database.md
           - decisions/0061-a-project-is-a-namespace-of-resources.md
           - decisions/0062-write-intents.md
+          - decisions/0063-the-wait-for-old-leases-counts-from-the-votes.md

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogPartitioned, LogUnavailable
+from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogOverloaded, LogPartitioned, LogUnavailable
 from consensus.fairness import costs
 from consensus.model.shares import access_share, is_limited
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
@@ -81,7 +81,8 @@ class Proposer:
 
         Raises:
             InvalidCommand, LogFull: the command was not applied and never will be.
-            LogBusy: the same, because the turn of the actor's share did not come within MAX_QUEUED_SECONDS.
+            LogBusy: the same, because the turn of the actor's share did not come within MAX_QUEUED_SECONDS, or
+                because the cluster is overloaded.
             LogUnavailable: no result was received before the deadline.
             LogPartitioned: there is no quorum. This is raised immediately.
         """
@@ -117,7 +118,7 @@ class Proposer:
                 try:
                     return await self._propose(command, actor)
                 except LogBusy as error:
-                    if isinstance(error, HistoryFull) or clock.monotonic() >= give_up_at:
+                    if isinstance(error, HistoryFull | LogOverloaded) or clock.monotonic() >= give_up_at:
                         raise
                 await asyncio.sleep(backoff.next_delay())
         finally:

@@ -8,6 +8,13 @@ It limits a share in three ways, and a proposal that has waited for too long is 
 - **Events.** A share that is filling the history waits after each event (`consensus.state.rules.history_usage`).
 
 The first two limits are far higher while no other share is writing.
+
+The queue also protects the cluster from **overload**. All shares together have only as many proposals in flight as are
+applied promptly (`consensus.system.overload.ConcurrencyLimit`), so none of them times out and is sent again. The others
+wait here. If a share's backlog persists, the proposals that would wait for too long are refused at once.
+
+The proposals of one share enter the log in the order of their arrival. The exceptions are that a costly command, or one
+that waits because of its events, lets later ones pass, and that a refused proposal loses its place.
 """
 
 from __future__ import annotations
@@ -15,23 +22,29 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 
-from consensus.errors import HistoryFull, LogBusy
+from consensus.errors import HistoryFull, LogBusy, LogOverloaded
 from consensus.fairness import costs
-from consensus.model.shares import is_limited
+from consensus.model.shares import is_access_share, is_limited
 from consensus.state.commands import Actor, Command
 from consensus.state.machine import ApplyCost
 from consensus.state.rules.history_usage import HistoryUsage
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
+from consensus.system.overload import ConcurrencyLimit
 
 MAX_WAIT_SECONDS = 2.0  # Well below the timeout of a call to the metadata server. The proposer then tries again.
 MAX_PROPOSALS = 1536  # Waiting or in flight. One share can have 1,024.
 MAX_UNITS = 4096
 CONTENDED_SHARE_UNITS = 256
 MAX_COSTLY = 2
+
+BURST_BACKLOG_SECONDS = 10.0  # A backlog that is younger than this may be due to a burst or to a change of the leader.
+MAX_BACKLOG_SECONDS = 5.0  # An older one may hold as many proposals as have left it within this time.
+MIN_BACKLOG = 16  # This many proposals of a share may always wait.
 
 CONTENTION_SECONDS = 5.0  # How long a share counts as writing after its last command.
 FREE_SECONDS = 0.002  # Of each command's time to apply. An ordinary push takes less, so it is never slowed down.
@@ -50,6 +63,22 @@ MAX_DELAY_SECONDS = 10.0  # This bounds the effect of a member that applies a lo
 log = logging.getLogger(__name__)
 
 
+class _Line:
+    """The proposals of one share that wait to enter the log. Only the one that holds `front` may acquire capacity."""
+
+    def __init__(self, now: float) -> None:
+        self.front = FairQueue(1)
+        self.length = 0
+        self.admitted_at = deque[float](maxlen=MAX_PROPOSALS)
+        self._since = now
+
+    def is_too_long(self, now: float) -> bool:
+        while self.admitted_at and self.admitted_at[0] < now - MAX_BACKLOG_SECONDS:
+            self.admitted_at.popleft()
+        is_persistent = now - self._since >= BURST_BACKLOG_SECONDS
+        return is_persistent and self.length >= max(MIN_BACKLOG, len(self.admitted_at))
+
+
 class ProposalQueue:
     """The queue of one replica. Use it from one event loop."""
 
@@ -58,6 +87,9 @@ class ProposalQueue:
         self._proposals = FairQueue(MAX_PROPOSALS)
         self._units = FairQueue(MAX_UNITS)
         self._costly = FairQueue(MAX_COSTLY, share_limit=1)
+        self._lines: dict[str, _Line] = {}  # Only of the shares that have proposals waiting.
+        self._concurrency = ConcurrencyLimit(2 * MAX_PROPOSALS)
+        self._in_flight = FairQueue(self._concurrency.value, share_limit=MAX_PROPOSALS)
         self._last_share = ""
         self._last_written_at = -math.inf
         self._contended_until = -math.inf
@@ -72,16 +104,20 @@ class ProposalQueue:
         Raises:
             LogBusy: the share's turn did not come within MAX_WAIT_SECONDS.
             HistoryFull: the share has to wait for a long time because of its events.
+            LogOverloaded: the cluster is overloaded, and too many of the share's proposals are waiting.
         """
         share = actor.share
         if not is_limited(share):
             yield
             return
 
+        self._refuse_if_overloaded(share)
         if not self._proposals.try_acquire(share):
             raise _busy(share)
         try:
-            with await self._wait_for_turn(command, actor):
+            with await self._wait_in_line(command, actor) as held:
+                if actor.cheap_only:
+                    held.callback(self._adjust_concurrency, clock.monotonic(), self._in_flight.used)
                 yield
         finally:
             self._proposals.release(share)
@@ -96,13 +132,53 @@ class ProposalQueue:
                 self._charge_time(cost, now)
                 self._charge_events(cost, now)
 
-    async def _wait_for_turn(self, command: Command, actor: Actor) -> ExitStack:
+    def _adjust_concurrency(self, admitted_at: float, concurrency: int) -> None:
+        self._concurrency.record(admitted_at, clock.monotonic(), max(concurrency, self._in_flight.used))
+        self._in_flight.resize(self._concurrency.value)
+
+    def _refuse_if_overloaded(self, share: str) -> None:
+        line = self._lines.get(share)
+        if line and self._in_flight.waiting(share) and line.is_too_long(clock.monotonic()):
+            raise LogOverloaded(
+                f"the cluster is receiving more changes than it can apply, and {line.length} changes of {share} are "
+                f"already waiting. Retry in {LogOverloaded.retry_seconds} s, with fewer pushes at a time."
+            )
+
+    async def _wait_in_line(self, command: Command, actor: Actor) -> ExitStack:
+        """Wait behind the share's earlier proposals, and then for the command's turn."""
+        share = actor.share
+        now = clock.monotonic()
+        deadline = now + MAX_WAIT_SECONDS
+        waits_for_events = self._events_paid_at.get(share, now) > now and costs.can_flood_events(command)
+
+        line = self._lines.setdefault(share, _Line(now))
+        with ExitStack() as in_line:
+            line.length += 1
+            in_line.callback(self._leave_line, share)
+            if not await line.front.acquire(share, seconds=MAX_WAIT_SECONDS):
+                raise _busy(share)
+            in_line.callback(line.front.release, share)
+
+            if actor.cheap_only and not waits_for_events:
+                held = await self._wait_for_turn(command, actor, deadline)
+                line.admitted_at.append(clock.monotonic())
+                return held
+        return await self._wait_for_turn(command, actor, deadline)
+
+    def _leave_line(self, share: str) -> None:
+        line = self._lines[share]
+        line.length -= 1
+        if not line.length:
+            del self._lines[share]
+
+    async def _wait_for_turn(self, command: Command, actor: Actor, deadline: float) -> ExitStack:
         """Acquire capacity for the command. Closing the result releases it."""
         share = actor.share
-        deadline = clock.monotonic() + MAX_WAIT_SECONDS
         needs = [(self._units, costs.cost_of(command))]
         if not actor.cheap_only:
             needs.insert(0, (self._costly, 1))
+        elif not is_access_share(share):
+            needs.append((self._in_flight, 1))
 
         while True:
             if delay := self._delay_seconds(share, command):

@@ -29,6 +29,11 @@ def access_share(share: str) -> str:
     return f"{share} (access)" if is_limited(share) else share
 
 
+def is_access_share(share: str) -> bool:
+    """Return whether a share is the result of `access_share`, or the share of its retries."""
+    return " (access)" in share
+
+
 def is_limited(share: str) -> bool:
     """Return whether a share's proposals wait for their turn. Those of administrators and controllers do not."""
     return share not in ("", ADMINISTRATORS_SHARE) and not share.startswith("system:")

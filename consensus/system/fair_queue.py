@@ -40,6 +40,11 @@ class FairQueue:
         """The capacity that all shares hold together."""
         return self._used
 
+    def resize(self, capacity: int) -> None:
+        """Change the capacity. If more than that is held, requests wait until enough has been released."""
+        self._capacity = capacity
+        self._admit_waiters()
+
     def waiting(self, share: str) -> int:
         """Return the number of the share's requests that are waiting."""
         return len(self._waiting.get(share, ()))

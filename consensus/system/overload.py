@@ -1,4 +1,8 @@
-"""Detects that this process lacks CPU time, from the time that the kernel has kept it waiting."""
+"""Overload: its detection, and the limits that keep the throughput up during it.
+
+A process lacks CPU time if the kernel keeps it waiting. It then sends fewer and larger batches to the other members
+(`batch_seconds`). Whatever the bottleneck is, `ConcurrencyLimit` keeps the work in progress below the timeouts.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +14,15 @@ SAMPLE_SECONDS = 1.0
 MAX_WAITING_SHARE = 0.25  # A thread that waits for a CPU for more than this share of a sample is overloaded.
 CALM_SECONDS = 5.0  # The overload has ended after this long without such a sample.
 
+BATCH_SECONDS_PER_PEER = 0.01
+MAX_BATCH_SECONDS = 0.1  # Well below the lag at which a member loses its read lease.
+
+INITIAL_CONCURRENCY = 48
+MIN_CONCURRENCY = 4
+FAST_SECONDS = 0.6  # Longer than a write across the world takes.
+SLOW_SECONDS = 1.2
+DECREASE_FACTOR = 0.7
+
 
 def cpu_wait_seconds() -> float:
     """Return the total time that the main thread has waited for a CPU, or 0 if the kernel does not report it."""
@@ -17,6 +30,11 @@ def cpu_wait_seconds() -> float:
         return int(Path("/proc/self/schedstat").read_bytes().split()[1]) / 1e9
     except OSError:
         return 0.0
+
+
+def batch_seconds(peers: int) -> float:
+    """Return the time that an overloaded member leaves between two batches, each of which reaches `peers` members."""
+    return min(MAX_BATCH_SECONDS, peers * BATCH_SECONDS_PER_PEER)
 
 
 class OverloadDetector:
@@ -38,3 +56,33 @@ class OverloadDetector:
             self._sampled_at = now
             self._waited_seconds = waited_seconds
         return now - self._overloaded_at < CALM_SECONDS
+
+
+class ConcurrencyLimit:
+    """A limit on concurrent operations that follows their latency, like TCP's congestion window (RFC 5681).
+
+    While the limit is in use, it doubles with each round of fast operations, and grows by one with each round of other
+    operations that are not slow. It shrinks once for each round of slow operations.
+    """
+
+    def __init__(self, maximum: int) -> None:
+        self._maximum = maximum
+        self._limit = float(min(INITIAL_CONCURRENCY, maximum))
+        self._decreased_at = -math.inf
+
+    @property
+    def value(self) -> int:
+        """The number of operations that may be in progress."""
+        return int(self._limit)
+
+    def record(self, started_at: float, now: float, concurrency: int) -> None:
+        """Record an operation that has ended. `concurrency` is the number in progress at its start or its end."""
+        seconds = now - started_at
+        if seconds > SLOW_SECONDS:
+            # A few operations can be slow only for another reason, such as a change of the leader.
+            if concurrency > MIN_CONCURRENCY and started_at > self._decreased_at:
+                self._decreased_at = now
+                self._limit = max(MIN_CONCURRENCY, DECREASE_FACTOR * min(self._limit, 2 * concurrency))
+        elif 3 * concurrency >= self._limit:
+            increase = 1 if seconds < FAST_SECONDS else 1 / self._limit
+            self._limit = min(self._maximum, self._limit + increase)

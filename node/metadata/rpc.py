@@ -18,6 +18,7 @@ from consensus.errors import (
     InvalidCommand,
     LogBusy,
     LogFull,
+    LogOverloaded,
     LogPartitioned,
     LogUnavailable,
     MembershipRefused,
@@ -40,7 +41,16 @@ R = TypeVar("R")
 TransferLeadership = Callable[[str], Awaitable[None]]
 ChangeMembership = Callable[[Membership], Awaitable[int]]
 
-_LOG_ERRORS = (HistoryFull, InvalidCommand, LogBusy, LogFull, LogPartitioned, LogUnavailable, MembershipRefused)
+_LOG_ERRORS = (
+    HistoryFull,
+    InvalidCommand,
+    LogBusy,
+    LogFull,
+    LogOverloaded,
+    LogPartitioned,
+    LogUnavailable,
+    MembershipRefused,
+)
 
 
 @dataclass(frozen=True, slots=True)

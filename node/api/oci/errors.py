@@ -10,6 +10,7 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── StateRejected           503 UNAVAILABLE, Retry-After: the state database was edited by hand
     └── LogError                503 UNAVAILABLE, Retry-After
         ├── LogBusy             429 TOOMANYREQUESTS, Retry-After: the caller's share of the log is used up
+        │   ├── LogOverloaded   429 TOOMANYREQUESTS, Retry-After: the cluster cannot apply changes any faster
         │   └── HistoryFull     429 TOOMANYREQUESTS, Retry-After
         └── LogFull             507 STORAGE_FULL
     StoreError                  replication.stores; 503 UNAVAILABLE, Retry-After
@@ -102,6 +103,7 @@ from consensus.errors import (
     LogBusy,
     LogError,
     LogFull,
+    LogOverloaded,
     StateRejected,
 )
 from node import access, errors
@@ -161,6 +163,7 @@ RULES: dict[type[BaseException], ErrorRule] = {
     LogError: _UNAVAILABLE,
     LogFull: _FULL,
     LogBusy: ErrorRule(429, "TOOMANYREQUESTS", LogBusy.retry_seconds),
+    LogOverloaded: ErrorRule(429, "TOOMANYREQUESTS", LogOverloaded.retry_seconds),
     HistoryFull: ErrorRule(429, "TOOMANYREQUESTS", HistoryFull.retry_seconds),
     stores.StoreError: _STORAGE_FAILED,
     stores.BlobNotFound: ErrorRule(404, "BLOB_UNKNOWN", 0, "blob not found"),

@@ -1,6 +1,14 @@
-"""The detection of a lack of CPU time."""
+"""The detection of a lack of CPU time, and the limit on concurrent operations."""
 
-from consensus.system.overload import CALM_SECONDS, OverloadDetector
+import pytest
+
+from consensus.system.overload import (
+    CALM_SECONDS,
+    DECREASE_FACTOR,
+    INITIAL_CONCURRENCY,
+    ConcurrencyLimit,
+    OverloadDetector,
+)
 
 
 def test_overload_lasts_while_the_process_waits_for_the_cpu_and_a_few_seconds_more() -> None:
@@ -12,3 +20,21 @@ def test_overload_lasts_while_the_process_waits_for_the_cpu_and_a_few_seconds_mo
         if detector.is_overloaded(now):
             overloaded.append(now)
     assert overloaded == list(range(5, 10 + int(CALM_SECONDS)))
+
+
+def test_limit_shrinks_once_for_each_round_of_slow_operations_and_recovers() -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    for _ in range(INITIAL_CONCURRENCY):
+        limit.record(started_at=0.0, now=3.0, concurrency=limit.value)
+    assert limit.value == int(DECREASE_FACTOR * INITIAL_CONCURRENCY)
+
+    for _ in range(200):
+        limit.record(started_at=4.0, now=4.1, concurrency=limit.value)
+    assert limit.value == 100
+
+
+@pytest.mark.parametrize("seconds", [0.01, 6.0])
+def test_limit_that_is_not_in_use_does_not_change(seconds: float) -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    limit.record(started_at=0.0, now=seconds, concurrency=1)
+    assert limit.value == INITIAL_CONCURRENCY

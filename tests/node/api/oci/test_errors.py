@@ -126,6 +126,7 @@ def test_error_tree_in_module_docstring_matches_rules() -> None:
         (stores.BlobDenied("x"), 403, "DENIED", {}, None),
         (stores.UploadBusy("x"), 409, "BLOB_UPLOAD_INVALID", {"retry-after": "1"}, None),
         (stores.StoreFull("x"), 507, "STORAGE_FULL", {}, {"request_id": "id"}),
+        (consensus_errors.LogOverloaded("x"), 429, "TOOMANYREQUESTS", {"retry-after": "5"}, None),
         (consensus_errors.LogFull("x"), 507, "STORAGE_FULL", {}, {"request_id": "id"}),
         (consensus_errors.LogUnavailable("x"), 503, "UNAVAILABLE", {"retry-after": "2"}, {"request_id": "id"}),
     ],

@@ -31,7 +31,7 @@ from consensus.raft.node import POLL_SECONDS, RaftNode
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining, leadership_state
 from consensus.raft.storage import RaftStorage, to_entry
-from consensus.system import clock, entropy, heartbeats
+from consensus.system import clock, entropy, heartbeats, overload
 from consensus.transport.port import Transport
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
@@ -92,6 +92,7 @@ class RaftLog:
         self._quorum = True
         self._counts = MemberCounts()  # Written on the Raft thread.
         self._next_timing_update = 0.0
+        self._overload = overload.OverloadDetector(clock.monotonic())
         self._last_step_at = clock.monotonic()  # Used on the Raft thread.
         self._batch_window_seconds = self._batch_window_end = 0.0
         self._watchers: set[asyncio.Future[None]] = set()
@@ -541,7 +542,7 @@ class RaftLog:
         self._catching_up = catching_up
 
     def _update_timing(self) -> None:
-        """Periodically count the members, and adapt the Raft timeouts and the batching window to the round trips."""
+        """Periodically count the members, and adapt the timeouts and the batching to the round trips and the load."""
         current_time = clock.monotonic()
         if current_time < self._next_timing_update:
             return
@@ -554,6 +555,8 @@ class RaftLog:
 
         nearest_seconds = min(round_trips, default=0.0)
         self._batch_window_seconds = min(_MAX_BATCH_WINDOW_SECONDS, nearest_seconds / _BATCH_WINDOW_DIVISOR)
+        is_overloaded = self._overload.is_overloaded(current_time)
+        self._node.batch_seconds = overload.batch_seconds(len(self._node.core.peers)) if is_overloaded else 0.0
 
 
 def _decode_committed(raw_entries: tuple[Entry, ...], after: int, commit: int) -> tuple[tuple[Entry, ...], int]:

@@ -1,7 +1,8 @@
 """The leader role: replicating entries, advancing the commit index and confirming leadership.
 
 This code replaces pysyncobj's replication, commit rule and leader tick. pysyncobj still holds the next and match
-indexes, and carries out leadership transfers. Learners receive the log like voters, but count towards no quorum.
+indexes, and carries out leadership transfers. Learners count towards no quorum, so they take no part in most
+rounds. They receive new entries together with the commit index, and fewer heartbeats.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from consensus.raft.base import RaftBase
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry
 from consensus.transport.port import Message
+
+LEARNER_HEARTBEAT_SECONDS = 0.25  # A quarter of the shortest election timeout.
 
 _BATCH_BYTES = 1024 * 1024
 _BATCH_ENTRIES = 4096
@@ -46,6 +49,7 @@ class Leader(RaftBase):
         self._message_number = 0  # Numbers the AppendEntries messages, across all followers.
         self._proposals_paused_until = float("-inf")
         self._reset_at: dict[str, int] = {}
+        self._learner_heartbeat_at: dict[str, float] = {}  # The time at which each learner's next heartbeat is due.
         super().__init__(*args, **kwargs)
 
     @property
@@ -218,6 +222,7 @@ class Leader(RaftBase):
         self.last_response_at[node] = now()
         self._acked_round.pop(peer, None)
         self._reset_at.pop(peer, None)
+        self._learner_heartbeat_at.pop(peer, None)
 
     def become_leader(self) -> None:
         """Reset the progress of all peers, then append and send the first entry of this term."""
@@ -245,7 +250,19 @@ class Leader(RaftBase):
             self._round_starts.append(_RoundStart(self.round, started_at))
         self._prune_round_starts()
         for node in self._followers():
-            self._replicate(node)
+            if self._needs_round(node):
+                self._replicate(node)
+
+    def _needs_round(self, node: Node) -> bool:
+        """Return whether a peer votes, is about to vote, lacks committed entries, or is due for a heartbeat.
+
+        Every member asks for a read index regularly, and each request of a learner starts a round. If all learners took
+        part in those, the number of messages would grow with the square of their number.
+        """
+        member = self.peers[node.id]
+        if member.voter or member.promote or self.next_indexes[node] <= self.commit:
+            return True
+        return now() >= self._learner_heartbeat_at.get(node.id, float("-inf"))
 
     def _followers(self) -> list[Node]:
         """Return the connected peers to replicate to. Learners wait until the newest membership is committed.
@@ -274,6 +291,8 @@ class Leader(RaftBase):
         header = {"type": "append_entries", "term": self.term, "commit_index": self.commit, "round": self.round}
         if quiet:
             header["quiet"] = True
+        if not quiet or self.storage.first_index < next_indexes[node] <= self.storage.last_index:  # It is answered.
+            self._learner_heartbeat_at[node.id] = now() + LEARNER_HEARTBEAT_SECONDS
 
         if not self.match_indexes[node]:  # The follower must check the history before it accepts anything.
             header |= self.history()

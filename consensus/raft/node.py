@@ -58,10 +58,15 @@ class RaftNode:
 
     `on_commit` is called with each new commit index. Only `receive` and `on_link_change` are thread-safe. Call
     everything else from the Raft thread.
+
+    Attributes:
+        batch_seconds: The shortest time between two rounds that a leader starts for new entries.
     """
 
     def __init__(self, core: RaftCore, on_commit: Callable[[int], None], *, first_request_id: int) -> None:
         self.core = core
+        self.batch_seconds = 0.0
+        self._last_batch_at = -math.inf
         self._on_commit = on_commit
         self._inbox: deque[tuple[str, Message | bool]] = deque()
         self._awaiting_commit: dict[int, list[_PendingRequest]] = {}  # Keyed by entry index.
@@ -91,7 +96,7 @@ class RaftNode:
     @property
     def has_work(self) -> bool:
         """Whether the next step should run immediately."""
-        return bool(self._inbox) or self._has_new_entries or self._read_needs_round
+        return bool(self._inbox) or self._is_batch_due or self._read_needs_round
 
     @property
     def has_uncommitted_entries(self) -> bool:
@@ -114,7 +119,9 @@ class RaftNode:
         poll_at = now() + POLL_SECONDS
         if deadline <= last_step_at:  # The last step could not reset this timer, so an immediate one would not either.
             return poll_at
-        if self.has_uncommitted_entries or core.has_joining_nodes:
+        if self._has_new_entries:
+            deadline = min(deadline, self._last_batch_at + self.batch_seconds)
+        if (self.has_uncommitted_entries and core.is_voter) or core.has_joining_nodes:
             return min(deadline, poll_at)
         return deadline
 
@@ -184,7 +191,9 @@ class RaftNode:
             self.core.flush_acks()
             self.core.send_hellos()
             self._has_new_entries |= self.core.reconcile()
-            if self._has_new_entries or self._read_needs_round:
+            if self._is_batch_due or self._read_needs_round:
+                if self._has_new_entries:
+                    self._last_batch_at = now()
                 self._has_new_entries = False
                 self.core.broadcast()
             self.core.tick()
@@ -223,6 +232,10 @@ class RaftNode:
         entry_id = core.change_membership(payload) if isinstance(payload, Membership) else core.add(REGULAR + payload)
         self._has_new_entries = True
         return entry_id
+
+    @property
+    def _is_batch_due(self) -> bool:
+        return self._has_new_entries and now() >= self._last_batch_at + self.batch_seconds
 
     def _new_deadline(self) -> float:
         deadline = now() + REQUEST_TIMEOUT_SECONDS

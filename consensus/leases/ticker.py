@@ -23,6 +23,7 @@ from consensus.leases.slow_members import Penalty
 from consensus.log.port import LeaderProof, LogStatus
 from consensus.replica import AppliedState
 from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
+from consensus.system.overload import batch_seconds
 
 REQUEST_INTERVAL_SECONDS = LEASE_SECONDS / 6
 REPORT_INTERVAL_SECONDS = 0.002  # The minimum time between two requests that report a new applied index.
@@ -112,6 +113,7 @@ class LeaseTicker:
         self._lease_status: LeaseStatus | None = None
         self._published: dict[str, tuple[int, int]] = {}  # The last (term, others_applied) published to each member.
         self._renewals = RenewalFilter(RENEW_INTERVAL_SECONDS)
+        self._next_publication_at = 0.0
         self._next_request_at = 0.0
         self._last_request: tuple[float, int] = (0.0, 0)  # (time, applied index) of the last request.
         self._has_lease = False
@@ -178,13 +180,23 @@ class LeaseTicker:
         self._write_status(now, state)
         self._replica.allow_tombstone_compaction(self.holder.stable)
         event = self.grantor.next_event(now) if self.grantor else float("inf")
+        if self._next_publication_at > now:
+            event = min(event, self._next_publication_at)
         return min(self._next_request_at, event)
+
+    def _batch_seconds(self, now: float) -> float:
+        """Return the pause between reports, and between publications, which is 0 unless this node is overloaded."""
+        membership = self._replica.applied_state.membership
+        if membership is None or not self._io.is_overloaded(now):
+            return 0.0
+        return batch_seconds(len(membership.members) - 1)
 
     def _next_request(self, now: float, state: AppliedState, term: int) -> LeaseRequest | None:
         """Return the next lease request, or None if none is due. A new applied index makes one due sooner."""
         requested_at, reported = self._last_request
         if state.applied > reported:
-            self._next_request_at = min(self._next_request_at, requested_at + REPORT_INTERVAL_SECONDS)
+            interval_seconds = max(REPORT_INTERVAL_SECONDS, self._batch_seconds(now))
+            self._next_request_at = min(self._next_request_at, requested_at + interval_seconds)
         if now < self._next_request_at:
             return None
         self._last_request = (now, state.applied)
@@ -245,19 +257,26 @@ class LeaseTicker:
 
     def _publish(self, now: float, grantor: Grantor, leader_proof: LeaderProof) -> None:
         """Send the stable index to each member for which the term or `others_applied` has advanced."""
-        if (stable := grantor.stable_index(now)) is None:
+        stable = grantor.stable_index(now)
+        if stable is None or now < self._next_publication_at:
             return
 
+        recipients = 0
         for member in (self._local_name, *self._io.peers()):
             others_applied = grantor.others_applied(now, member)
             if (grantor.term, others_applied) <= self._published.get(member, (0, 0)):
                 continue
             self._published[member] = grantor.term, others_applied
+            recipients += 1
             message = StableIndex(grantor.term, stable, leader_proof.commit, others_applied)
             if member == self._local_name:
                 self.holder.on_stable_index(now, message)
             else:
                 self._io.send_to_holder(member, message)
+
+        # The slowest holder gets its message first and alone. That must not delay the messages to the others.
+        if recipients > 1:
+            self._next_publication_at = now + self._batch_seconds(now)
 
     def _change_roster(self, command: AddLeaseHolder | RemoveLeaseHolder) -> None:
         """Propose a change to the roster, unless one for that node is pending. A later tick retries a failure."""

@@ -2,6 +2,9 @@
 
 A batch is acknowledged when this node's watch delivers it, because its index is known only then. A failed write is not
 retried here. The proposer retries its command, and the state machine applies it only once.
+
+Several batches of commands can be in flight, and etcd may handle them in any order. Each one is therefore written on
+the condition that the previous one is in the log. If it has overtaken that one, it is sent again after it.
 """
 
 from __future__ import annotations
@@ -11,6 +14,8 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,7 +25,7 @@ from consensus.etcd.client import CALL_SECONDS, EtcdConnection, changed_at, dele
 from consensus.etcd.follower import LogFollower
 from consensus.etcd.keys import CHUNK_BYTES, BatchKind, Floor, LogBatch, encode_batch
 from consensus.log.tail_cache import OVERHEAD_BYTES
-from consensus.system import clock
+from consensus.system import clock, overload
 from consensus.transport.log_throttle import ThrottledLogger
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
@@ -37,6 +42,11 @@ _Append = tuple[bytes, asyncio.Future[int]]
 _logger = logging.getLogger(__name__)
 
 
+class _SentBatch(NamedTuple):
+    name: str
+    ended: asyncio.Event  # Set when etcd has stored the batch, or the write has failed.
+
+
 class LogWriter:
     """The writer of one node. `run` must be running."""
 
@@ -49,6 +59,8 @@ class LogWriter:
         self._has_work = asyncio.Event()
         self._pending_bytes = 0
         self._sent: dict[str, asyncio.Future[LogBatch]] = {}
+        self._last_commands: _SentBatch | None = None
+        self._overload = overload.OverloadDetector(clock.monotonic())
         self._full: tuple[str, float] | None = None  # The error and its time, if the last write found etcd full.
         self._log = ThrottledLogger(_logger)
 
@@ -64,8 +76,7 @@ class LogWriter:
         """Send the queued commands until cancelled. The commands that arrive during a write share the next batch."""
         try:
             async with asyncio.TaskGroup() as tasks:
-                for _ in range(CONCURRENT_BATCHES):
-                    tasks.create_task(self._send_batches())
+                await self._start_batches(tasks)
         finally:
             _fail(self._queue, LogUnavailable("the log is closed"))
 
@@ -98,7 +109,10 @@ class LogWriter:
         self._sent[name] = seen
         try:
             try:
-                await self._commit(name, value, conditions, operations)
+                if kind == "c":
+                    await self._commit_in_order(name, value, conditions, operations)
+                else:
+                    await self._commit(name, value, conditions, operations)
                 self._full = None
             except LogFull as error:
                 self._full = str(error), clock.monotonic()
@@ -158,9 +172,30 @@ class LogWriter:
         indexes = sorted(checkpoints.get(key, 0) for key in voter_keys)
         return indexes[(len(indexes) - 1) // 2] if indexes else 0
 
+    async def _commit_in_order(
+        self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
+    ) -> None:
+        previous = self._last_commands
+        self._last_commands = sent = _SentBatch(name, asyncio.Event())
+        try:
+            if previous and not previous.ended.is_set():
+                follows_previous = exists(self._keys(f"log/{previous.name}"))
+                if await self._try_commit(name, value, [*conditions, follows_previous], operations):
+                    return
+                await previous.ended.wait()
+            await self._commit(name, value, conditions, operations)
+        finally:
+            sent.ended.set()
+
     async def _commit(
         self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
     ) -> None:
+        if not await self._try_commit(name, value, conditions, operations):
+            raise LogUnavailable("another change was made in etcd at the same time; try again")
+
+    async def _try_commit(
+        self, name: str, value: bytes, conditions: Sequence[api.Compare], operations: Sequence[api.RequestOp]
+    ) -> bool:
         keys = self._keys
         connection = self._follower.connection
         is_usable = [exists(keys("head")), changed_at(keys("stopped"), 0)]
@@ -171,30 +206,37 @@ class LogWriter:
         batch = [put(keys(f"log/{name}"), b"" if chunks else value), put(keys("head"))]
         # etcd drops a write silently while its leader changes, so a small write is not given long.
         seconds = min(self._follower.timeout_seconds + len(value) / _MIN_BYTES_PER_SECOND, CALL_SECONDS)
-        if not await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations], seconds):
-            raise LogUnavailable("another change was made in etcd at the same time; try again")
+        return await connection.write([*is_usable, *map(exists, chunks), *conditions], [*batch, *operations], seconds)
 
     def _on_batch(self, batch: LogBatch) -> None:
         if (seen := self._sent.get(batch.name)) and not seen.done():
             seen.set_result(batch)
 
-    async def _send_batches(self) -> None:
+    async def _start_batches(self, tasks: asyncio.TaskGroup) -> None:
+        slots = asyncio.Semaphore(CONCURRENT_BATCHES)
         while True:
-            await self._has_work.wait()
-            appends = self._take()
-            if not appends:
+            await slots.acquire()
+            while not (appends := self._take()):
                 self._has_work.clear()
-                continue
-            failure: LogError = LogUnavailable("the log is closed")
-            try:
-                batch = await self.write("c", [payload for payload, _ in appends])
-                for index, (_, future) in enumerate(appends, batch.first_index):
-                    with suppress(asyncio.InvalidStateError):  # The caller was cancelled.
-                        future.set_result(index)
-            except LogError as error:
-                failure = error
-            finally:
-                _fail(appends, failure)
+                await self._has_work.wait()
+
+            sending = tasks.create_task(self._send_batch(appends))
+            sending.add_done_callback(partial(_end_batch, appends, slots))
+            if self._overload.is_overloaded(clock.monotonic()):
+                # Every member receives every batch, so the work would grow with the square of their number.
+                await asyncio.sleep(overload.batch_seconds(len(self._view.membership.members) - 1))
+                await asyncio.wait([sending], timeout=overload.SLOW_SECONDS)
+
+    async def _send_batch(self, appends: Sequence[_Append]) -> None:
+        try:
+            batch = await self.write("c", [payload for payload, _ in appends])
+        except LogError as error:
+            _fail(appends, error)
+            return
+
+        for index, (_, future) in enumerate(appends, batch.first_index):
+            with suppress(asyncio.InvalidStateError):  # The caller was cancelled.
+                future.set_result(index)
 
     def _take(self) -> list[_Append]:
         appends: list[_Append] = []
@@ -223,6 +265,12 @@ def trimmable(batches: Sequence[LogBatch], upto: int, keep_bytes: int) -> int:
         count -= 1
         kept_bytes += batches[count].size_bytes
     return count
+
+
+def _end_batch(appends: Sequence[_Append], slots: asyncio.Semaphore, _: asyncio.Task[None]) -> None:
+    """Free the slot of a batch, and fail its commands if its task was cancelled."""
+    slots.release()
+    _fail(appends, LogUnavailable("the log is closed"))
 
 
 def _fail(appends: Sequence[_Append], error: LogError) -> None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 import pytest
 from msgspec.structs import replace
 
 from chaos.harness.etcd import EtcdCluster
 from consensus.errors import LogCompacted, LogUnavailable, MembershipRefused
-from consensus.etcd.client import EtcdAccess
+from consensus.etcd import api_pb2 as api
+from consensus.etcd.client import EtcdAccess, EtcdConnection
 from consensus.log.port import Entry
 from consensus.model.members import Member
 from consensus.transport.faults import CUT
@@ -50,6 +52,36 @@ async def test_all_members_append_and_read_the_same_entries_at_the_same_indexes(
     expected = sorted(map(Entry, indexes, payloads), key=lambda entry: entry.index)
     await members.open("c")  # It now reads from etcd, and not from its cache.
     assert [await read(log, 0, len(payloads)) == expected for log in members.logs.values()] == [True] * 3
+
+
+async def test_append_cannot_overtake_an_earlier_one_of_its_member(
+    members: EtcdMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = EtcdConnection.write
+    first_is_sent = asyncio.Event()
+    second_is_answered = asyncio.Event()
+
+    async def delay_first(
+        connection: EtcdConnection,
+        conditions: Sequence[api.Compare],
+        operations: Sequence[api.RequestOp],
+        seconds: float = 5.0,
+    ) -> bool:
+        request = b"".join(operation.SerializeToString() for operation in operations)
+        if b"first entry" in request:
+            first_is_sent.set()
+            await second_is_answered.wait()
+        succeeded = await write(connection, conditions, operations, seconds)
+        if b"second entry" in request:
+            second_is_answered.set()
+        return succeeded
+
+    monkeypatch.setattr(EtcdConnection, "write", delay_first)
+    first = asyncio.create_task(members["b"].append(b"first entry"))
+    await first_is_sent.wait()
+    second_index = await members["b"].append(b"second entry")
+    assert await first < second_index
+    assert await members["b"].read_index() == second_index
 
 
 async def test_read_index_covers_appends_acknowledged_by_other_members(members: EtcdMembers) -> None:

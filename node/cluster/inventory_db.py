@@ -7,7 +7,7 @@ survive a process restart but not a power loss, so it is never synced to disk.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import astuple
 from pathlib import Path
@@ -127,6 +127,13 @@ def advertised_locations(file: Path, digest: Digest) -> tuple[StoreId, ...]:
     with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
         return reader.locations(digest)
     return ()
+
+
+def advertised_anywhere(file: Path, digests: Sequence[Digest]) -> set[Digest]:
+    """Return the blobs that this node or another one advertises, or all of them if the inventory cannot be read."""
+    with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
+        return reader.advertised(digests) | {digest for digest in digests if reader.locations(digest)}
+    return set(digests)
 
 
 class Inventory(InventoryReader):

@@ -26,6 +26,7 @@ class MemberView(Mapping[str, str]):
         self._configured = config.cluster.peer_api_addresses
         self._reader: StateReader | None = None
         self._membership: Membership | None = None
+        self._cached: tuple[Membership | None, dict[str, str]] | None = None  # A membership and its addresses.
 
     @property
     def membership(self) -> Membership | None:
@@ -56,8 +57,14 @@ class MemberView(Mapping[str, str]):
         return len(self._addresses())
 
     def _addresses(self) -> dict[str, str]:
+        membership = self.membership
+        if self._cached is None or self._cached[0] is not membership:
+            self._cached = membership, self._addresses_in(membership)
+        return self._cached[1]
+
+    def _addresses_in(self, membership: Membership | None) -> dict[str, str]:
         addresses = self._configured
-        if membership := self.membership:
+        if membership:
             addresses = {
                 member.name: reachable_address(member, member.peer_address, addresses) for member in membership.members
             }

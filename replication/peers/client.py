@@ -61,6 +61,7 @@ UNRESPONSIVE_SECONDS = 4.0  # Shorter than the time after which the fetch schedu
 IDLE_SECONDS = 60.0  # Shorter than the server's idle timeout, so that the client closes idle connections first.
 WARM_CONNECTIONS = 4  # Per member.
 WARM_SECONDS = 12.0
+MAX_FULLY_PROBED_MEMBERS = 4  # With more, a round uses all of a member's connections only if they would expire.
 DISTANT_CONNECTIONS = 32  # Per distant member, for stripes. Fewer in a large cluster.
 MAX_DISTANT_CONNECTIONS = 384  # To all members. Every member applies this limit, so it also bounds those from them.
 REFRESH_SECONDS = 40.0  # The idle time after which those are used again. Leaves one WARM_SECONDS before they expire.
@@ -321,17 +322,20 @@ class PeerClient:
 
     async def _warm(self, member: str) -> None:
         try:
-            await self._probe(member)  # Probe once first, so that an unreachable member gets only one request.
+            durations = [await self._probe(member)]  # An unreachable member gets only this one request.
         except PeerError:
             self._rtt_seconds.pop(member, None)
             return
-        durations = await self._probe_concurrently(member, WARM_CONNECTIONS)
+
+        address = self._addresses.get(member)
+        is_warm = address and self._connector.count_idle(address, REFRESH_SECONDS) >= WARM_CONNECTIONS
+        if not is_warm or len(self._addresses) <= MAX_FULLY_PROBED_MEMBERS:
+            durations = await self._probe_concurrently(member, WARM_CONNECTIONS)
         if not durations:
             return
         self._rtt_seconds[member] = min(durations)
 
         # A member that is only busy must not count as distant, because the handshakes would make it busier.
-        address = self._addresses.get(member)
         network_seconds = self._connector.network_rtt_seconds(address) if address else 0.0
         if not address or network_seconds < DISTANT_SECONDS:
             self._distant_members.pop(member, None)

@@ -106,6 +106,23 @@ async def test_near_member_has_few_connections_and_no_stripes_even_if_it_respond
 
 
 @on_uvloop
+async def test_large_cluster_probes_a_member_once_unless_its_connections_are_due(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "MAX_FULLY_PROBED_MEMBERS", 0)
+    member = SlowMember()
+    async with client_of(member, tmp_path) as peers:
+        await peers._warm("eu")
+        member.ports.clear()
+        await peers._warm("eu")
+        assert len(member.ports) == 1
+
+        monkeypatch.setattr(client, "REFRESH_SECONDS", 0.0)
+        await peers._warm("eu")
+        assert len({*member.ports}) == WARM_CONNECTIONS
+
+
+@on_uvloop
 async def test_retries_to_a_stalled_member_start_few_handshakes_and_waste_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from functools import cache, partial
+from pathlib import Path
 from typing import Literal
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from consensus.system import clock
 from node.access import Action
 from node.cluster import calls
 from node.cluster.client import ClusterClient
+from node.cluster.inventory_db import advertised_anywhere
 from node.features.placement.copies.counts import BlobCounts, current_counts
 from node.features.placement.copies.plan import Blob, Layout
 from node.features.placement.copies.queries import blob_ids, load_blobs
@@ -102,12 +104,15 @@ async def assess(
     layout: Layout,
     counts: BlobCounts,
     repairs: Sequence[RepairReport] = (),
+    *,
+    inventory: Path | None = None,
 ) -> BlobSafety:
     """Evaluate the counts for a layout, and add the files that `repairs` report as lost.
 
-    A blob that a reachable member has in its store is neither lost nor unreachable.
+    A blob that a reachable member has in its store is neither lost nor unreachable. With the file of this member's
+    `inventory`, the members are asked only about the blobs that it lists, so a very recent copy may be overlooked.
     """
-    missing = _MissingBlobs(read, cluster, layout)
+    missing = _MissingBlobs(read, cluster, layout, inventory)
     await missing.add_unreadable(counts)
     for report in repairs:
         await missing.add_lost_files(report)
@@ -168,7 +173,8 @@ _State = Literal["lost", "unreachable"]
 class _MissingBlobs:
     """Collects the number of blobs that no reachable member has, and the images that need them."""
 
-    def __init__(self, read: BackgroundReader, cluster: ClusterClient, layout: Layout) -> None:
+    def __init__(self, read: BackgroundReader, cluster: ClusterClient, layout: Layout, inventory: Path | None) -> None:
+        self._inventory = inventory
         self._read = read
         self._cluster = cluster
         self._layout = layout
@@ -222,7 +228,13 @@ class _MissingBlobs:
             await self._read(partial(self._add_blobs, absent, state))
 
     async def _absent_everywhere(self, blobs: Sequence[Blob]) -> list[Blob]:
-        request = DigestsRequest(digests=tuple(str(blob.digest) for blob in blobs), include_report=False)
+        digests = [blob.digest for blob in blobs]
+        if self._inventory:
+            digests = list(await asyncio.to_thread(advertised_anywhere, self._inventory, digests))
+        if not digests:
+            return list(blobs)
+
+        request = DigestsRequest(digests=tuple(map(str, digests)), include_report=False)
         names = [holder.name for holder in self._layout.holders if holder.reachable]
         present: set[str] = set()
         for reply in await self._cluster.call_each(names, calls.blob_presence, request):

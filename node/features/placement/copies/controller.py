@@ -32,6 +32,8 @@ from node.telemetry import metrics
 SURVEY_SECONDS = 3.0
 REPORT_SECONDS = 5.0
 URGENT_SECONDS = 1.0  # Replaces these two while the store of a member is unknown, or blobs are missing.
+MAX_REQUESTS_PER_SECOND = 2  # From one member to all others together, for its reports.
+MAX_FULLY_QUERIED_PEERS = 4  # With more, a report asks only about the missing blobs that some member advertises.
 STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 3600.0
@@ -57,7 +59,12 @@ async def report_blobs(context: ControllerContext) -> None:
     changes = context.watch(MEMBERSHIP)
     while True:
         await reporter.report()
-        await changes.wait(URGENT_SECONDS if reporter.missing_blobs else REPORT_SECONDS)
+        await changes.wait(report_seconds(reporter.peers, is_urgent=reporter.missing_blobs > 0))
+
+
+def report_seconds(peers: int, *, is_urgent: bool) -> float:
+    """Return the pause between two reports. Each member surveys all others, so a large cluster does that less often."""
+    return max(URGENT_SECONDS if is_urgent else REPORT_SECONDS, peers / MAX_REQUESTS_PER_SECOND)
 
 
 class _Reporter:
@@ -70,6 +77,7 @@ class _Reporter:
         self._due_at = -math.inf
         self._lost_blobs = 0
         self.missing_blobs = 0
+        self.peers = 0
 
     async def report(self) -> None:
         layout = await self._survey() if self._context.config.cluster.members else None
@@ -91,11 +99,14 @@ class _Reporter:
         config = self._context.config
         replies = await survey(self._context.cluster)
         reachable = {name: reply is not None for name, reply in replies.items() if name != config.node.name}
+        self.peers = len(reachable)
         metrics.replace_series(metrics.metrics().peer_reachable, reachable)
         return await self._context.read(partial(read_layout, config, replies))
 
     async def _set_gauges(self, layout: Layout) -> None:
-        safety = await assess(self._context.read, self._context.cluster, layout, self._counts)
+        # Every member reports, so asking all members about every missing blob grows with the square of their number.
+        inventory = self._context.inventory if self.peers > MAX_FULLY_QUERIED_PEERS else None
+        safety = await assess(self._context.read, self._context.cluster, layout, self._counts, inventory=inventory)
         if safety.lost_blobs > self._lost_blobs:
             log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
         self._lost_blobs = safety.lost_blobs

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build
 from consensus.model.names import Digest
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.queries import OWN_BLOBS
+from node.cluster.inventory_db import Inventory
 from node.features.placement.copies import api, cli, queries
 from node.features.placement.copies.counts import BlobCounts
 from node.features.placement.copies.survey import survey_layout
@@ -56,6 +58,27 @@ async def test_lost_images_are_listed_with_the_tags_of_their_indexes(
         monkeypatch.setattr(api, "MAX_EXAMINED_BLOBS", 0)
         report = await node.get("/cluster/blobs")
         assert [report[key] for key in ("lost_blobs", "images", "truncated")] == [2, [], True]
+
+
+async def test_report_with_an_inventory_asks_the_members_only_about_advertised_blobs(tmp_path: Path) -> None:
+    cached = Digest.parse(digest_of(b"cached"))
+    file = tmp_path / "inventory.db"
+    with closing(Inventory.open(file, STORE)) as inventory:
+        inventory.add_copy(cached.packed)
+
+    async with managed_node(tmp_path) as node:
+        for content in (b"lost", b"cached"):
+            await record_elsewhere(node, content)
+        services = node.services
+        layout = await survey_layout(services.config, services.cluster, services.read)
+        counts = await BlobCounts().updated(services.read)
+        cluster = Mock(call_each=AsyncMock(return_value=[]))
+        await api.assess(services.read, cluster, layout, counts, inventory=file)
+        await api.assess(services.read, cluster, layout, counts, inventory=tmp_path / "absent.db")
+
+    with_inventory, without_inventory = (call.args[2].digests for call in cluster.call_each.call_args_list)
+    assert with_inventory == (str(cached),)
+    assert len(without_inventory) == 2
 
 
 async def test_changed_blobs_are_found_without_a_scan(tmp_path: Path) -> None:

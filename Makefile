@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	etcd-stubs
+	bench-scale etcd-stubs
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -200,6 +200,10 @@ bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY=TLS fo
 
 bench-compare: $(RUNTIME) ## Compare the speed of the working tree with the revision BASE (ONLY=word).
 	$(BIN)/python -m bench compare $(or $(BASE),$(error set BASE to a git revision)) $(if $(ONLY),--only "$(ONLY)")
+
+bench-scale: $(RUNTIME) ## Measure both log engines with 3, 6 and 12 nodes, and under overload (needs wrk).
+	@.ci/install-clients etcd
+	$(BIN)/python -m bench scale --publish
 
 clean: ## Remove .venv, build output and caches. Cluster data is kept.
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage*

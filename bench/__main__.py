@@ -42,7 +42,7 @@ BENCHMARKS = {
     "learners": Benchmark("cluster.learners", "Write latency with nine learners and with none"),
     "million": Benchmark("cluster.million", "Restart and catch-up with a million manifests"),
     "mixed-load": Benchmark("cluster.mixed_load", "Reads while all regions push"),
-    "scale": Benchmark("cluster.scale", "Both log engines with up to 12 nodes and a million manifests"),
+    "scale": Benchmark("cluster.scale", "Both log engines with up to 12 nodes, and under overload (make bench-scale)"),
     "wan": Benchmark("cluster.wan", "Write latency, throughput and leader stability over a WAN"),
     "leases": Benchmark("leases.benchmark", "Reads and writes while other regions are frozen or crash"),
     "cold": Benchmark("transfers.cold", "Cold pulls of small images (needs root)"),

@@ -5,7 +5,10 @@ share one disk and the same CPUs, and the links have no delay. It needs wrk and 
 
 The last `--logged` manifests of a case are pushed through the log, which gives the write rate. Any earlier ones are
 written directly to the members' databases by the production command handlers. Through the log, a manifest costs about
-1 ms of CPU on each node, so that a million would take half an hour on two cores.
+1 ms of CPU on each node, so that a million would take half an hour on two cores. `--case 3x1000000`
+still takes up to 25 minutes for each engine, so it is not among the default cases.
+
+The largest cases end with an overload, in which the number of concurrent writers rises from 32 to 2,048.
 
 The layers of the images are recorded but not stored. The nodes report them as lost, which adds to the idle CPU. The
 idle CPU is therefore also measured while the cluster is still empty.
@@ -19,13 +22,12 @@ import datetime
 import json
 import os
 import statistics
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, ExitStack, closing
+from contextlib import ExitStack, closing
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 from bench.cluster.learners import time_pushes
+from bench.cluster.write_load import Figures, measure_overload, percentiles, push_images
 from bench.harness import load
 from bench.harness.pages import replace_section
 from bench.harness.run import BenchmarkRun, scratch_directory
@@ -34,25 +36,18 @@ from chaos.harness import oci, procfs
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
-from consensus.proposer import Proposer
 from consensus.state.view import StateReader
 from consensus.system import clock
-from node.metadata.rpc import MetadataClient
 
-CASES = ("3x10000", "6x10000", "12x10000", "3x1000000")
+CASES = ("3x1000", "6x1000", "12x1000")
 ENGINES = ("raft", "etcd")
-IN_FLIGHT = 128
-MAX_NODES_PER_CORE = 3  # With more, IN_FLIGHT writes starve the nodes until they time out, so each gets only one.
 PULLED_TAGS = 1000
-WRITE_TIMEOUT_SECONDS = 120.0
 CATCH_UP_TIMEOUT_SECONDS = 1800.0
 SETTINGS = {"node.gateways": 1, "telemetry.access_log": False}
 # A new node must not replay the log if that lacks the manifests that were written directly. It has to be trimmed,
 # but not so far that a member which falls behind during the pushes needs a snapshot.
 TRIMMED_LOG = {"wal.segment_bytes": 1 << 20, "wal.retain_bytes": 8 << 20}
 ETCD_FLAGS = (f"--quota-backend-bytes={8 << 30}",)
-
-Figures = dict[str, Any]  # The results of one case. A name ends in its unit.
 
 
 async def _fill_directly(cluster: ProcessCluster, manifests: int) -> None:
@@ -61,39 +56,6 @@ async def _fill_directly(cluster: ProcessCluster, manifests: int) -> None:
     for node in cluster.nodes.values():
         node.configure(TRIMMED_LOG)
     await cluster.start()
-
-
-async def _push(cluster: ProcessCluster, images: range) -> Figures:
-    """Push images through the metadata servers of all nodes. An image takes two writes: its blobs and its manifest."""
-    remaining = iter(images)
-    latencies = list[float]()
-    async with AsyncExitStack() as stack:
-        writers = {}
-        for name, node in cluster.nodes.items():  # Like a gateway, a proposer retries while the leader changes.
-            client = MetadataClient(node.runtime_dir / "metadata.sock")
-            stack.push_async_callback(client.close)
-            writers[name] = Proposer(client, "bench", deadline_seconds=WRITE_TIMEOUT_SECONDS)
-        first, *_ = commands(images[0])
-        await asyncio.gather(*(writer.propose(first) for writer in writers.values()))  # This waits out any old leases.
-
-        async def push(name: str) -> None:
-            for image in remaining:
-                for command in commands(image):
-                    sent_at = clock.monotonic()
-                    await writers[name].propose(command)
-                    latencies.append(clock.monotonic() - sent_at)
-
-        started = clock.monotonic()
-        names = list(writers)
-        in_flight = IN_FLIGHT if len(names) <= MAX_NODES_PER_CORE * (os.cpu_count() or 1) else len(names)
-        await asyncio.gather(*(push(names[number % len(names)]) for number in range(in_flight)))
-        rate = len(latencies) / (clock.monotonic() - started)
-    return {"writes_in_flight": in_flight, "writes_per_second": rate, **_percentiles("saturated_write", latencies)}
-
-
-def _percentiles(name: str, seconds: Sequence[float]) -> Figures:
-    cuts = statistics.quantiles(seconds, n=100, method="inclusive")
-    return {f"{name}_p50_ms": 1e3 * cuts[49], f"{name}_p99_ms": 1e3 * cuts[98]}
 
 
 def _pull_rate(node: NodeProcess, manifests: int, seconds: float) -> float:
@@ -150,9 +112,18 @@ async def _catch_up(cluster: ProcessCluster, manifests: int) -> Figures:
 
 
 async def measure(
-    cluster: ProcessCluster, etcd: EtcdCluster | None, manifests: int, *, logged: int, seconds: float
+    cluster: ProcessCluster,
+    etcd: EtcdCluster | None,
+    manifests: int,
+    *,
+    logged: int,
+    seconds: float,
+    overload_seconds: float,
 ) -> Figures:
-    """Start the cluster, fill it, and return all figures. `seconds` is the duration of the timed measurements."""
+    """Start the cluster, fill it, and return all figures.
+
+    `seconds` is the duration of the timed measurements, and `overload_seconds` that of each step of the overload, or 0.
+    """
     await cluster.start()
     idle = await _idle_cpu(_processes(cluster, etcd), seconds / 2)
     empty = _sizes(cluster, etcd)
@@ -160,7 +131,7 @@ async def measure(
     if direct:
         await _fill_directly(cluster, direct)
 
-    figures = await _push(cluster, range(direct, manifests))
+    figures = await push_images(cluster, range(direct, manifests))
     leader = await cluster.leader()
     follower = next(node for name, node in cluster.nodes.items() if name != leader)
     figures |= {f"empty_{name}": value for name, value in idle.items()}
@@ -169,15 +140,20 @@ async def measure(
         # etcd holds only the log, so the manifests that were written directly do not count for it.
         count = manifests - direct if name.startswith("etcd") else manifests
         figures |= {f"{name}_mb": size / 1e6, f"{name}_bytes_per_manifest": (size - empty[name]) / count}
-    figures |= _percentiles("single_push", await asyncio.to_thread(time_pushes, follower, round(20 * seconds)))
+    figures |= percentiles("single_push", await asyncio.to_thread(time_pushes, follower, round(10 * seconds)))
     figures["pulls_per_second"] = await asyncio.to_thread(_pull_rate, follower, manifests, seconds)
-    return figures | await _catch_up(cluster, manifests)
+    figures |= await _catch_up(cluster, manifests)
+    if overload_seconds:
+        await asyncio.to_thread(cluster["new"].stop)
+        figures |= await measure_overload(cluster, manifests, overload_seconds)
+    return figures
 
 
-async def run_case(work_dir: Path, engine: str, case: str, *, logged: int, seconds: float) -> Figures:
+async def run_case(work_dir: Path, engine: str, case: str, options: argparse.Namespace) -> Figures:
     """Measure a case, which has the form NODESxMANIFESTS, in a temporary directory."""
     nodes, manifests = map(int, case.split("x"))
     learners = [f"edge{number}" for number in range(nodes - len(REGION_NAMES))]
+    overload_seconds = options.overload_seconds if nodes >= options.overload_nodes else 0.0
     started = clock.monotonic()
     load_average = os.getloadavg()[0]
     with ExitStack() as stack:
@@ -189,7 +165,14 @@ async def run_case(work_dir: Path, engine: str, case: str, *, logged: int, secon
         if etcd:
             cluster.use_etcd(etcd.endpoints)
         try:
-            figures = await measure(cluster, etcd, manifests, logged=logged, seconds=seconds)
+            figures = await measure(
+                cluster,
+                etcd,
+                manifests,
+                logged=options.logged,
+                seconds=options.seconds,
+                overload_seconds=overload_seconds,
+            )
         except Exception as error:
             error.add_note(cluster.log_tails())
             raise
@@ -213,7 +196,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--engine", action="append", choices=ENGINES, help="repeatable (default: both)")
     parser.add_argument("--case", action="append", metavar="NODESxMANIFESTS", help=f"repeatable (default: {CASES})")
     parser.add_argument("--logged", type=int, default=10_000, help="number of manifests to push through the log")
-    parser.add_argument("--seconds", type=float, default=10.0, help="duration of the pull and idle measurements")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of the pull and idle measurements")
+    parser.add_argument(
+        "--overload-nodes", type=int, default=12, help="overload the cases with this many nodes or more"
+    )
+    parser.add_argument("--overload-seconds", type=float, default=8.0, help="duration of each step of the overload")
 
 
 def main(run: BenchmarkRun) -> None:
@@ -222,7 +209,7 @@ def main(run: BenchmarkRun) -> None:
     results = json.loads(results_file.read_text()) if results_file.exists() else {}
     for case in options.case or CASES:
         for engine in options.engine or ENGINES:
-            figures = asyncio.run(run_case(run.directory, engine, case, logged=options.logged, seconds=options.seconds))
+            figures = asyncio.run(run_case(run.directory, engine, case, options))
             print(engine, case, json.dumps(figures), flush=True)
 
             results.setdefault(engine, {})[case] = figures

@@ -76,7 +76,7 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     gc.prepare_relinking(ctx, known_ids)
     repository = get_or_create_repository(ctx, command.repository)
     before = ctx.connection.total_changes
-    ctx.write_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?)", [(repository, blob, ctx.index) for blob in blobs])
+    ctx.write_in("INSERT OR IGNORE INTO links SELECT ?, id, ? FROM blobs WHERE id IN", (repository, ctx.index), blobs)
     is_new = ctx.connection.total_changes > before
     gc.unmark(ctx, repository, blobs)
     if is_new:
@@ -196,11 +196,11 @@ def _add_location(ctx: ApplyContext, name: StoreId, blobs: list[int], known: lis
     row = ctx.row("SELECT id FROM stores WHERE name = ?", name)
     store = row[0] if row else ctx.insert("INSERT INTO stores (name, mod_index) VALUES (?, ?)", name, ctx.index)
     query = (
-        "UPDATE blobs SET mod_index = ?1 WHERE id = ?2"
-        " AND NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = ?2 AND store = ?3)"
+        "UPDATE blobs SET mod_index = ?"
+        " WHERE NOT EXISTS (SELECT 1 FROM blob_locations WHERE blob = blobs.id AND store = ?) AND id IN"
     )
-    ctx.write_many(query, [(ctx.index, blob, store) for blob in known])
-    ctx.write_many("INSERT OR IGNORE INTO blob_locations VALUES (?, ?)", [(blob, store) for blob in blobs])
+    ctx.write_in(query, (ctx.index, store), known)
+    ctx.write_in("INSERT OR IGNORE INTO blob_locations SELECT id, ? FROM blobs WHERE id IN", (store,), blobs)
 
 
 def _linked_blobs(ctx: ApplyContext, command: RecordBlobs) -> tuple[BlobDescriptor, ...]:

@@ -54,7 +54,7 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
 
     row = (MEMBERSHIP_KIND, "cluster", payload, ctx.index, "", ctx.proposed_ms, new.actor)
     ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
-    ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", MEMBERSHIP_KIND, ctx.index, ctx.proposed_ms)
+    ctx.record_kind_change(MEMBERSHIP_KIND, ctx.proposed_ms)
 
     before = {member.id: member for member in old.members} if old else {}
     after = {member.id: member for member in new.members}

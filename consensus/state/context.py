@@ -57,6 +57,7 @@ class ApplyContext:
 
     def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
         self._cache = cache or CompiledCache()
+        self._mod_indexes: dict[tuple[str, ...], int] = {}  # By resource kinds. Every push needs several of them.
         self.connection = connection
         self.index = 0
         self.now_ms = self.proposed_ms = meta.log_time_ms
@@ -84,8 +85,19 @@ class ApplyContext:
 
     def _mod_index(self, kinds: tuple[str, ...]) -> int:
         self._cache.open_index = self.index
+        if kinds in self._mod_indexes:
+            return self._mod_indexes[kinds]
+
         changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
-        return max((index for (index,) in changes), default=0)
+        mod_index = max((index for (index,) in changes), default=0)
+        if mod_index != self.index:  # The current entry may still be rolled back.
+            self._mod_indexes[kinds] = mod_index
+        return mod_index
+
+    def record_kind_change(self, kind: str, time_ms: int) -> None:
+        """Record that the current entry changes resources of a kind, at a Unix time in milliseconds."""
+        self.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", kind, self.index, time_ms)
+        self._mod_indexes.clear()
 
     def project_limits(self) -> ProjectLimits:
         """Return the default quota and the other limits that apply to every project."""
@@ -113,13 +125,14 @@ class ApplyContext:
         """Run a statement once for each row of parameters, and return the number of rows that it changed."""
         return self.connection.executemany(query, rows).rowcount
 
-    def write_in(self, query: str, prefix: Sequence[Any], values: Sequence[Any]) -> None:
-        """Run a statement that ends in `IN` for any number of values (see `in_chunks`).
+    def write_in(self, query: str, prefix: Sequence[Any], values: Sequence[Any]) -> int:
+        """Run a statement that ends in `IN` for any number of values (see `in_chunks`), and return the rows changed.
 
-        This is faster than `write_many`, which has to reacquire the GIL after each row.
+        This is faster than `write_many`, which has to reacquire the GIL after each row. With triggers, SQLite also
+        saves every page that a statement changes in a journal, and does so again for the next statement.
         """
-        for statement, parameters in in_chunks(query, prefix, values):
-            self.connection.execute(statement, parameters)
+        chunks = in_chunks(query, prefix, values)
+        return sum(self.connection.execute(statement, parameters).rowcount for statement, parameters in chunks)
 
     def done(self, mod_index: int, *, created: bool = False) -> CommandResult:
         """Return a DONE result. Pass the current index as `mod_index` if the command changed anything."""

@@ -90,6 +90,7 @@ _FORGET_SUBJECT = (
     "DELETE FROM subjects WHERE repository = ?1 AND digest = ?2"
     " AND NOT EXISTS (SELECT 1 FROM referrers WHERE repository = ?1 AND subject = ?2)"
 )
+_ADD_BLOBS = "INSERT OR IGNORE INTO manifest_blobs SELECT ?, id, ? FROM blobs WHERE id IN"
 _CHARGE = "UPDATE repositories SET metadata_bytes = metadata_bytes + ? WHERE id = ?"
 _COUNT = "UPDATE repositories SET manifests = manifests + ?, updated_ms = ? WHERE id = ?"
 _REPOSITORY_MANIFESTS = "SELECT manifests FROM repositories WHERE id = ?"
@@ -497,8 +498,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
 def _add_references(ctx: ApplyContext, repository: int, content: int, facts: ManifestFacts, blobs: list[int]) -> bool:
     """Add references from the manifest to its blobs and children, and return whether any is new."""
     before = ctx.connection.total_changes
-    rows = [(repository, blob, content) for blob in blobs]
-    added = ctx.write_many("INSERT OR IGNORE INTO manifest_blobs VALUES (?, ?, ?)", rows)
+    added = ctx.write_in(_ADD_BLOBS, (repository, content), blobs)
     if added and ctx.cluster_version >= PROJECTS_VERSION:
         ctx.write(_CHARGE, added * REFERENCE_BYTES, repository)
     if facts.manifests:

@@ -195,7 +195,7 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
         event_type = EventType.RESOURCE_APPLIED
         row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
         ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
-    ctx.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", write.kind, ctx.index, time_ms)
+    ctx.record_kind_change(write.kind, time_ms)
     if ctx.cluster_version >= PROJECTS_VERSION:
         project = project_of_resource(write.kind, write.name)
         deleted_index = ctx.index if write.spec is None else 0

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -171,12 +171,22 @@ class Replica:
         return (await self.propose(0, 0, 0, RegisterProposer(name))).index
 
     async def propose(
-        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
+        self,
+        proposer: int,
+        sequence: int,
+        acknowledged: int,
+        command: Command,
+        actor: Actor = SYSTEM,
+        *,
+        wait_until_visible: Callable[[CommandResult], Awaitable[None]] | None = None,
     ) -> CommandResult:
         """Propose a command, and return its result once it is durable in the log and committed in the state.
 
         A retry with the same proposer and sequence, even after a restart, returns the same result without applying the
         command again. This holds until a later call passes an `acknowledged` of at least `sequence`.
+
+        `wait_until_visible` is awaited with the result. The proposal counts as in flight until then, so that this
+        member admits proposals no faster than the other members apply them.
 
         Raises:
             InvalidCommand: the command is invalid, too large or not allowed by the cluster version. It was not applied.
@@ -200,7 +210,11 @@ class Replica:
                 index = await self._log.append(encode(envelope))
             finally:
                 self._appending -= 1
-            return await self._wait_for_result(index)
+
+            result = await self._wait_for_result(index)
+            if wait_until_visible:
+                await wait_until_visible(result)
+            return result
 
     async def read_index(self) -> int:
         """Return a read index: an index at or above that of every proposal completed on any node before this call.

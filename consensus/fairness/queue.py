@@ -10,7 +10,7 @@ It limits a share in three ways, and a proposal that has waited for too long is 
 The first two limits are far higher while no other share is writing.
 
 The queue also protects the cluster from **overload**. All shares together have only as many proposals in flight as are
-applied promptly (`consensus.system.overload.ConcurrencyLimit`), so none of them times out and is sent again. The others
+applied promptly by the cluster (`consensus.system.overload.ConcurrencyLimit`), so that they do not time out. The others
 wait here. If a share's backlog persists, the proposals that would wait for too long are refused at once.
 
 The proposals of one share enter the log in the order of their arrival. The exceptions are that a costly command, or one

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import Protocol
 
 from consensus.errors import LogPartitioned, LogUnavailable
@@ -94,6 +95,7 @@ class QuorumGuard:
 
 
 SYNC_TIMEOUT_SECONDS = 4.0  # Shorter than a gateway's RPC timeout.
+MAX_PROPOSAL_SECONDS = 20.0  # A proposal outlives its call for at most this long. Longer than a proposer's deadline.
 CHECK_SECONDS = 1.0
 RETRY_SECONDS = 0.1
 HEALTH_SECONDS = 0.25  # The interval between updates of the state behind /healthz.
@@ -148,6 +150,7 @@ class MetadataService:
         self._confirmed_at = float("-inf")
         self._health = QuorumHealth()
         self._progress_waiters: dict[asyncio.Timeout, LeaderStatus] = {}  # With the leadership that each has seen.
+        self._proposals: dict[tuple[int, int], asyncio.Task[CommandResult]] = {}  # By proposer and sequence number.
         self._is_stopping = False
         self._last_logged: tuple[bool, str | None] | None = None  # The last logged (caught up, leader) pair.
 
@@ -189,19 +192,47 @@ class MetadataService:
     ) -> CommandResult:
         """Propose `command`, and return its outcome once reads on every member are certain to reflect it.
 
+        The proposal continues if the call is cancelled, and a retry waits for it. A slow cluster would otherwise get
+        every command several times, and become slower still.
+
         Raises:
             LogPartitioned: there is no quorum. Errors from `Replica.propose` also propagate.
         """
-        self._require_space(command)
-        async with self._quorum.required():
-            result = await self._replica.propose(proposer, sequence, acknowledged, command, actor)
-            if self._stability:
-                await self._stability.stable_at(required_stable_index(result.index, result.index, result.mod_index))
-            else:
-                self._replica.allow_tombstone_compaction(result.index)
+        request_id = proposer, sequence
+        proposal = self._proposals.get(request_id)
+        if proposal is None:
+            self._require_space(command)
+            proposal = asyncio.create_task(self._propose(proposer, sequence, acknowledged, command, actor))
+            proposal.add_done_callback(partial(self._forget_proposal, request_id))
+            self._proposals[request_id] = proposal
+
+        await asyncio.wait([proposal])  # Unlike `await proposal`, this does not pass on a cancellation.
+        return proposal.result()
+
+    async def _propose(
+        self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor
+    ) -> CommandResult:
+        try:
+            async with asyncio.timeout(MAX_PROPOSAL_SECONDS), self._quorum.required():
+                result = await self._replica.propose(
+                    proposer, sequence, acknowledged, command, actor, wait_until_visible=self._wait_until_visible
+                )
+        except TimeoutError as error:
+            raise LogUnavailable(f"the proposal got no result within {MAX_PROPOSAL_SECONDS:g} s") from error
         self._metrics.commands.labels(command_name(command), result.status.value).inc()
         self._metrics.applied.set(self._replica.applied)
         return result
+
+    async def _wait_until_visible(self, result: CommandResult) -> None:
+        if self._stability:
+            await self._stability.stable_at(required_stable_index(result.index, result.index, result.mod_index))
+        else:
+            self._replica.allow_tombstone_compaction(result.index)
+
+    def _forget_proposal(self, request_id: tuple[int, int], proposal: asyncio.Task[CommandResult]) -> None:
+        del self._proposals[request_id]
+        if not proposal.cancelled():
+            proposal.exception()  # Its caller may have left, and asyncio would then log the error.
 
     async def sync(self) -> int:
         """Wait until every write acknowledged before this call is applied, and return the read index.

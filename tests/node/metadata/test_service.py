@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from prometheus_client import REGISTRY
 
-from consensus.errors import LogPartitioned, LogUnavailable
+from consensus.errors import LogBusy, LogPartitioned, LogUnavailable
 from consensus.log.port import LogStatus
 from consensus.log.standalone import StandaloneLog
 from consensus.replica import Replica
 from consensus.state.codec import command_name
-from consensus.state.commands import Command
+from consensus.state.commands import Actor, Command
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from node.metadata import service as module
@@ -122,6 +122,44 @@ class FakeStableIndex:
 
     def on_read_index(self, requested_at: float, index: int) -> None:
         self.read_indexes.append((requested_at, index))
+
+
+async def test_retry_of_a_slow_proposal_adds_no_entry(tmp_path: Path) -> None:
+    async with open_replica(tmp_path) as (_, replica):
+        tracker = FakeStableIndex()
+        service = MetadataService(replica, tracker)
+        proposer = await service.register("a")
+        first = asyncio.create_task(service.propose(proposer, 1, 0, record(1)))
+        await until(lambda: bool(tracker.awaited_indexes))
+        first.cancel()
+        await asyncio.wait([first])
+
+        index = replica.applied
+        retry = asyncio.create_task(service.propose(proposer, 1, 0, record(1)))
+        await asyncio.sleep(0)
+        tracker.stable = index + 1
+        tracker.advanced.set()
+        assert (await retry).index == replica.applied == index
+
+
+async def test_proposals_count_as_in_flight_until_they_are_stable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("consensus.system.overload.INITIAL_CONCURRENCY", 1)
+    monkeypatch.setattr("consensus.fairness.queue.MAX_WAIT_SECONDS", 0.01)
+    actor = Actor("someone", share="project:team", cheap_only=True)
+    async with open_replica(tmp_path) as (_, replica):
+        tracker = FakeStableIndex()
+        service = MetadataService(replica, tracker)
+        proposer = await service.register("a")
+        first = asyncio.create_task(service.propose(proposer, 1, 0, record(1), actor))
+        await until(lambda: bool(tracker.awaited_indexes))
+        with pytest.raises(LogBusy):
+            await service.propose(proposer, 2, 0, record(2), actor)
+
+        tracker.stable = replica.applied
+        tracker.advanced.set()
+        await first
 
 
 async def test_propose_returns_once_its_result_is_stable(tmp_path: Path) -> None:

@@ -37,7 +37,9 @@ BATCH_SIZE = 64  # Manifests per step.
 MAX_RELATED_MANIFESTS = 1000  # The indexes and subjects above a manifest. Its children do not count.
 # Per image, including its children and referrers. One manifest has up to about 58,000 blobs or 45,000 children.
 MAX_BLOBS = 100_000
-MAX_DESCENDANTS = 128  # The manifests below a new push that are evaluated one by one. A full scan finds the rest.
+# The manifests below a new push that are evaluated one by one. The next periodic scan finds the rest. Starting one
+# early would let a single project restart the scan of all others with each push.
+MAX_DESCENDANTS = 128
 FIRST_REPOSITORIES = 16  # Usually enough to find one that allows the blob in a region.
 MAX_REPOSITORIES = 10_000
 
@@ -88,8 +90,8 @@ class PolicyScan:
     `is_present` returns whether a blob is in the local store. `was_present` may return a cached answer, which is good
     enough for old images; it defaults to `is_present`. `on_push` is called for each new push that the region must
     store, with the missing blobs. Rules with different platforms get separate calls. `on_truncated` is called for a new
-    push that has too many manifests or blobs to plan at once. The caller must then scan the older manifests again,
-    which plans each of them separately.
+    push whose manifests together have too many blobs to plan at once. The caller must then scan the older manifests
+    again, which plans each of them separately.
     """
 
     policy: ReplicationPolicy
@@ -172,20 +174,15 @@ class PolicyScan:
         if not unmatched:
             return plans
 
-        below = descendants(txn, pushed.repository, pushed.digest, MAX_DESCENDANTS)
         scan = replace(self, policy=ReplicationPolicy(rules=unmatched, residency=self.policy.residency))
         platform_filter = PlatformFilter(txn, pushed.repository)  # The manifests share its limit.
         blobs = 0
-        for digest in below:
+        for digest in descendants(txn, pushed.repository, pushed.digest, MAX_DESCENDANTS):
             for plan in scan._plan_manifest(txn, pushed._replace(digest=digest), platform_filter):
                 plans.append(plan)
                 blobs += plan.blobs
             if blobs >= MAX_BLOBS:
                 break
-
-        is_truncated = len(below) == MAX_DESCENDANTS or blobs >= MAX_BLOBS
-        if is_truncated and self.on_truncated:
-            self.on_truncated()
         return plans
 
     def _plan_manifest(

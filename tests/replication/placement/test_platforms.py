@@ -254,11 +254,17 @@ def test_new_index_requires_the_children_that_have_the_type_of_a_rule(
     assert (registry.required(), registry.rescans) == (required, 0)
 
 
-def test_too_many_children_to_evaluate_cause_a_full_scan(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_children_cannot_restart_the_scan_of_all_projects(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(scan, "MAX_DESCENDANTS", 1)
-    registry.follow(rule("linux/amd64", types=(CONFIG,)))
+    only_images = rule("linux/amd64", "linux/arm64", types=(CONFIG,))
+    registry.follow(only_images)
     registry.two_platforms()
-    assert registry.rescans == 1
+    assert (len(registry.pushes), registry.rescans) == (1, 0)
+
+    registry.follow(only_images)  # This is the periodic scan.
+    assert registry.planned() == {"amd", "arm", "shared"}
 
 
 @pytest.mark.parametrize("limit", ["MAX_STEPS", "MAX_INDEX_BYTES"])

@@ -20,7 +20,7 @@ from node.metadata.lease_reads import ReadMode
 from node.telemetry.audit import CATEGORIES
 from node.telemetry.health_metrics import COMPUTED_GAUGES
 from node.telemetry.metrics import metrics
-from replication.fetch.fetcher import OUTCOMES
+from replication.fetch.outcomes import OUTCOMES
 from replication.fetch.scheduler import FailureCause
 
 _CLIENT_ROUTES = (BASE, TOKEN, CATALOG, MANIFEST, BLOB, UPLOADS, UPLOAD, TAGS, REFERRERS)

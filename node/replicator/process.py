@@ -54,8 +54,9 @@ from node.telemetry.heartbeat import start_heartbeat
 from node.telemetry.logs import configure_logging
 from node.telemetry.tracing import export_spans
 from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
-from replication.fetch.fetcher import ChainedWorkSource, Fetcher
+from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthLimiter
+from replication.fetch.work_source import ChainedWorkSource
 from replication.peers.client import PeerClient
 from replication.reports import MemberReport, ReplicatorReport
 from replication.stores import DownloadStore, StoreError

@@ -19,15 +19,16 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import ledbat, stripes
+from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
 from replication.fetch.scheduler import MAX_REQUESTS
@@ -40,15 +41,14 @@ from replication.fetch.sources import (
     SourceBlocklist,
     SourcesUnreachable,
     TooManyTransfers,
-    TransferAborted,
-    TransferCorrupt,
     TransferError,
 )
 from replication.fetch.stats import FetchStats, MemberReports
 from replication.fetch.transfer import Transfer
+from replication.fetch.work_source import ChainedWorkSource, WorkSource
 from replication.peers.inventory import PROPAGATION_SECONDS, CacheIndex, EmptyCacheIndex
 from replication.reports import ReplicatorReport
-from replication.stores import BlobDenied, BlobStore, DownloadStore, StoreError, StoreFull, StoreUnavailable
+from replication.stores import BlobStore, DownloadStore
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
@@ -71,49 +71,6 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class TransferRecord:
-    """The result of a finished transfer.
-
-    `outcome` is one of:
-
-    - "stored".
-    - "passthrough": the blob was streamed to a client without being stored.
-    - "suspended": the transfer had no readers and made way for others.
-    - The name that `failure_outcome` returns for the error.
-
-    `source_errors` counts the failed range requests by cause. `lag_seconds` is the time from the blob's acknowledged
-    push until it was stored here, if both times are known.
-    """
-
-    outcome: str
-    seconds: float
-    received_bytes: int
-    source_errors: Mapping[str, int]
-    lag_seconds: float | None = None
-
-
-TransferObserver = Callable[[TransferRecord], None]
-
-# The first match applies, so a subclass comes before its base class.
-_FAILURE_OUTCOMES = {
-    SourcesUnreachable: "sources_unreachable",
-    BlobLost: "blob_lost",
-    TransferCorrupt: "transfer_corrupt",
-    TransferAborted: "transfer_aborted",
-    BlobDenied: "blob_denied",
-    StoreFull: "store_full",
-    StoreUnavailable: "store_unavailable",
-    StoreError: "store_failed",
-}
-OUTCOMES = ("stored", "passthrough", "suspended", "failed", *_FAILURE_OUTCOMES.values())  # Of a `TransferRecord`.
-
-
-def failure_outcome(error: TransferError | StoreError) -> str:
-    """Return the fixed name of the outcome of a failed transfer, for use as a metric label."""
-    return next((name for kind, name in _FAILURE_OUTCOMES.items() if isinstance(error, kind)), "failed")
-
-
-@dataclass(frozen=True, slots=True)
 class FetcherStatus:
     """Counts of the fetcher's current work.
 
@@ -130,39 +87,6 @@ class FetcherStatus:
 class _DeferredFetch(NamedTuple):
     resume_at: float
     request: BlobRequest
-
-
-class WorkSource(Protocol):
-    """A source of blobs to fetch in the background, without a request from any reader."""
-
-    def next(self) -> BlobRequest | None:
-        """Return the most urgent blob that is not in flight, or None. Called only when a slot is free."""
-
-    def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
-        """Record that a fetch has finished, whether or not this source planned it.
-
-        `stored` is true if the blob is now present. `tried` is false if the fetch was skipped because no store that has
-        the blob is reachable.
-        """
-
-
-class ChainedWorkSource:
-    """Several work sources combined in priority order. With no sources, only requested blobs are fetched."""
-
-    def __init__(self, *work_sources: WorkSource) -> None:
-        self._work_sources = work_sources
-
-    def next(self) -> BlobRequest | None:
-        """Return the next blob from the first source that has one."""
-        for work_source in self._work_sources:
-            if request := work_source.next():
-                return request
-        return None
-
-    def on_finished(self, digest: Digest, *, stored: bool, tried: bool = True) -> None:
-        """Notify every source that a fetch has finished."""
-        for work_source in self._work_sources:
-            work_source.on_finished(digest, stored=stored, tried=tried)
 
 
 class Fetcher:

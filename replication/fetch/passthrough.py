@@ -17,7 +17,7 @@ from consensus.model.names import StoreId
 from consensus.model.parts import MIN_MULTIPART_BYTES
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
-from replication.fetch.fetcher import TransferObserver, TransferRecord, failure_outcome
+from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.scheduler import STALL_RATE, STALL_SECONDS
 from replication.fetch.sources import (
     BlobLost,

@@ -23,7 +23,8 @@ from node.schemas.replication import MAX_MEMBERS
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
 from replication import reports
-from replication.fetch.fetcher import BACKGROUND_TRANSFERS, MAX_PREFETCH_QUEUE, MAX_TRANSFERS, Fetcher, TransferRecord
+from replication.fetch.fetcher import BACKGROUND_TRANSFERS, MAX_PREFETCH_QUEUE, MAX_TRANSFERS, Fetcher
+from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable

@@ -17,7 +17,7 @@ from consensus.model.parts import PartHasher
 from consensus.model.policy import BandwidthLimit
 from consensus.system import clock
 from replication.fetch import passthrough
-from replication.fetch.fetcher import TransferRecord
+from replication.fetch.outcomes import TransferRecord
 from replication.fetch.passthrough import PassthroughManager
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, SourcesUnreachable

@@ -13,10 +13,12 @@ from consensus.model.parts import PartHasher
 from consensus.model.policy import BandwidthLimit
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch.fetcher import Fetcher, TransferRecord, WorkSource
+from replication.fetch.fetcher import Fetcher
+from replication.fetch.outcomes import TransferRecord
 from replication.fetch.ratelimit import BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
+from replication.fetch.work_source import WorkSource
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerBlobNotFound, PeerUnreachable
 from tests.support.content import MIB, single_chunk, typed_digest

@@ -1,0 +1,52 @@
+"""The results of finished transfers, as metrics and traces name them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from replication.fetch.sources import BlobLost, SourcesUnreachable, TransferAborted, TransferCorrupt, TransferError
+from replication.stores import BlobDenied, StoreError, StoreFull, StoreUnavailable
+
+
+@dataclass(frozen=True, slots=True)
+class TransferRecord:
+    """The result of a finished transfer.
+
+    `outcome` is one of:
+
+    - "stored".
+    - "passthrough": the blob was streamed to a client without being stored.
+    - "suspended": the transfer had no readers and made way for others.
+    - The name that `failure_outcome` returns for the error.
+
+    `source_errors` counts the failed range requests by cause. `lag_seconds` is the time from the blob's acknowledged
+    push until it was stored here, if both times are known.
+    """
+
+    outcome: str
+    seconds: float
+    received_bytes: int
+    source_errors: Mapping[str, int]
+    lag_seconds: float | None = None
+
+
+TransferObserver = Callable[[TransferRecord], None]
+
+# The first match applies, so a subclass comes before its base class.
+_FAILURE_OUTCOMES = {
+    SourcesUnreachable: "sources_unreachable",
+    BlobLost: "blob_lost",
+    TransferCorrupt: "transfer_corrupt",
+    TransferAborted: "transfer_aborted",
+    BlobDenied: "blob_denied",
+    StoreFull: "store_full",
+    StoreUnavailable: "store_unavailable",
+    StoreError: "store_failed",
+}
+OUTCOMES = ("stored", "passthrough", "suspended", "failed", *_FAILURE_OUTCOMES.values())  # Of a `TransferRecord`.
+
+
+def failure_outcome(error: TransferError | StoreError) -> str:
+    """Return the fixed name of the outcome of a failed transfer, for use as a metric label."""
+    return next((name for kind, name in _FAILURE_OUTCOMES.items() if isinstance(error, kind)), "failed")

@@ -113,7 +113,13 @@ async def run_replicator(
             max_stripes=peers.max_stripes,
         )
         await stack.enter_async_context(fetcher)
-        upload_prefetcher = UploadPrefetcher(ThrottledUploads(peers, limiter), uploads, blobs, fetcher)
+        upload_prefetcher = UploadPrefetcher(
+            ThrottledUploads(peers, limiter, peers.rtt_seconds),
+            uploads,
+            blobs,
+            fetcher,
+            reader_source=ThrottledUploads(peers, limiter),
+        )
         stack.push_async_callback(upload_prefetcher.close)
         planning = placement.run(fetcher.start_background, watch)
         repairs = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)

@@ -172,7 +172,7 @@ class _Service:
 
     @ipc_call()
     async def locate_prefetched_upload(self, upload: RemoteUpload) -> str:
-        if self._upload_prefetcher and self._upload_prefetcher.start(upload):
+        if self._upload_prefetcher and self._upload_prefetcher.start(upload, has_readers=True):
             return self._upload_prefetcher.local_upload_id(upload)
         return ""
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
+from replication.fetch import ledbat
 from replication.fetch.ratelimit import UNLIMITED, UPLOAD_PREFETCH_CONSUMER, BandwidthLimiter
 from replication.fetch.sources import BlobRequest
 from replication.peers.directory import PeerError, PeerProtocolError, PeerUnreachable, UploadEnded
@@ -78,6 +79,7 @@ class _PrefetchState:
     stored_bytes: int = 0
     last_data_at: float = field(default_factory=clock.monotonic)
     task: asyncio.Task[None] | None = None
+    has_readers: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -87,11 +89,21 @@ class _PrefetchState:
 class UploadPrefetcher:
     """Prefetches the uploads of other members to this node.
 
-    The data is written to `uploads`, and ends up in `blobs` once the fetcher has adopted it.
+    The data is written to `uploads`, and ends up in `blobs` once the fetcher has adopted it. Uploads that clients
+    read while they grow come from `reader_source`, if it is given.
     """
 
-    def __init__(self, source: UploadSource, uploads: UploadStore, blobs: BlobStore, fetcher: BlobFetcher) -> None:
+    def __init__(
+        self,
+        source: UploadSource,
+        uploads: UploadStore,
+        blobs: BlobStore,
+        fetcher: BlobFetcher,
+        *,
+        reader_source: UploadSource | None = None,
+    ) -> None:
         self._source = source
+        self._reader_source = reader_source or source
         self._uploads = uploads
         self._blobs = blobs
         self._fetcher = fetcher
@@ -109,7 +121,7 @@ class UploadPrefetcher:
         """The bytes stored for active and inactive prefetches."""
         return sum(prefetch.stored_bytes for prefetch in self._prefetches.values())
 
-    def start(self, remote_upload: RemoteUpload) -> bool:
+    def start(self, remote_upload: RemoteUpload, *, has_readers: bool = False) -> bool:
         """Start or continue prefetching the upload. Return False if the prefetch or size limit has been reached."""
         prefetch = self._prefetches.get(remote_upload)
         if prefetch and prefetch.is_active:
@@ -117,7 +129,7 @@ class UploadPrefetcher:
         if self.active_count >= MAX_PREFETCHES or self.stored_bytes >= MAX_STORED_BYTES:
             return False
 
-        prefetch = self._prefetches.setdefault(remote_upload, _PrefetchState())
+        prefetch = self._prefetches.setdefault(remote_upload, _PrefetchState(has_readers=has_readers))
         prefetch.task = asyncio.get_running_loop().create_task(self._run(remote_upload, prefetch))
         return True
 
@@ -192,10 +204,11 @@ class UploadPrefetcher:
         return upload
 
     async def _receive(self, remote_upload: RemoteUpload, prefetch: _PrefetchState, upload: Upload) -> None:
+        source = self._reader_source if prefetch.has_readers else self._source
         prefetch.last_data_at = clock.monotonic()
         while clock.monotonic() - prefetch.last_data_at < IDLE_SECONDS and self.stored_bytes < MAX_STORED_BYTES:
             try:
-                async with self._source.stream_upload(remote_upload, upload.offset) as chunks:
+                async with source.stream_upload(remote_upload, upload.offset) as chunks:
                     async for chunk in chunks:
                         await upload.write(chunk)
                         self.received_bytes += len(chunk)
@@ -248,9 +261,17 @@ class ThrottledUploads:
     reader stops. This class therefore requests a few slices at a time, as blob transfers do. Each slice must arrive in
     full before bandwidth is acquired for its successor. Only bytes that the upload has already received are requested,
     because slices that waited for new data would arrive in a burst, long after their bandwidth was acquired.
+
+    Without a limit, the slices from a store that is distant according to `rtt_seconds` use only spare capacity.
     """
 
-    def __init__(self, source: RangedUploadSource, limiter: BandwidthLimiter) -> None:
+    def __init__(
+        self,
+        source: RangedUploadSource,
+        limiter: BandwidthLimiter,
+        rtt_seconds: Callable[[StoreId], float] = lambda _: 0.0,
+    ) -> None:
+        self._rtt_seconds = rtt_seconds
         self._source = source
         self._limiter = limiter
 
@@ -273,9 +294,15 @@ class ThrottledUploads:
                 yield slices
 
     def _is_unlimited(self, store: StoreId) -> bool:
-        return self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store) == UNLIMITED
+        has_limit = self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store) != UNLIMITED
+        return not has_limit and not self._ledbat_queue(store)
+
+    def _ledbat_queue(self, store: StoreId) -> ledbat.LedbatQueue | None:
+        return self._limiter.ledbat_queue(UPLOAD_PREFETCH_CONSUMER, store, self._rtt_seconds(store))
 
     def _slice_bytes(self, store: StoreId) -> int:
+        if queue := self._ledbat_queue(store):
+            return queue.window.slice_bytes
         return min(MAX_SLICE_BYTES, self._limiter.max_slice_bytes(UPLOAD_PREFETCH_CONSUMER, store))
 
     async def _while_unlimited(self, chunks: AsyncIterator[bytes], store: StoreId | None) -> AsyncGenerator[bytes]:
@@ -288,11 +315,15 @@ class ThrottledUploads:
         """Yield the upload's available bytes in order, one slice at a time.
 
         This starts once a full slice is available or the upload pauses. Bandwidth is acquired for only one slice at
-        first, because the upload may have ended in the meantime.
+        first, because the upload may have ended in the meantime. That does not apply to spare capacity, where the
+        size is also queried while slices are in flight, so that the prefetch stays close behind the upload.
         """
-        stop = await self._source.upload_size(remote_upload, start + self._slice_bytes(store))
+        uses_ledbat = self._ledbat_queue(store) is not None
+        first_bytes = ledbat.MIN_SLICE_BYTES if uses_ledbat else self._slice_bytes(store)
+        stop = await self._source.upload_size(remote_upload, start + first_bytes)
         in_flight = deque[tuple[int, asyncio.Task[bytes]]]()
-        concurrency = 1
+        max_concurrency = ledbat.SLICES_PER_WINDOW if uses_ledbat else MAX_CONCURRENT_SLICES
+        concurrency = max_concurrency if uses_ledbat else 1
         try:
             while (in_flight or start < stop) and not self._is_unlimited(store):
                 if len(in_flight) < concurrency and start < stop:
@@ -303,21 +334,32 @@ class ThrottledUploads:
                     continue
 
                 expected, task = in_flight[0]
+                if uses_ledbat and start >= stop and not task.done():
+                    with suppress(UploadEnded):  # The slices in flight are still useful.
+                        stop = await self._source.upload_size(remote_upload, 1)
+                    if start < stop:
+                        continue
+
                 if content := await task:
                     yield content
                 in_flight.popleft()
                 if len(content) < expected:
                     return
-                concurrency = MAX_CONCURRENT_SLICES
+                concurrency = max_concurrency
         finally:
             for _, task in in_flight:
                 task.cancel()
             await asyncio.gather(*(task for _, task in in_flight), return_exceptions=True)
 
     async def _fetch_slice(self, remote_upload: RemoteUpload, start: int, stop: int, store: StoreId) -> bytes:
-        await self._limiter.acquire(UPLOAD_PREFETCH_CONSUMER, store, stop - start)
         content = bytearray()
-        async with self._source.stream_upload(remote_upload, start, stop) as chunks:
+        async with (
+            self._limiter.reserve(
+                UPLOAD_PREFETCH_CONSUMER, store, stop - start, self._rtt_seconds(store)
+            ) as on_response,
+            self._source.stream_upload(remote_upload, start, stop) as chunks,
+        ):
+            on_response()
             async for chunk in chunks:
                 content += chunk
                 if len(content) > stop - start:

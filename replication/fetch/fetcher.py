@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from consensus.system.turns import in_turns, may_take_more
-from replication.fetch import ledbat, stripes
+from replication.fetch import stripes
 from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
@@ -60,8 +60,10 @@ MAX_TOTAL_REQUESTS = 48  # Across all transfers, although each running transfer 
 MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
 BACKGROUND_REQUESTS = 1  # Per background transfer, while any reader is waiting.
+LEDBAT_REQUESTS = 8  # Replaces that for a transfer that uses only spare capacity.
 SLOW_SECONDS = 10.0  # After this time, a transfer no longer counts towards BACKGROUND_TRANSFERS.
-SMALL_BYTES = 1024 * 1024  # Nor does a copy or a distant prefetch up to this size, which waits for round trips.
+SMALL_BYTES = 1024 * 1024  # Nor does a distant prefetch up to this size, which waits for round trips.
+SMALL_COPY_BYTES = 4 * 1024 * 1024  # Nor does a copy or a repair up to this size.
 MAX_BACKGROUND_TRANSFERS = 8  # Including those. Applies separately to planned transfers and to the others.
 TIME_SLICE_SECONDS = 300.0  # The minimum time that a planned transfer runs before it is suspended for another.
 MAX_DEFERRED = 32  # The number of planned transfers that can be suspended and waiting to resume.
@@ -119,7 +121,7 @@ class Fetcher:
         self._has_gossip = cache_index is not None
         self._cache_index = cache_index or EmptyCacheIndex()
         self._work_source = work_source or ChainedWorkSource()
-        self._limiter = limiter
+        self._limiter = limiter or BandwidthLimiter()
         self._max_stripes = max_stripes
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
@@ -216,7 +218,7 @@ class Fetcher:
 
         Return whether any bandwidth limit applies.
         """
-        if self._limiter is None or self._limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, store) == UNLIMITED:
+        if self._limiter.max_slice_bytes(PASSTHROUGH_CONSUMER, store) == UNLIMITED:
             return False
         await self._limiter.acquire(PASSTHROUGH_CONSUMER, store, count)
         return True
@@ -410,11 +412,9 @@ class Fetcher:
         fair_share = max(1, MAX_TOTAL_REQUESTS // max(1, active_count))
         for transfer in self._transfers.values():
             has_priority = transfer.subscriptions or not with_readers
-            transfer.max_requests = min(MAX_REQUESTS, fair_share) if has_priority else BACKGROUND_REQUESTS
+            max_requests = MAX_REQUESTS if has_priority else _requests_beside_readers(transfer)
+            transfer.max_requests = min(max_requests, fair_share)
 
-        spare_only = [candidate for candidate in idle if candidate.uses_ledbat and candidate not in paused]
-        for transfer in spare_only:
-            transfer.max_requests = min(transfer.max_requests, max(1, ledbat.MAX_REQUESTS // len(spare_only)))
         for transfer in paused:
             transfer.max_requests = 0
         self._size_stripes()
@@ -494,13 +494,17 @@ def _describe(span: Span, transfer: Transfer) -> None:
         tracing.mark_failed(span, failure_outcome(transfer.failure))
 
 
+def _requests_beside_readers(transfer: Transfer) -> int:
+    return LEDBAT_REQUESTS if transfer.uses_ledbat else BACKGROUND_REQUESTS
+
+
 def _used_slots(transfers: Collection[Transfer]) -> int:
     return sum(not _needs_no_slot(transfer) for transfer in transfers)
 
 
 def _needs_no_slot(transfer: Transfer) -> bool:
     request = transfer.blob_request
-    is_small_copy = request.priority is Priority.POLICY and request.size_bytes <= SMALL_BYTES
+    is_small_copy = request.priority >= Priority.POLICY and request.size_bytes <= SMALL_COPY_BYTES
     return is_small_copy or _is_small_prefetch(transfer) or clock.monotonic() - transfer.started_at >= SLOW_SECONDS
 
 

@@ -14,15 +14,15 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
 from consensus.system import clock
-from replication.fetch.ledbat import LedbatWindow
+from replication.fetch.ledbat import LedbatQueue
 from replication.fetch.scheduler import NEAR_SECONDS
 from replication.fetch.sources import Priority
 
@@ -145,7 +145,7 @@ class BandwidthLimiter:
     """
 
     def __init__(self, region: str = "", region_of: Callable[[StoreId], str | None] = lambda _: None) -> None:
-        self._ledbat_windows: defaultdict[StoreId, LedbatWindow] = defaultdict(LedbatWindow)
+        self._ledbat_queues: defaultdict[StoreId, LedbatQueue] = defaultdict(LedbatQueue)
         self._region = region
         self._region_of = region_of
         self._buckets: dict[BandwidthLimit, Bucket] = {}
@@ -171,15 +171,20 @@ class BandwidthLimiter:
     def _slice_bytes(self, consumer: BandwidthConsumer, store: StoreId) -> int:
         return min((bucket.slice_bytes for bucket in self._buckets_for(consumer, store)), default=UNLIMITED)
 
-    def ledbat_window(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatWindow | None:
-        """Return the LEDBAT window for the store, or None if the consumer is not restricted to spare capacity.
+    def ledbat_queue(self, consumer: BandwidthConsumer, store: StoreId, rtt_seconds: float) -> LedbatQueue | None:
+        """Return the LEDBAT queue for the store, or None if the consumer is not restricted to spare capacity.
 
-        LEDBAT is used for repairs from a distant store to which no limit applies.
+        LEDBAT is used for traffic from a distant store for which no reader is waiting, and to which no limit applies.
         """
-        is_distant_repair = consumer.priority is Priority.REPAIR and rtt_seconds >= NEAR_SECONDS
-        if is_distant_repair and self.max_slice_bytes(consumer, store) == UNLIMITED:
-            return self._ledbat_windows[store]
+        is_distant_background = consumer.priority is not Priority.ON_DEMAND and rtt_seconds >= NEAR_SECONDS
+        if is_distant_background and self.max_slice_bytes(consumer, store) == UNLIMITED:
+            return self._ledbat_queues[store]
         return None
+
+    def admit_urgent(self) -> None:
+        """Release the requests that wait in a LEDBAT queue although their blob has a reader now."""
+        for queue in self._ledbat_queues.values():
+            queue.admit()
 
     async def acquire(self, consumer: BandwidthConsumer, store: StoreId, count: int) -> None:
         """Wait until `count` bytes may be requested from the store."""
@@ -190,6 +195,18 @@ class BandwidthLimiter:
                 return
             await remaining[0].acquire(consumer, count)
             acquired.add(remaining[0])
+
+    @asynccontextmanager
+    async def reserve(
+        self, consumer: BandwidthConsumer, store: StoreId, count: int, rtt_seconds: float
+    ) -> AsyncIterator[Callable[[], None]]:
+        """Wait for the limits or for LEDBAT, whichever applies. The block is as for `LedbatQueue.reserve`."""
+        if queue := self.ledbat_queue(consumer, store, rtt_seconds):
+            async with queue.reserve(count) as on_response:
+                yield on_response
+        else:
+            await self.acquire(consumer, store, count)
+            yield lambda: None
 
     def _buckets_for(self, consumer: BandwidthConsumer, store: StoreId) -> Iterator[Bucket]:
         """Yield the buckets that limit the consumer's traffic from the store to this node."""

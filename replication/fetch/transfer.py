@@ -19,9 +19,9 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Coroutine
-from contextlib import AbstractAsyncContextManager, aclosing, suppress
-from typing import Any
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from typing import Any, NamedTuple
 
 from consensus.model.names import StoreId
 from consensus.system import clock
@@ -58,6 +58,13 @@ SPAN_BYTES = 1024 * 1024  # The size of a range request to a distant source.
 MAX_SPANS = 4096  # Very large blobs use larger spans to stay within this number.
 HASH_BYTES = 1024 * 1024  # Hashed at a time, as soon as that many contiguous bytes are available.
 POLL_SECONDS = 0.25  # The time between two checks for slow requests.
+
+
+class _Slice(NamedTuple):
+    """The end of the range to request next. If LEDBAT applies, `on_response` measures the latency."""
+
+    stop: int
+    on_response: Callable[[], None] | None = None
 
 
 class Transfer(TransferProgress):
@@ -124,13 +131,13 @@ class Transfer(TransferProgress):
     @property
     def uses_ledbat(self) -> bool:
         """Whether the transfer is restricted to spare capacity for all of its sources."""
-        return bool(self.blob_request.sources) and all(map(self._ledbat_window, self.blob_request.sources))
+        return bool(self.blob_request.sources) and all(map(self._ledbat_queue, self.blob_request.sources))
 
     @property
     def is_latency_bound(self) -> bool:
         """Whether the blob is so small, and its sources so distant, that slow start takes most of the time."""
         request = self.blob_request
-        if request.size_bytes > stripes.MAX_BLOB_BYTES or self.priority is Priority.REPAIR:
+        if request.size_bytes > stripes.MAX_BLOB_BYTES or self.priority is Priority.REPAIR or self.uses_ledbat:
             return False
         rtt_seconds = min(map(self._source.rtt_seconds, request.sources), default=0.0)
         return DISTANT_SECONDS <= rtt_seconds < math.inf
@@ -164,6 +171,7 @@ class Transfer(TransferProgress):
         subscription = RangeSubscription(self, start, stop)
         self.subscriptions.add(subscription)
         self._wakeup.set()
+        self._limiter.admit_urgent()
         return subscription
 
     async def _fetch(self, blobs: BlobStore, downloads: DownloadStore) -> None:
@@ -328,25 +336,36 @@ class Transfer(TransferProgress):
     async def _receive_span(self, download: Download, scheduler: RangeScheduler, request: RangeRequest) -> None:
         """Receive the request's span, one slice at a time if a bandwidth limit or LEDBAT applies."""
         while request.position < download.spans.stop(request.piece) and not request.invalidated:
-            stop = download.spans.stop(request.piece)
-            if window := self._ledbat_window(request.source):
-                # The timeouts keep running, so that a slow source is still detected.
-                stop = min(stop, request.position + window.slice_bytes)
-            else:
+            async with self._reserve_slice(scheduler, request, download.spans.stop(request.piece)) as next_slice:
+                scheduler.resume(request, clock.monotonic())
+                await self._receive_slice(download, scheduler, request, next_slice)
+
+    @asynccontextmanager
+    async def _reserve_slice(
+        self, scheduler: RangeScheduler, request: RangeRequest, span_stop: int
+    ) -> AsyncIterator[_Slice]:
+        """Wait until the next slice of the span may be requested."""
+        if queue := self._ledbat_queue(request.source):
+            count = min(span_stop - request.position, queue.window.slice_bytes)
+            if queue.must_wait(count):  # Otherwise the timeouts keep running, so that a slow source is detected.
                 scheduler.pause(request)
-                stop = min(stop, request.position + self._limiter.max_slice_bytes(self, request.source))
-                await self._limiter.acquire(self, request.source, stop - request.position)
-            scheduler.resume(request, clock.monotonic())
-            await self._receive_slice(download, scheduler, request, stop)
+            async with queue.reserve(count, is_urgent=lambda: bool(self.subscriptions)) as on_response:
+                yield _Slice(request.position + count, on_response)
+        else:
+            count = min(span_stop - request.position, self._limiter.max_slice_bytes(self, request.source))
+            scheduler.pause(request)
+            await self._limiter.acquire(self, request.source, count)
+            yield _Slice(request.position + count)
 
     async def _receive_slice(
-        self, download: Download, scheduler: RangeScheduler, request: RangeRequest, stop: int
+        self, download: Download, scheduler: RangeScheduler, request: RangeRequest, next_slice: _Slice
     ) -> None:
+        stop = next_slice.stop
         finishing = False
-        async with self._open(request, stop) as stream, aclosing(self.coalesce(stream.chunks)) as chunks:
+        async with self._open(request, next_slice) as stream, aclosing(self.coalesce(stream.chunks)) as chunks:
             require_size(stream, self.blob_request.size_bytes)
-            if window := self._ledbat_window(request.source):
-                window.on_response(stop - request.position, request.started_at, clock.monotonic(), clock.wall_ms())
+            if next_slice.on_response:
+                next_slice.on_response()
             async for chunk in chunks:
                 if request.position + len(chunk) > stop:
                     raise PeerProtocolError("the source sent more bytes than were requested")
@@ -366,17 +385,24 @@ class Transfer(TransferProgress):
         if request.position < stop:
             raise PeerUnreachable("the source ended the response early")
 
-    def _open(self, request: RangeRequest, stop: int) -> AbstractAsyncContextManager[RangeResponse]:
+    def _open(self, request: RangeRequest, next_slice: _Slice) -> AbstractAsyncContextManager[RangeResponse]:
         """Send the request. Only the first attempt at a span is striped, because stripes can overload a slow link."""
-        if 0 < self.stripe_bytes < stop - request.position and request.piece not in self._striped_spans:
+        stop = next_slice.stop
+        may_stripe = next_slice.on_response is None and request.piece not in self._striped_spans
+        if may_stripe and 0 < self.stripe_bytes < stop - request.position:
             self._striped_spans.add(request.piece)
             striped = stripes.StripedRange(self.blob_request, request.position, stop, self.stripe_bytes)
             return striped.open(self._source, request.source)
         blob = self.blob_request
         return self._source.stream_blob(request.source, blob.digest, request.position, stop, blob.project)
 
-    def _ledbat_window(self, store: StoreId) -> ledbat.LedbatWindow | None:
-        return self._limiter.ledbat_window(self, store, self._source.rtt_seconds(store))
+    def _ledbat_queue(self, store: StoreId) -> ledbat.LedbatQueue | None:
+        """Return the queue for requests to the store. A prefetch needs none if it is small, or part of a pull."""
+        request = self.blob_request
+        is_part_of_pull = request.is_for_cache and not self.was_requested
+        if request.priority is Priority.PREFETCH and (is_part_of_pull or request.size_bytes <= stripes.MAX_BLOB_BYTES):
+            return None
+        return self._limiter.ledbat_queue(self, store, self._source.rtt_seconds(store))
 
     def _cancellation_cause(self, scheduler: RangeScheduler, request: RangeRequest) -> FailureCause | None:
         if request.source in self.bad_sources:

@@ -11,6 +11,7 @@ import pytest
 from consensus.model.names import StoreId
 from consensus.model.policy import BandwidthLimit
 from replication.durability.upload_prefetch import MAX_CONCURRENT_SLICES, ThrottledUploads
+from replication.fetch import ledbat
 from replication.fetch.ratelimit import UPLOAD_PREFETCH_CONSUMER, BandwidthLimiter
 from replication.peers.directory import PeerProtocolError, UploadEnded
 from replication.peers.messages import RemoteUpload
@@ -107,6 +108,30 @@ async def test_unlimited_upload_uses_single_request() -> None:
     only_policy = BandwidthLimit(bytes_per_second=1000, classes=("policy", "repair"))
     assert await read_upload(ThrottledUploads(peer, make_limiter(only_policy))) == CONTENT
     assert peer.requests == [(0, None)]
+
+
+@on_virtual_time
+async def test_distant_upload_without_a_limit_starts_within_the_smallest_window() -> None:
+    peer = FakePeer()
+    reading = asyncio.create_task(read_upload(ThrottledUploads(peer, make_limiter(), lambda _: 0.05)))
+    await asyncio.sleep(0.025)
+    assert peer.requests[-1][1] == ledbat.MIN_WINDOW_BYTES
+    assert await reading == CONTENT
+
+
+@on_virtual_time
+async def test_distant_upload_is_followed_without_a_pause_while_it_grows() -> None:
+    class GrowingPeer(FakePeer):
+        size_bytes = 0
+
+        async def upload_size(self, remote_upload: RemoteUpload, min_bytes: int) -> int:
+            if self.size_bytes == len(CONTENT):
+                raise UploadEnded("the upload has ended")
+            await asyncio.sleep(0.04)
+            self.size_bytes += 100_000
+            return self.size_bytes
+
+    assert await read_upload(ThrottledUploads(GrowingPeer(), make_limiter(), lambda _: 0.05)) == CONTENT
 
 
 @on_virtual_time

@@ -1,10 +1,12 @@
-"""Tests that repair traffic uses the link's capacity without building up a queue (LEDBAT, RFC 6817)."""
+"""Tests that background traffic uses the link's capacity without building up a queue (LEDBAT, RFC 6817)."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,15 +16,25 @@ from consensus.model.parts import PartHasher
 from consensus.model.policy import BandwidthLimit
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch.ledbat import MAX_REQUESTS, MAX_SLICE_BYTES, MIN_SLICE_BYTES, LedbatWindow
+from replication.fetch.ledbat import MAX_SLICE_BYTES, MIN_SLICE_BYTES, MIN_WINDOW_BYTES, LedbatQueue, LedbatWindow
 from replication.fetch.scheduler import RangeScheduler
 from replication.fetch.sources import BlobRequest, Priority
 from replication.fetch.transfer import Transfer
 from replication.peers.client import BlobStream
 from replication.pieces import Pieces
-from tests.support.content import MIB, typed_digest
-from tests.support.replication.fetching import AP, EU, FakeConsumer, ZeroSource, bandwidth_limiter
-from tests.support.virtual_time import on_virtual_time_with_threads
+from tests.support.content import MIB, noise, typed_digest
+from tests.support.replication.fetching import (
+    AP,
+    EU,
+    FakeConsumer,
+    GatedSource,
+    ZeroSource,
+    bandwidth_limiter,
+    running_fetcher,
+    transfers,
+)
+from tests.support.virtual_time import on_virtual_time, on_virtual_time_with_threads
+from tests.support.waiting import until
 
 
 def simulate_link(
@@ -34,26 +46,32 @@ def simulate_link(
     seconds: float = 30.0,
     later: LedbatWindow | None = None,
 ) -> tuple[float, float]:
-    """Simulate streams that each request one slice after another. Streams that use `later` join at 100 s.
+    """Simulate a node that keeps its window full of slices. A node that uses `later` joins at 100 s.
 
-    Return the link utilization and the longest queueing delay in seconds, both over the last 10 s.
+    Return the link utilization and the longest queueing delay in seconds, both over the last third or the last 10 s.
     """
-    rate, end = mbit * 125_000, begin + seconds
-    # Each entry is (finishes at, window, bytes, requested at, first byte at).
-    streams = [(begin, window, 0, begin, begin)] * MAX_REQUESTS
+    rate, end, measured_seconds = mbit * 125_000, begin + seconds, min(10, seconds / 3)
+    window.in_flight_bytes = 0
+    # Each entry is (time, window, bytes, requested at). The last is None for the end of a response.
+    events = deque[tuple[float, LedbatWindow, int, float | None]]([(begin, window, 0, None)])
     free_at, sent, max_delay = begin, 0, 0.0
-    while streams[0][0] < end:
-        now, stream_window, count, requested_at, responded_at = streams.pop(0)
+    while events[0][0] < end:
+        now, current, count, requested_at = events.popleft()
         if later and now > 100:
-            streams[:0], later = [(now, later, 0, now, now)] * MAX_REQUESTS, None
-        if count:
-            stream_window.on_response(count, requested_at, responded_at, round(1000 * now))
-        first = max(now + round_trip, free_at)
-        free_at = first + stream_window.slice_bytes / rate
-        streams.append((free_at, stream_window, stream_window.slice_bytes, now, first))
-        if now > end - 10:
-            sent, max_delay = sent + count, max(max_delay, first - now - round_trip)
-    return sent / 10 / rate, max_delay
+            events.appendleft((now, later, 0, None))
+            later = None
+        if requested_at is None:
+            current.in_flight_bytes -= count
+        else:
+            current.on_response(count, requested_at, now, round(1000 * now))
+            if now > end - measured_seconds:
+                sent, max_delay = sent + count, max(max_delay, now - requested_at - round_trip)
+        while current.has_room(count := current.slice_bytes):
+            current.in_flight_bytes += count
+            first = max(now + round_trip, free_at)
+            free_at = first + count / rate
+            events += [(first, current, count, now), (free_at, current, count, None)]
+    return sent / measured_seconds / rate, max_delay
 
 
 @pytest.mark.parametrize(("mbit", "round_trip"), [(20, 0.08), (200, 0.08), (200, 0.22), (1000, 0.02)])
@@ -61,6 +79,12 @@ def test_window_fills_link_with_low_queueing_delay(mbit: float, round_trip: floa
     utilization, max_delay = simulate_link(LedbatWindow(), mbit, round_trip)
     assert utilization > 0.85
     assert max_delay < 0.06
+
+
+@pytest.mark.parametrize("round_trip", [0.08, 0.22])
+def test_window_fills_link_within_twelve_round_trips(round_trip: float) -> None:
+    utilization, _ = simulate_link(LedbatWindow(), 200, round_trip, seconds=12 * round_trip)
+    assert utilization > 0.85
 
 
 def test_window_shrinks_and_regrows_with_available_bandwidth() -> None:
@@ -85,6 +109,7 @@ def test_long_repairs_do_not_mistake_own_queue_for_base_delay() -> None:
 def test_occasional_slow_response_does_not_shrink_window() -> None:
     window = LedbatWindow()
     for number in range(300):
+        window.in_flight_bytes = window.size_bytes
         window.on_response(window.slice_bytes, number / 100 - (0.08 if number % 3 else 0.5), number / 100, 0)
     assert window.slice_bytes == MAX_SLICE_BYTES
 
@@ -92,6 +117,7 @@ def test_occasional_slow_response_does_not_shrink_window() -> None:
 def test_small_responses_do_not_change_window() -> None:
     window = LedbatWindow()
     for number in range(300):
+        window.in_flight_bytes = 8000
         window.on_response(1000, number / 100 - 0.08, number / 100, 0)
     assert window.slice_bytes == LedbatWindow().slice_bytes
 
@@ -99,6 +125,7 @@ def test_small_responses_do_not_change_window() -> None:
 def test_non_overlapping_requests_do_not_grow_window() -> None:
     window = LedbatWindow()
     for number in range(300):
+        window.in_flight_bytes = window.slice_bytes
         window.on_response(window.slice_bytes, number / 10 - 0.08, number / 10, 0)
     assert window.slice_bytes < 1.1 * MIN_SLICE_BYTES
 
@@ -108,9 +135,9 @@ def test_ledbat_applies_only_to_distant_unlimited_links() -> None:
         bandwidth_limiter(BandwidthLimit(bytes_per_second=MIB, sources=("eu",))),
         FakeConsumer(Priority.REPAIR),
     )
-    assert limiter.ledbat_window(repair, AP, 0.1)
-    assert not limiter.ledbat_window(repair, AP, 0.001)
-    assert not limiter.ledbat_window(repair, EU, 0.1)
+    assert limiter.ledbat_queue(repair, AP, 0.1)
+    assert not limiter.ledbat_queue(repair, AP, 0.001)
+    assert not limiter.ledbat_queue(repair, EU, 0.1)
 
 
 class SlowFirstSource(ZeroSource):
@@ -141,12 +168,14 @@ async def test_repair_switches_away_from_slow_source(tmp_path: Path) -> None:
     assert AP in transfer.used_sources
 
 
-@pytest.mark.parametrize("case", ["repair", "policy", "limited", "on demand"])
+@pytest.mark.parametrize("case", ["repair", "policy", "prefetch", "part of a pull", "limited", "on demand"])
 @on_virtual_time_with_threads
-async def test_only_unlimited_repair_without_readers_uses_ledbat(tmp_path: Path, case: str) -> None:
+async def test_only_unlimited_background_traffic_uses_ledbat(tmp_path: Path, case: str) -> None:
     store = FilesystemStore.at(tmp_path / "blobs", store_id=StoreId("f" * 32), min_free_bytes=0)
     source, digest = ZeroSource(), typed_digest(bytes(8 * MIB))
-    request = BlobRequest(digest, 8 * MIB, (EU,), priority=Priority.POLICY if case == "policy" else Priority.REPAIR)
+    priorities = {"policy": Priority.POLICY, "prefetch": Priority.PREFETCH, "part of a pull": Priority.PREFETCH}
+    priority = priorities.get(case, Priority.REPAIR)
+    request = BlobRequest(digest, 8 * MIB, (EU,), priority=priority, is_for_cache=case == "part of a pull")
     limiter = (
         bandwidth_limiter(BandwidthLimit(bytes_per_second=1024 * MIB)) if case == "limited" else bandwidth_limiter()
     )
@@ -156,10 +185,56 @@ async def test_only_unlimited_repair_without_readers_uses_ledbat(tmp_path: Path,
             transfer.subscribe(0, 8 * MIB)
         await transfer.run(store, FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1"))
     assert transfer.verified
-    if case == "repair":
+    if case in ("repair", "policy", "prefetch"):
         assert source.requests[0] == MIN_SLICE_BYTES
     else:
         assert set(source.requests) == {MIB}
+
+
+@on_virtual_time_with_threads
+async def test_copies_share_one_window_and_a_reader_does_not_wait_for_it(store: FilesystemStore) -> None:
+    source = GatedSource()
+    first, second = (replace(source.add(noise(MIB, seed)), priority=Priority.POLICY) for seed in "ab")
+    async with running_fetcher(store, source) as (fetcher, _):
+        fetcher.prefetch([first])
+        await until(lambda: source.requests)
+        fetcher.prefetch([second])
+        await until(lambda: all(transfer.requests_in_flight for transfer in transfers(fetcher)))
+        assert source.requests == [(EU, first.digest)] * (MIN_WINDOW_BYTES // MIN_SLICE_BYTES)
+
+        fetcher.subscribe(second, 0, MIB)
+        await until(lambda: (EU, second.digest) in source.requests)
+        source.open.set()
+        await until(lambda: all(store.contains_now(request.digest) for request in (first, second)))
+
+
+@on_virtual_time_with_threads
+async def test_copy_finishes_while_a_reader_keeps_waiting(store: FilesystemStore) -> None:
+    source = GatedSource(stalls_after={AP: 0})
+    source.open.set()
+    copy = replace(source.add(noise(5 * MIB, "copy")), priority=Priority.POLICY)
+    async with running_fetcher(store, source) as (fetcher, _):
+        pull = fetcher.subscribe(source.add(b"pulled", AP), 0, 6)
+        fetcher.prefetch([copy])
+        await until(lambda: store.contains_now(copy.digest))
+        assert pull.transfer.failure is None
+
+
+@on_virtual_time
+async def test_cancelled_requests_leave_the_window_empty() -> None:
+    queue = LedbatQueue()
+
+    async def request() -> None:
+        async with queue.reserve(MIN_WINDOW_BYTES):
+            await asyncio.Event().wait()
+
+    tasks = [asyncio.create_task(request()) for _ in range(3)]
+    await until(lambda: queue.window.in_flight_bytes)
+    for task in (tasks[2], tasks[0], tasks[1]):
+        task.cancel()
+    await asyncio.wait(tasks)
+    assert queue.window.in_flight_bytes == 0
+    assert not queue.must_wait(MIN_WINDOW_BYTES)
 
 
 def test_first_chunk_does_not_trigger_hedged_request() -> None:

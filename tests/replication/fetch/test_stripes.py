@@ -10,16 +10,17 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from consensus.model.names import Digest, StoreId
+from consensus.model.policy import BandwidthLimit
 from node.storage.downloads import FilesystemDownloads
 from node.storage.filesystem import FilesystemStore
-from replication.fetch import stripes
+from replication.fetch import ledbat, stripes
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthConsumer, BandwidthLimiter
 from replication.fetch.sources import BlobRequest, Priority
 from replication.peers.client import BlobStream
 from replication.peers.directory import PeerError
 from tests.support.content import MIB, noise, single_chunk
-from tests.support.replication.fetching import OTHER, STORE, GatedSource, follow, until_idle
+from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
 from tests.support.waiting import until
 
 MAX_STRIPES = 28
@@ -102,7 +103,7 @@ async def test_small_image_is_requested_at_once_in_two_windows_per_connection(
         (10**6, float("inf"), Priority.PREFETCH, 1),
         (stripes.MIN_STRIPE_BYTES, 0.08, Priority.PREFETCH, 1),
         (5 * MIB, 0.08, Priority.PREFETCH, 5),
-        (10**6, 0.08, Priority.POLICY, MAX_STRIPES),
+        (ledbat.MIN_SLICE_BYTES, 0.08, Priority.POLICY, 1),
     ],
     ids=["near", "unknown distance", "tiny", "large", "copy"],
 )
@@ -111,14 +112,15 @@ async def test_only_small_distant_blobs_are_striped(
 ) -> None:
     source = DistantSource(rtt=rtt)
     async with striping_fetcher(store, source) as fetcher:
-        fetcher.prefetch([replace(source.add(noise(size_bytes, "blob")), priority=priority)])
+        fetcher.prefetch([replace(source.add(noise(size_bytes, "blob")), priority=priority, is_for_cache=True)])
         await until(lambda: source.requested_bytes >= size_bytes)
         assert len(source.ranges) == requests
 
 
 async def test_copies_do_not_enlarge_the_stripes_of_a_pull(store: FilesystemStore) -> None:
     source = DistantSource()
-    async with striping_fetcher(store, source) as fetcher:
+    limiter = bandwidth_limiter(BandwidthLimit(bytes_per_second=1024 * MIB))  # Copies are striped only under a limit.
+    async with striping_fetcher(store, source, limiter) as fetcher:
         fetcher.prefetch([replace(source.add(noise(3 * MIB, "copy")), priority=Priority.POLICY)])
         await until(lambda: source.requested_bytes == 3 * MIB)
         source.ranges.clear()

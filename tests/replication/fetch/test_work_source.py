@@ -67,7 +67,7 @@ async def test_planned_blobs_are_all_fetched_with_bounded_concurrency(store: Fil
 
 
 @pytest.mark.parametrize(
-    ("size_bytes", "at_once"), [(fetcher_module.SMALL_BYTES, 8), (fetcher_module.SMALL_BYTES + 1, 2)]
+    ("size_bytes", "at_once"), [(fetcher_module.SMALL_COPY_BYTES, 8), (fetcher_module.SMALL_COPY_BYTES + 1, 2)]
 )
 @on_virtual_time_with_threads
 async def test_more_copies_run_at_once_if_they_are_small(store: FilesystemStore, size_bytes: int, at_once: int) -> None:

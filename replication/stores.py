@@ -17,7 +17,8 @@ The implementations are in `node.storage`. All of them must pass the shared test
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection, Mapping
+from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from consensus.model.names import Digest, StoreId
@@ -344,6 +345,17 @@ class Download(Protocol):
         """
 
 
+class DownloadBatch(Protocol):
+    """Small blobs that are downloaded whole, and cannot be resumed or read before they are stored."""
+
+    @property
+    def missing(self) -> Collection[Digest]:
+        """The blobs that have not been stored yet."""
+
+    async def commit(self, digest: Digest, content: bytes) -> None:
+        """Verify one of the missing blobs, and make it durable and visible. Errors are as for `Download.commit`."""
+
+
 class DownloadStore(Protocol):
     """Storage for partly downloaded blobs."""
 
@@ -359,6 +371,9 @@ class DownloadStore(Protocol):
             BlobDenied: a residency rule does not allow the blob in this region.
             StoreFailed: the download could not be opened.
         """
+
+    def open_batch(self, sizes: Mapping[Digest, int]) -> AbstractAsyncContextManager[DownloadBatch]:
+        """Prepare to store small blobs, given their sizes in bytes. The errors are those of `open_download`."""
 
     async def remove_expired(self, idle_seconds: float) -> int:
         """Remove the unlocked downloads that have been idle for `idle_seconds`, and return how many."""

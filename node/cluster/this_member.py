@@ -55,6 +55,7 @@ from replication.stores import BlobNotFound
 MAX_CONCURRENT_STATS = 8
 MAX_COPY_REPOSITORIES = 64  # A copy belongs to a project if that many of the blob's repositories all do.
 MAX_CONCURRENT_CONFIRMS = 2
+CONFIRMS_PER_JOB = 16  # Passing a job to a thread costs more than looking for a missing file.
 PLAN_SECONDS = 15.0
 PLAN_BATCH_SIZE = 256  # The number of manifests scanned per batch.
 MAX_PLAN_BLOBS = 250_000
@@ -233,13 +234,16 @@ class ThisMember:
         Raises:
             StoreError: the store failed.
         """
-        remaining = iter(sizes.items())
+        digests = list(sizes)
+        jobs = (digests[start : start + CONFIRMS_PER_JOB] for start in range(0, len(digests), CONFIRMS_PER_JOB))
         stored = set[Digest]()
 
+        def confirm_each(job: list[Digest]) -> list[Digest]:
+            return [digest for digest in job if self._blobs.confirm(digest, sizes[digest])]
+
         async def worker() -> None:
-            for digest, size_bytes in remaining:
-                if await threads.run(self._blobs.committers, partial(self._blobs.confirm, digest, size_bytes)):
-                    stored.add(digest)
+            for job in jobs:
+                stored.update(await threads.run(self._blobs.committers, partial(confirm_each, job)))
 
         await asyncio.gather(*(worker() for _ in range(MAX_CONCURRENT_CONFIRMS)))
         return stored

@@ -47,6 +47,7 @@ POLL_SECONDS = 1.0  # The time between steps under a policy, whose deadlines, re
 RESCAN_SECONDS = 3600.0  # The time between two full scans.
 POLICY_CHANGE_RESCAN_SECONDS = 120.0  # Deletions that were in progress at a change of the policy have finished by then.
 MAX_LISTING_AGE_SECONDS = 60.0  # The maximum age of the cached store listing when a scan for a new policy starts.
+MIN_READY_BYTES = 16 * 1024 * 1024  # Small blobs are planned in larger numbers, to last until the next step.
 SCAN_SLEEP_FACTOR = 4.0  # After each step, sleep for this multiple of the time that it took.
 
 
@@ -256,7 +257,7 @@ class PlacementController:
             self._scanned_until_ms = max(self._scanned_until_ms, caught_up_ms)
 
     async def _fill_ready_queue(self, read: BackgroundReader) -> None:
-        planned = self._backlog.next(clock.monotonic(), clock.cluster_ms())
+        planned = self._backlog.next(clock.monotonic(), clock.cluster_ms(), MIN_READY_BYTES)
         try:
             requests = await read(partial(self._build_requests, planned))
         except BaseException:

@@ -111,6 +111,7 @@ async def run_replicator(
             work_source=ChainedWorkSource(placement, repairer),
             limiter=limiter,
             max_stripes=peers.max_stripes,
+            batch_source=peers,
         )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = UploadPrefetcher(

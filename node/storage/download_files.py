@@ -239,10 +239,7 @@ class LockedDownload:
             raise DigestMismatch(digest, actual)
 
         if not self._store.confirm(digest, size_bytes):
-            if self._store.stores_locally:
-                with disk_errors("syncing a download"):
-                    sync_file(self._data)
-            self._store.adopt(self.directory / "data", digest, size_bytes)
+            sync_and_adopt(self._store, self._data, self.directory / "data", digest, size_bytes)
         return size_bytes
 
     def release(self) -> None:
@@ -402,6 +399,14 @@ class LockedDownload:
     def _write_header(self) -> None:
         if os.pwrite(self._state, self._header.encode(), 0) != HEADER_BYTES:
             raise StoreFailed("writing the state file of a download: short write")
+
+
+def sync_and_adopt(store: NodeStore, descriptor: int, path: Path, digest: Digest, size_bytes: int) -> None:
+    """Durably turn a verified file, which is open as `descriptor`, into a blob. Errors are as for `NodeStore.adopt`."""
+    if store.stores_locally:
+        with disk_errors("syncing a download"):
+            sync_file(descriptor)
+    store.adopt(path, digest, size_bytes)
 
 
 def _count_matching_parts(upload_state: UploadState, part_digests: PartDigests) -> int:

@@ -11,9 +11,9 @@ from __future__ import annotations
 import os
 import re
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from concurrent.futures import Executor, Future, wait
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +25,7 @@ from node.storage.base import NodeStore, disk_errors
 from node.storage.download_files import LockedDownload
 from node.storage.download_state import HEADER_BYTES, DownloadStateHeader, checksum_parts
 from node.storage.reader import FileReader
+from node.storage.staged_batches import StagedBatch, discard_staged_files, remove_old_staged_files
 from node.storage.upload_session import discard
 from replication.fetch.verify import PartDigests
 from replication.pieces import piece_size_for
@@ -196,6 +197,18 @@ class FilesystemDownloads:
         locked = await threads.acquire(self._store.writers, job, LockedDownload.release)
         return FilesystemDownload(self._store, locked, partial(self._check_allowed, digest))
 
+    @asynccontextmanager
+    async def open_batch(self, sizes: Mapping[Digest, int]) -> AsyncIterator[StagedBatch]:
+        """Prepare to store those of the blobs that are missing, after checking residency and the free space."""
+        for digest in sizes:
+            self._check_allowed(digest)
+        batch = StagedBatch(self._store, self._directory, self._incarnation, self._check_allowed)
+        await threads.acquire(self._store.writers, partial(self._stage, batch, sizes), StagedBatch.remove_files)
+        try:
+            yield batch
+        finally:
+            await threads.run(self._store.writers, batch.remove_files)
+
     async def reader(self, download_id: str, size_bytes: int) -> FileReader:
         """Open the data of a download that any process of this node has locked, or had a moment ago.
 
@@ -213,6 +226,18 @@ class FilesystemDownloads:
     async def remove_expired(self, idle_seconds: float) -> int:
         """Delete unlocked downloads that have been idle for `idle_seconds`, and return their number."""
         return await threads.run(self._store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds))
+
+    def _stage(self, batch: StagedBatch, sizes: Mapping[Digest, int]) -> StagedBatch:
+        missing = dict(sizes)
+        for digest, size_bytes in sizes.items():
+            with suppress(BlobNotFound):
+                if self._store.size_of(digest) == size_bytes:
+                    del missing[digest]
+        if missing:
+            with self._space_lock:
+                self._require_free_space(sum(missing.values()))
+        batch.create_files(missing)
+        return batch
 
     def _resume_or_begin(
         self, header: DownloadStateHeader, part_digests: PartDigests | None, spare_bytes: int
@@ -269,7 +294,7 @@ class FilesystemDownloads:
         return FileReader(self._store, descriptor, size_bytes)
 
     def _remove_idle(self, before: float) -> int:
-        removed = 0
+        removed = remove_old_staged_files(self._directory, before)
         for directory in _list_subdirectories(self._directory):
             with suppress(StoreError):  # The download is locked, already gone, or cannot be removed right now.
                 removed += discard(directory, touched_before=before)
@@ -287,6 +312,8 @@ def discard_partial_copies(data_dir: Path, digests: Collection[Digest]) -> None:
     for prefetch in (data_dir / UPLOAD_PREFETCH_DIRECTORY).glob("*/data"):
         with suppress(UploadNotFound, UploadBusy):
             discard(prefetch.parent)
+
+    discard_staged_files(data_dir / DOWNLOADS_DIRECTORY, digests)
 
     active = []
     for state in (data_dir / DOWNLOADS_DIRECTORY).glob("*/state"):

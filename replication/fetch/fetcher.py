@@ -10,7 +10,7 @@ Each blob is fetched once, however many readers request it. Transfers have three
 
 A background transfer that is slow, because its source is distant or unhealthy, gives up its slot. It then continues
 alongside the others or is resumed later. Small blobs from distant sources need no slot, so that all the layers of a
-small image arrive together.
+small image arrive together. Small copies and repairs are fetched in batches (`replication.fetch.batches`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from consensus.model.names import Digest, StoreId
 from consensus.system import clock, tracing
 from consensus.system.turns import in_turns, may_take_more
 from replication.fetch import stripes
+from replication.fetch.batches import BatchFetcher, BatchSource
 from replication.fetch.outcomes import TransferObserver, TransferRecord, failure_outcome
 from replication.fetch.progress import RangeSubscription
 from replication.fetch.ratelimit import PASSTHROUGH_CONSUMER, UNLIMITED, BandwidthLimiter
@@ -58,6 +59,7 @@ MAX_TRANSFERS = 48  # One project can have two thirds of these, and of the subsc
 MAX_SUBSCRIPTIONS = 6144
 MAX_TOTAL_REQUESTS = 48  # Across all transfers, although each running transfer gets at least one.
 MAX_PREFETCH_QUEUE = 256  # The length of the prefetch queue.
+MAX_COPY_QUEUE = 4096  # The length of the queue of second copies, which the leader refills.
 BACKGROUND_TRANSFERS = 2  # The number of slots for transfers without readers.
 BACKGROUND_REQUESTS = 1  # Per background transfer, while any reader is waiting.
 LEDBAT_REQUESTS = 8  # Replaces that for a transfer that uses only spare capacity.
@@ -76,7 +78,7 @@ log = logging.getLogger(__name__)
 class FetcherStatus:
     """Counts of the fetcher's current work.
 
-    The fields are the active transfers, the readers subscribed to them, the range requests in flight, and the blobs
+    The fields are the blobs that are being fetched, their readers, the range requests in flight, and the blobs
     that are queued for prefetching because another blob of their image was requested.
     """
 
@@ -97,7 +99,7 @@ class Fetcher:
     Use it as an async context manager. On exit it cancels all transfers, which can be resumed later.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913
         self,
         source: BlobSource,
         blobs: BlobStore,
@@ -108,11 +110,13 @@ class Fetcher:
         work_source: WorkSource | None = None,
         limiter: BandwidthLimiter | None = None,
         max_stripes: Callable[[StoreId], int] = lambda _: 1,
+        batch_source: BatchSource | None = None,
     ) -> None:
         """Create a fetcher that writes to `downloads` and commits finished blobs to `blobs`.
 
         `observe` is called for every finished transfer, and `cache_index` is notified of every stored blob. `limiter`
         applies to all incoming data. `max_stripes` returns how many connections to a store small blobs may share.
+        Without `batch_source`, every blob gets a transfer of its own.
         """
         self._source = source
         self._blobs = blobs
@@ -123,6 +127,9 @@ class Fetcher:
         self._work_source = work_source or ChainedWorkSource()
         self._limiter = limiter or BandwidthLimiter()
         self._max_stripes = max_stripes
+        self._batches = BatchFetcher(
+            batch_source, downloads, self._limiter, on_stored=self._record_batched, on_done=self.start_background
+        )
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
         self._stats = FetchStats()
@@ -137,6 +144,7 @@ class Fetcher:
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        await self._batches.close()
         tasks = [*self._tasks.values()]
         for task in tasks:
             task.cancel()
@@ -147,7 +155,7 @@ class Fetcher:
         """Counts of the work in progress."""
         transfers = self._transfers.values()
         return FetcherStatus(
-            transfers=len(transfers),
+            transfers=len(transfers) + len(self._batches.digests),
             subscriptions=sum(len(transfer.subscriptions) for transfer in transfers),
             requests_in_flight=sum(transfer.requests_in_flight for transfer in transfers),
             waiting=len(self._prefetch_queue),
@@ -229,12 +237,13 @@ class Fetcher:
         Requests with the priority POLICY are queued separately, and wait until the work source has no more work.
         """
         if copies := {request.digest: request for request in requests if request.priority is Priority.POLICY}:
-            self._copy_queue = {request.digest: request for request in _queue_of((self._copy_queue | copies).values())}
+            queue = _queue_of((self._copy_queue | copies).values(), MAX_COPY_QUEUE)
+            self._copy_queue = {request.digest: request for request in queue}
 
         prefetches = [request for request in requests if request.priority is not Priority.POLICY]
         known = {*self._transfers, *(request.digest for request in self._prefetch_queue)}
         if added := [request for request in prefetches if request.digest not in known]:
-            self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added]))
+            self._prefetch_queue = deque(_queue_of([*self._prefetch_queue, *added], MAX_PREFETCH_QUEUE))
         self.start_background()
 
     def delay_until(self, digest: Digest, task: asyncio.Task[None]) -> None:
@@ -335,6 +344,7 @@ class Fetcher:
                 self._start_in_background(self._prefetch_queue.popleft())
             elif not self._start_planned(background):
                 break
+        self._batches.send_all()
         self._rebalance()
 
     def _start_planned(self, background: Collection[Transfer]) -> bool:
@@ -352,23 +362,41 @@ class Fetcher:
             if preempted is None:
                 return False
 
+        may_batch = not self._batches.failed
         request = self._next_planned(has_free_slot=preempted is None)
         if request is None:
             return False
         if self._is_unreachable(request):
             self._work_source.on_finished(request.digest, stored=False, tried=False)
+        elif may_batch and self._add_to_batch(request):
+            return True
         elif transfer := self._start_in_background(request):
             self._planned.add(transfer)
             if preempted:
                 self._suspend(preempted)
         return True
 
+    def _add_to_batch(self, request: BlobRequest) -> bool:
+        """Add the blob to a batch if it is suitable, and return whether it is in one."""
+        if request.digest in self._batches.digests:
+            return True
+        if request.digest in self._transfers:
+            return False
+        try:
+            return self._batches.try_add(self._blocklist.without_blocked(request, clock.monotonic()))
+        except SourcesUnreachable:
+            return False
+
     def _next_planned(self, *, has_free_slot: bool) -> BlobRequest | None:
         """Return the next planned blob, or None.
 
-        A deferred blob that is due comes first, followed by the work source. A deferred blob that is not due yet is
-        returned only if the work source is empty and `has_free_slot` is true.
+        The blobs of failed batches come first, then a deferred blob that is due, and then the work source. A deferred
+        blob that is not due yet is returned only if the work source is empty and `has_free_slot` is true.
         """
+        if self._batches.failed:
+            return self._batches.failed.popleft()
+        if self._batches.is_full:
+            return None
         if self._deferred and self._deferred[0].resume_at <= clock.monotonic():
             return self._deferred.popleft().request
         if request := self._work_source.next():
@@ -475,15 +503,27 @@ class Fetcher:
             lag_seconds = None
         else:
             outcome = "stored"
-            lag_seconds = _lag_seconds(transfer.blob_request)
-            self._cache_index.record_stored(digest)
-            self._stats.record_stored(digest, lag_seconds)
+            lag_seconds = self._record_stored(transfer.blob_request)
         source_errors = {str(cause): count for cause, count in transfer.source_errors.items()}
         self._observe(TransferRecord(outcome, seconds, transfer.received_bytes, source_errors, lag_seconds))
 
+    def _record_batched(self, request: BlobRequest, seconds: float | None) -> None:
+        if seconds is not None:
+            self._stats.record_received(request.size_bytes)
+            lag_seconds = self._record_stored(request)
+            self._observe(TransferRecord("stored", seconds, request.size_bytes, {}, lag_seconds))
+        self._work_source.on_finished(request.digest, stored=True)
 
-def _queue_of(requests: Iterable[BlobRequest]) -> list[BlobRequest]:
-    return in_turns(requests, lambda request: request.project)[:MAX_PREFETCH_QUEUE]
+    def _record_stored(self, request: BlobRequest) -> float | None:
+        """Announce and count a stored blob, and return the seconds since its push, if they are known."""
+        lag_seconds = _lag_seconds(request)
+        self._cache_index.record_stored(request.digest)
+        self._stats.record_stored(request.digest, lag_seconds)
+        return lag_seconds
+
+
+def _queue_of(requests: Iterable[BlobRequest], max_length: int) -> list[BlobRequest]:
+    return in_turns(requests, lambda request: request.project)[:max_length]
 
 
 def _describe(span: Span, transfer: Transfer) -> None:

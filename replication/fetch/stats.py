@@ -95,6 +95,10 @@ class FetchStats:
         if transfer.failure:
             self.record_failure(transfer.blob_request.digest, transfer.failure)
 
+    def record_received(self, size_bytes: int) -> None:
+        """Count bytes that have arrived without a transfer."""
+        self._received_bytes += size_bytes
+
     def record_stored(self, digest: Digest, lag_seconds: float | None) -> None:
         """Count a stored blob. `lag_seconds` is the time since its push, if known."""
         self._stored += 1

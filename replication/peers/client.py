@@ -11,8 +11,8 @@ import math
 import os
 import socket
 import ssl
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
@@ -38,12 +38,17 @@ from replication.peers.directory import (
     UploadEnded,
 )
 from replication.peers.messages import (
+    BLOB_BATCH_PATH,
+    BLOB_OMITTED,
+    BLOB_SENT,
     FAULTS_PATH,
     PROJECT_HEADER,
     REGION_HEADER,
     SIZE_HEADER,
     UPLOAD_PREFETCH_BLOCK_BYTES,
     UPLOAD_PREFETCH_STREAMS,
+    BatchedBlob,
+    BlobBatchRequest,
     PeerRequest,
     PeerResponse,
     RemoteUpload,
@@ -204,6 +209,39 @@ class PeerClient:
             if not responded and clock.monotonic() - started_at >= UNRESPONSIVE_SECONDS:
                 self.directory.invalidate(member)
             raise
+
+    @asynccontextmanager
+    async def stream_batch(
+        self, store: StoreId, blobs: Sequence[BatchedBlob]
+    ) -> AsyncIterator[AsyncIterator[bytes | None]]:
+        """Request several whole blobs at once. This implements `replication.fetch.batches.BatchSource`."""
+        member = await self.directory.find_by_store(store)
+        if member is None:
+            raise PeerUnreachable(f"no reachable member has store {store}")
+
+        options = {
+            "data": msgspec.json.encode(BlobBatchRequest(tuple(blobs))),
+            "headers": [(REGION_HEADER, self._region)],
+            "timeout": _timeout(STALL_SECONDS),
+        }
+        async with self._send(member, "POST", BLOB_BATCH_PATH, **options) as response:
+            if response.status != 200:
+                raise PeerProtocolError(f"member {member} returned HTTP status {response.status} for a batch of blobs")
+            async with aclosing(self._batch_contents(member, response, blobs)) as contents:
+                yield contents
+
+    async def _batch_contents(
+        self, member: str, response: aiohttp.ClientResponse, blobs: Sequence[BatchedBlob]
+    ) -> AsyncGenerator[bytes | None]:
+        with self._translate_errors(member):
+            for blob in blobs:
+                marker = await response.content.readexactly(1)
+                if marker not in (BLOB_SENT, BLOB_OMITTED):
+                    raise PeerProtocolError(f"member {member} sent an invalid batch of blobs")
+                content = await response.content.readexactly(blob.size_bytes) if marker == BLOB_SENT else None
+                self._check_link(member, BLOB_BATCH_PATH)
+                yield content
+            await response.content.read(1)  # The connection can be reused only after the end of the response.
 
     @asynccontextmanager
     async def stream_upload(

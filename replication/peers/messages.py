@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Annotated, Protocol
+
+import msgspec
 
 FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
 REGION_HEADER = "meridian-region"  # The region of the member that sends a request.
@@ -12,6 +14,27 @@ PROJECT_HEADER = "meridian-project"  # The project for which a blob is requested
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
 UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.
+
+BLOB_BATCH_PATH = "/meridian/peer/v1/blob-batches"  # Release 0.10 responds with 404.
+MAX_BATCH_BLOBS = 64
+MAX_BATCHED_BLOB_BYTES = 1024 * 1024
+BLOB_SENT = b"\x01"  # In the response to a batch, this precedes the content of a blob.
+BLOB_OMITTED = b"\x00"  # This replaces a blob that cannot be sent. A request for that blob alone returns the reason.
+BATCHED_BLOB_KEY = "meridian.batched_blob"  # The key of the BatchedBlob in the ASGI message that has its content.
+
+
+class BatchedBlob(msgspec.Struct, frozen=True, array_like=True):
+    """One item of a batch, which is a request for several whole blobs. `project` is as in PROJECT_HEADER."""
+
+    digest: Annotated[str, msgspec.Meta(max_length=160)]
+    size_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_BATCHED_BLOB_BYTES)]
+    project: Annotated[str, msgspec.Meta(pattern=r"^[ -~]{0,255}\Z")] = ""
+
+
+class BlobBatchRequest(msgspec.Struct, frozen=True):
+    """The body of a request for several blobs, which the response has in the same order."""
+
+    blobs: Annotated[tuple[BatchedBlob, ...], msgspec.Meta(max_length=MAX_BATCH_BLOBS)]
 
 
 @dataclass(frozen=True, slots=True)

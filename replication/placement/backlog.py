@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Set
 from dataclasses import dataclass
+from itertools import accumulate
 
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
@@ -14,7 +16,7 @@ from consensus.system.turns import in_turns
 
 MAX_BACKLOG_ENTRIES = 8192
 BATCH_SIZE = 64  # The usual number of fetches planned at a time.
-MAX_BATCH_SIZE = 512  # A batch grows up to this size if that many blobs were just skipped as unreachable.
+MAX_BATCH_SIZE = 512  # A batch grows up to this size if that many blobs were just skipped as unreachable, or are small.
 RETRIES_PER_BATCH = 8  # The share of a batch for retries, while untried blobs are waiting too.
 MIN_BACKOFF_SECONDS = 1.0  # The backoff after a failed fetch.
 MAX_BACKOFF_SECONDS = 60.0
@@ -229,8 +231,11 @@ class Backlog:
             if fetch.priority <= priority and digest not in retained:
                 self._remove(digest)
 
-    def next(self, now: float, now_ms: int) -> list[PlannedFetch]:
-        """Return the fetches to start now. They are in flight, and not returned again, until `on_finished`."""
+    def next(self, now: float, now_ms: int, min_bytes: int = 0) -> list[PlannedFetch]:
+        """Return the fetches to start now. They are in flight, and not returned again, until `on_finished`.
+
+        A batch that has less than `min_bytes` grows up to MAX_BATCH_SIZE.
+        """
         if self._unreachable_retry.is_due(now):
             failures = self._unreachable_retry.failures + 1 if self._unreachable else 0
             self._unreachable_retry = _Retry(failures, now)
@@ -244,8 +249,9 @@ class Backlog:
         retries = plan(retryable, (), now_ms, max(RETRIES_PER_BATCH, BATCH_SIZE - len(untried)))
 
         in_flight = [self._fetches[digest] for digest in self._in_flight if digest in self._fetches]
-        limit = min(max(BATCH_SIZE, len(self._unreachable)), MAX_BATCH_SIZE)
-        planned = plan([*untried, *retries], (), now_ms, limit, in_flight=in_flight)
+        candidates = plan([*untried, *retries], (), now_ms, MAX_BATCH_SIZE, in_flight=in_flight)
+        small_count = bisect_left(list(accumulate(fetch.size_bytes for fetch in candidates)), min_bytes)
+        planned = candidates[: max(BATCH_SIZE, len(self._unreachable), small_count)]
         self._in_flight.update(fetch.digest for fetch in planned)
         return planned
 

@@ -21,6 +21,7 @@ from node.api.oci import blobs, routes
 from node.api.oci.app import OciApp, create_app
 from node.api.oci.context import Context
 from node.api.oci.routes import Endpoint, Route, RouteMatch
+from node.api.peer.batches import BLOB_BATCH
 from node.cluster.inventory_db import read_inventory_page
 from node.config.schema import Config
 from node.http.errors import MalformedRequest, Overloaded, RouteUnknown
@@ -29,6 +30,7 @@ from node.http.response import Header, Response, json_response
 from node.registry.service import Registry
 from node.runtime.identity import NodeIdentity
 from replication.peers.inventory import INVENTORY_PATH
+from replication.peers.messages import BLOB_BATCH_PATH
 
 IDENTITY_PATH = b"/meridian/peer/v1/identity"
 BLOBS_PREFIX = b"/meridian/peer/v1/blobs/"
@@ -93,6 +95,7 @@ def create_peer_app(
     exact = {
         IDENTITY_PATH: Route("identity", {"GET": Endpoint(None, get_identity)}),
         INVENTORY_PATH.encode(): Route("inventory", {"GET": Endpoint(None, get_inventory)}),
+        BLOB_BATCH_PATH.encode(): BLOB_BATCH,
         **extra_routes,
     }
     return create_app(registry, config=config, observe=observe, peer_match=partial(_match, exact))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -17,6 +17,8 @@ from node.http.request import Request
 from node.http.response import Response, json_response
 from node.schemas.replication import MAX_BODY_BYTES
 
+B = TypeVar("B", bound=msgspec.Struct)
+
 
 def peer_routes(calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[bytes, Route]:
     """Return a route for each call, keyed by path. Each handler gets `service` as its first argument."""
@@ -25,13 +27,13 @@ def peer_routes(calls: Iterable[PeerCall[S, Any, Any]], service: S) -> dict[byte
 
 def _route(call: PeerCall[S, Q, R], service: S) -> Route:
     async def post(context: Context, request: Request) -> Response:
-        body = await _read_body(request, call.request_type)
+        body = await read_body(request, call.request_type)
         return json_response(await call.handler(service, body))
 
     return Route(call.handler.__name__, {"POST": Endpoint(None, post)})
 
 
-async def _read_body(request: Request, body_type: type[Q]) -> Q:
+async def read_body(request: Request, body_type: type[B]) -> B:
     """Read the JSON request body and decode it as the given type.
 
     Raises:

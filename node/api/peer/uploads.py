@@ -2,7 +2,8 @@
 
 The upload is striped over a few parallel streams. Each stream is one long response that pauses whenever the upload
 does. Many short responses would restart TCP slow start each time, and over a long distance would never keep up with the
-client. A peer with a bandwidth limit instead queries the current size and then requests one range at a time.
+client. A peer that has a bandwidth limit, or uses only spare capacity, instead queries the current size and requests
+several ranges at a time.
 """
 
 from __future__ import annotations

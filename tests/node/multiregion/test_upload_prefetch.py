@@ -14,6 +14,7 @@ from consensus.model.names import Digest
 from consensus.model.policy import BandwidthLimit, ReplicationPolicy, ResidencyRule
 from node.replicator import process
 from replication.durability import upload_prefetch
+from replication.fetch import ledbat, ratelimit
 from replication.fetch.ratelimit import SLICES_PER_SECOND
 from replication.peers.client import PeerClient
 from replication.peers.messages import REGION_HEADER, UPLOAD_PREFETCH_STREAMS
@@ -129,6 +130,20 @@ async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> Non
         assert (await eu.client.post(url, content=slow_body())).status_code == 201
         assert await us.wait_for_blob(digest_of(layer))
         assert bytes_sent(eu, "peer_blob") <= 5 * MIB
+
+
+@on_uvloop
+async def test_distant_upload_is_prefetched_in_slices(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ratelimit, "NEAR_SECONDS", 0.0)
+    async with durable_regions(cluster) as (eu, us):
+        layer, location = noise(5 * MIB, "distant"), await start_upload(eu)
+        location = await patch(eu, location, layer, 0)
+        await until(lambda: prefetched_bytes(us) >= 3 * MIB)
+        await finish_upload(eu, location, layer)
+        assert await us.wait_for_blob(digest_of(layer))
+        assert prefetch_responses(eu)[0] == ledbat.MIN_SLICE_BYTES
 
 
 @pytest.mark.parametrize("copies", [1, 2])

@@ -241,3 +241,10 @@ def test_full_backlog_drops_the_fetches_of_the_largest_project() -> None:
     backlog.add([PlannedFetch(DIGESTS[0], 1, pushed_ms=1, repository="quiet/app")], now=0)
     backlog.add([PlannedFetch(digest, 1, pushed_ms=2, repository="flood/app") for digest in DIGESTS[1:]], now=0)
     assert DIGESTS[0] in [fetch.digest for fetch in backlog.next(0, NOW_MS)]
+
+
+@pytest.mark.parametrize(("size_bytes", "expected"), [(1, 512), (10, 199), (1000, BATCH_SIZE)])
+def test_more_blobs_are_planned_at_once_if_they_are_small(size_bytes: int, expected: int) -> None:
+    backlog = Backlog()
+    backlog.add([PlannedFetch(Digest.parse(f"sha256:{number:064x}"), size_bytes) for number in range(600)], 0.0)
+    assert len(backlog.next(0.0, NOW_MS, min_bytes=2000)) == expected

@@ -32,7 +32,7 @@ from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.background_reads import ReaderPool
 from node.telemetry.logs import Debounce
-from replication.peers.messages import PROJECT_HEADER, REGION_HEADER
+from replication.peers.messages import BATCHED_BLOB_KEY, BLOB_BATCH_PATH, PROJECT_HEADER, REGION_HEADER
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -215,6 +215,9 @@ def with_traffic_counts(recorder: UsageRecorder, own_region: str, app: ASGIApp) 
     """Return a peer API application that counts the blob data which it exchanges with other regions."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("path") == BLOB_BATCH_PATH:
+            return await app(scope, receive, _with_batch_counts(recorder, scope, own_region, send))
+
         traffic = traffic_of(scope, own_region) if scope["type"] == "http" else None
         if traffic is None:
             return await app(scope, receive, send)
@@ -240,6 +243,22 @@ def with_traffic_counts(recorder: UsageRecorder, own_region: str, app: ASGIApp) 
         return await app(scope, counting_receive, send)
 
     return serve
+
+
+def _with_batch_counts(recorder: UsageRecorder, scope: Scope, own_region: str, send: Send) -> Send:
+    """Return a `send` that counts each blob of a batch as if it had been requested alone."""
+    region = dict(scope["headers"]).get(REGION_HEADER.encode(), b"").decode("latin-1")
+    if not region or region == own_region or not _LABEL.fullmatch(region):
+        return send
+
+    async def counting_send(message: Message) -> None:
+        await send(message)
+        blob = message.get(BATCHED_BLOB_KEY)
+        if blob and blob.size_bytes:
+            traffic = LinkTraffic(own_region, region, blob.project, "" if blob.project else blob.digest)
+            recorder.count_traffic(traffic, blob.size_bytes)
+
+    return counting_send
 
 
 def gateway_hooks(context: HookContext) -> GatewayHooks:

@@ -19,7 +19,7 @@ from node.cluster.drains import DRAIN_KIND
 from node.cluster.settings import SETTINGS_KINDS
 from node.cluster.stores import STORES_KIND
 from node.features.placement.copies.api import assess
-from node.features.placement.copies.copier import BATCH_SIZE, Copier
+from node.features.placement.copies.copier import BATCH_SIZE, STEP_SIZE, Copier
 from node.features.placement.copies.counts import BlobCounts, current_counts, save_counts
 from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SINGLE_COPY_BYTES
 from node.features.placement.copies.plan import COPY_RULE, Layout
@@ -38,6 +38,7 @@ STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies ar
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 3600.0
 PAUSE_FACTOR = 30.0  # Unless the layout changes, a report pauses for this multiple of the time that it took.
+SMALL_BLOB_BYTES = 256 * 1024  # A scan queues more blobs at a time if their average size is at most this.
 MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
 
 log = logging.getLogger(__name__)
@@ -118,7 +119,7 @@ class _Reporter:
 
 
 class _CopyController:
-    """Three loops that survey the members, copy blobs, and search the older blobs for those that need a copy."""
+    """The loops that survey the members, copy blobs, record the copies, and search the older blobs."""
 
     def __init__(self, context: ControllerContext, replies: Replies, layout: Layout) -> None:
         self._context = context
@@ -132,7 +133,7 @@ class _CopyController:
 
     async def run(self) -> None:
         cursor = await self._context.read(lambda txn: txn.applied)
-        await run_all([self._survey(), self._copy(cursor), self._scan()])
+        await run_all([self._survey(), self._copy(cursor), self._copier.record_copies(), self._scan()])
 
     async def _survey(self) -> None:
         changes = self._context.watch(MEMBERSHIP)
@@ -176,8 +177,9 @@ class _CopyController:
         counts = await current_counts(self._context.config, self._context.read)
         async for group in counts.find(self._context.read, self._may_need_copy):
             ids = group.ids
+            max_blobs = STEP_SIZE if group.size_bytes <= SMALL_BLOB_BYTES * group.blobs else BATCH_SIZE
             for start in range(0, len(ids), BATCH_SIZE):
-                while self._copier.older_blobs >= BATCH_SIZE:
+                while self._copier.older_blobs >= max_blobs:
                     await self._next_step()
                 self._copier.add(ids[start : start + BATCH_SIZE])
                 self._copy_needed.wake()

@@ -14,17 +14,22 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.system import clock
+from consensus.system.tasks import run_all, task_group
 from consensus.system.turns import in_turns
 from node.cluster.calls import MemberContext, peer_call
 from node.features.placement.copies.metrics import COPY_TIMEOUTS
-from node.features.placement.copies.plan import Blob, Holder, Layout
+from node.features.placement.copies.plan import Blob, CopyTarget, Holder, Layout
 from node.features.placement.copies.queries import load_blobs
 from node.management.controllers import ControllerContext
 from node.schemas.base import Schema
 from node.schemas.replication import MAX_DIGESTS, DigestText, StoreCopiesResponse
 from replication.stores import StoreError
 
-BATCH_SIZE = 256  # The number of blobs that are handled in one step.
+BATCH_SIZE = 256  # The number of blobs in one request to a member.
+STEP_SIZE = 8 * BATCH_SIZE  # The number of blobs that are handled in one step, whose requests are concurrent.
+MAX_UNRECORDED = 2 * STEP_SIZE  # No step starts while the records of this many copies are on their way to the log.
+MAX_PROPOSALS = 256  # The number of records, each for one repository, that are proposed at a time.
+REQUEUE_SECONDS = 2.0  # A member that has been asked to fetch a blob is asked again after this time.
 MAX_POLL_SECONDS = 2.0  # The longest interval between two requests about the same blob.
 STALL_SECONDS = 30.0  # Other members are preferred to one that has received nothing for this long.
 GIVE_UP_SECONDS = 120.0  # A blob is then left to the next scan, although its transfer continues.
@@ -59,12 +64,15 @@ async def keep_blobs(context: MemberContext, request: KeepRequest) -> StoreCopie
 class _Pending(NamedTuple):
     """The monotonic times at which a blob was queued, and at which it is examined next.
 
-    `project` is "" for the older blobs that a scan has found, which together take one turn.
+    `project` is "" for the older blobs that a scan has found, which together take one turn. The member `target` was
+    last asked to fetch the blob at `queued_at`.
     """
 
     added_at: float
     due_at: float
     project: str = ""
+    target: str = ""
+    queued_at: float = 0.0
 
 
 class _Progress(NamedTuple):
@@ -78,10 +86,16 @@ _Batch = dict[Blob, str]  # Blobs, with the repository for which each is copied.
 
 
 class Copier:
-    """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy."""
+    """The blobs that may need a copy. `has_skipped` is set when one is dropped although it still needs a copy.
+
+    `record_copies` must run alongside the steps, so that a step does not wait for the log.
+    """
 
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
+        self._records = asyncio.Queue[RecordBlobs]()
+        self._proposals = asyncio.Semaphore(MAX_PROPOSALS)
+        self._unrecorded: set[Digest] = set()  # The blobs of those records, and of the ones that are being proposed.
         self.pending: dict[int, _Pending] = {}  # By row id.
         self.has_skipped = False
         self._progress: dict[str, _Progress] = {}  # By member.
@@ -110,37 +124,68 @@ class Copier:
 
     async def step(self, layout: Layout) -> None:
         """Request the next copy of each blob that is due, and record the copies that are complete."""
-        if not self.pending:
+        if not self.pending or len(self._unrecorded) >= MAX_UNRECORDED:
             return
         now = clock.monotonic()
         due = self._take_due(now)
+        unrecorded = set(self._unrecorded)  # A record that is applied during the read may be missing from its result.
         blobs = await self._context.read(partial(load_blobs, ids=list(due), is_wanted=layout.may_need_copy))
 
-        batches = defaultdict[Holder, _Batch](dict)
+        batches = defaultdict[tuple[Holder, bool], _Batch](dict)  # By member, and by whether it is asked to fetch.
         unreadable: _Batch = {}
-        for blob in blobs:
-            targets = layout.targets(blob)
-            age_seconds = now - due[blob.id].added_at
-            if not layout.is_readable(blob.stores):
+        targets_by_placement: dict[tuple[frozenset[str], tuple[str, ...]], list[CopyTarget]] = {}
+        turns = {blob_id: turn for turn, blob_id in enumerate(due)}
+        for blob in sorted(blobs, key=lambda blob: turns[blob.id]):
+            placement = (blob.stores, blob.repositories)
+            if placement not in targets_by_placement:
+                targets_by_placement[placement] = layout.targets(blob)
+            targets = targets_by_placement[placement]
+            pending = due[blob.id]
+
+            if blob.digest in unrecorded:
+                self.pending[blob.id] = pending
+            elif not layout.is_readable(blob.stores):
                 if targets or layout.is_lost(blob.stores):
                     unreadable[blob] = blob.repositories[0]
-            elif targets and age_seconds > GIVE_UP_SECONDS:
+            elif targets and now - pending.added_at > GIVE_UP_SECONDS:
                 self.has_skipped = True
                 COPY_TIMEOUTS.inc()
             elif targets:
                 target = min(targets, key=lambda target: self._stalled_at.get(target.holder.name, 0.0))
-                batches[target.holder][blob] = target.repository
-                self.pending[blob.id] = due[blob.id]._replace(due_at=now + min(MAX_POLL_SECONDS, age_seconds / 4))
+                fetch = pending.target != target.holder.name or now - pending.queued_at >= REQUEUE_SECONDS
+                batches[target.holder, fetch][blob] = target.repository
+                self.pending[blob.id] = pending._replace(
+                    due_at=now + min(MAX_POLL_SECONDS, (now - pending.added_at) / 8),
+                    target=target.holder.name,
+                    queued_at=now if fetch else pending.queued_at,
+                )
 
-        await asyncio.gather(*(self._request(holder, batch, fetch=True) for holder, batch in batches.items()))
+        await run_all(self._request(holder, batch, fetch=fetch) for (holder, fetch), batch in batches.items())
         await self._record_cached_copies(layout, unreadable)
         if not self.pending:
             self._progress.clear()
 
+    async def record_copies(self) -> None:
+        """Propose the records of the confirmed copies, without waiting for earlier ones, until cancelled.
+
+        Raises:
+            RegistryError, LogFull, LogUnavailable: a proposal failed.
+        """
+        async with task_group() as group:
+            while True:
+                command = await self._records.get()
+                await self._proposals.acquire()
+                group.create_task(self._record(command))
+
+    async def _record(self, command: RecordBlobs) -> None:
+        await self._context.propose(command)
+        self._proposals.release()
+        self._unrecorded.difference_update(blob.digest for blob in command.blobs)
+
     def _take_due(self, now: float) -> dict[int, _Pending]:
         due_ids = [blob_id for blob_id, pending in self.pending.items() if pending.due_at <= now]
         due_ids.sort(key=lambda blob_id: (self.pending[blob_id].due_at, blob_id))
-        return {blob_id: self.pending.pop(blob_id) for blob_id in self._in_turns(due_ids)[:BATCH_SIZE]}
+        return {blob_id: self.pending.pop(blob_id) for blob_id in self._in_turns(due_ids)[:STEP_SIZE]}
 
     async def _record_cached_copies(self, layout: Layout, unreadable: _Batch) -> None:
         """Record a cached copy of each blob, which may be all that is left of it. It is then never evicted."""
@@ -151,39 +196,47 @@ class Copier:
             self.has_skipped = True
 
     async def _request(self, holder: Holder, batch: _Batch, *, fetch: bool) -> _Batch:
-        """Send one request, record the blobs that the member has confirmed, and return the others."""
-        request = KeepRequest(tuple((str(blob.digest), blob.size_bytes) for blob in batch), fetch)
-        reply = StoreCopiesResponse(holder.name, holder.region, holder.store)
-        with suppress(StoreError):  # A failure of this member's own store counts as a lack of progress, like any other.
-            (result,) = await self._context.cluster.call_each([holder.name], keep_blobs, request)
-            if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store:
-                reply = result
-        if fetch:
-            self._track_progress(reply)
+        """Ask a member about the blobs, queue the records of those that it has confirmed, and return the others."""
+        sizes = [(str(blob.digest), blob.size_bytes) for blob in batch]
+        parts = (tuple(sizes[start : start + BATCH_SIZE]) for start in range(0, len(sizes), BATCH_SIZE))
+        replies = await run_all(self._call(holder, KeepRequest(part, fetch)) for part in parts)
+        stored = {digest for reply in replies for digest in reply.stored}
+        if fetch or stored:
+            received_bytes = sum(reply.received_bytes for reply in replies)
+            self._track_progress(holder.name, received_bytes, has_stored=bool(stored))
 
-        stored = set(reply.stored)
         by_repository = defaultdict[str, list[BlobDescriptor]](list)
         unconfirmed = {}
         for blob, repository in batch.items():
             if str(blob.digest) in stored:
                 by_repository[repository].append(BlobDescriptor(blob.digest, blob.size_bytes))
+                self._unrecorded.add(blob.digest)
             else:
                 unconfirmed[blob] = repository
 
-        commands = (
-            RecordBlobs(RepositoryName(name), StoreId(holder.store), tuple(blobs), create_links=False)
-            for name, blobs in by_repository.items()
-        )
-        await asyncio.gather(*map(self._context.propose, commands))
+        for name, blobs in by_repository.items():
+            for start in range(0, len(blobs), BATCH_SIZE):
+                part = tuple(blobs[start : start + BATCH_SIZE])
+                self._records.put_nowait(
+                    RecordBlobs(RepositoryName(name), StoreId(holder.store), part, create_links=False)
+                )
         return unconfirmed
 
-    def _track_progress(self, reply: StoreCopiesResponse) -> None:
+    async def _call(self, holder: Holder, request: KeepRequest) -> StoreCopiesResponse:
+        """Send one request. If it fails, return a reply that confirms nothing."""
+        with suppress(StoreError):  # A failure of this member's own store counts as a lack of progress, like any other.
+            (result,) = await self._context.cluster.call_each([holder.name], keep_blobs, request)
+            if isinstance(result, StoreCopiesResponse) and result.store_id == holder.store:
+                return result
+        return StoreCopiesResponse(holder.name, holder.region, holder.store)
+
+    def _track_progress(self, member: str, received_bytes: int, *, has_stored: bool) -> None:
         now = clock.monotonic()
-        previous = self._progress.get(reply.member)
-        if reply.stored:
-            self._stalled_at.pop(reply.member, None)
-        if reply.stored or previous is None or reply.received_bytes != previous.received_bytes:
-            self._progress[reply.member] = _Progress(reply.received_bytes, since=now)
+        previous = self._progress.get(member)
+        if has_stored:
+            self._stalled_at.pop(member, None)
+        if has_stored or previous is None or received_bytes != previous.received_bytes:
+            self._progress[member] = _Progress(received_bytes, since=now)
         elif now - previous.since > STALL_SECONDS:
-            self._stalled_at[reply.member] = now
-            del self._progress[reply.member]
+            self._stalled_at[member] = now
+            del self._progress[member]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from unittest.mock import AsyncMock
 
@@ -9,8 +10,12 @@ import pytest
 from prometheus_client import REGISTRY
 
 from consensus.model.names import Digest
+from consensus.state.commands import RecordBlobs
+from consensus.system.tasks import in_background
 from node.features.placement.copies import copier
 from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout
+from node.schemas.replication import StoreCopiesResponse
+from tests.support.waiting import until
 
 
 async def test_only_a_blob_that_needs_a_copy_counts_as_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,3 +36,39 @@ def test_flood_of_one_project_neither_displaces_nor_delays_the_copy_of_another()
     subject.add_changed({5000: "quiet"}, max_pending=1000)
     assert (len(subject.pending), subject.has_skipped, subject.older_blobs) == (1000, True, 0)
     assert 5000 in subject._take_due(math.inf)
+
+
+async def test_backlog_takes_one_round_of_requests_and_few_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copier, "REQUEUE_SECONDS", math.inf)
+    monkeypatch.setattr(copier, "MAX_POLL_SECONDS", 0.0)
+    source, target = Holder("eu-1", "eu", "a" * 32), Holder("us-1", "us", "b" * 32)
+    blobs = [
+        Blob(number, Digest.parse(f"sha256:{number:064x}"), 1, frozenset({source.store}), (f"team/app-{number % 3}",))
+        for number in range(1485)
+    ]
+    requests: list[copier.KeepRequest] = []
+    records: list[RecordBlobs] = []
+    all_requested = asyncio.Event()
+
+    async def keep(members: object, call: object, request: copier.KeepRequest) -> list[StoreCopiesResponse]:
+        requests.append(request)
+        if sum(len(sent.blobs) for sent in requests) == len(blobs):
+            all_requested.set()
+        await all_requested.wait()  # No request waits for the reply to another.
+        stored = () if request.fetch else tuple(digest for digest, _ in request.blobs)
+        return [StoreCopiesResponse(target.name, target.region, target.store, stored)]
+
+    async def propose(command: RecordBlobs) -> None:
+        records.append(command)
+        await asyncio.Event().wait()  # Neither a step nor another record waits for the log.
+
+    context = AsyncMock(read=AsyncMock(return_value=blobs), propose=propose)
+    context.cluster.call_each = keep
+    subject = copier.Copier(context)
+    subject.add(range(len(blobs)))
+    async with asyncio.timeout(20), in_background(subject.record_copies()):
+        for _ in range(3):  # The blobs are queued, then confirmed, and then left alone while they are recorded.
+            await subject.step(Layout((source, target)))
+        await until(lambda: sum(len(record.blobs) for record in records) == len(blobs))
+    assert [request.fetch for request in requests] == [True] * 6 + [False] * 6
+    assert len(records) == 6

@@ -1,0 +1,65 @@
+"""The peer API route that sends several small blobs in one response (see `replication.fetch.batches`)."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from functools import partial
+
+from consensus.model.names import Digest
+from node.api.oci.context import Context
+from node.api.oci.routes import Endpoint, Route
+from node.api.peer.routes import read_body
+from node.errors import RegionDenied
+from node.http.errors import Overloaded
+from node.http.request import Request
+from node.http.response import Response
+from replication.peers.messages import (
+    BATCHED_BLOB_KEY,
+    BLOB_OMITTED,
+    BLOB_SENT,
+    REGION_HEADER,
+    BatchedBlob,
+    BlobBatchRequest,
+)
+from replication.stores import StoreError
+
+
+async def get_blob_batch(context: Context, request: Request) -> Response:
+    """Send the requested blobs in order, with the same checks as for a single blob.
+
+    The response starts before any blob is read, because the peer takes its latency for the queueing delay of the link.
+    """
+    batch = await read_body(request, BlobBatchRequest)
+    blobs = [(Digest.parse(blob.digest), blob) for blob in batch.blobs]
+    return Response(200, ((b"content-type", b"application/octet-stream"),), stream=partial(_send_blobs, context, blobs))
+
+
+async def _send_blobs(context: Context, blobs: list[tuple[Digest, BatchedBlob]], request: Request) -> None:
+    region = request.header(REGION_HEADER.encode()) or ""
+    await request.send({"type": "http.response.body", "more_body": True})
+    for digest, blob in blobs:
+        message = {"type": "http.response.body", "body": BLOB_OMITTED, "more_body": True}
+        content = await _read_blob(context, digest, blob.size_bytes, region)
+        if content is not None:
+            message |= {"body": BLOB_SENT + content, BATCHED_BLOB_KEY: blob}
+            request.bytes_out += len(content)
+        await request.send(message)
+    await request.send({"type": "http.response.body"})
+
+
+async def _read_blob(context: Context, digest: Digest, size_bytes: int, region: str) -> bytes | None:
+    """Return the blob's content, or None if it is missing, unreadable, of another size, or denied in the region."""
+    with (
+        suppress(StoreError, RegionDenied, Overloaded),
+        closing(await context.registry.open_local(digest, region)) as reader,
+    ):
+        if reader.size_bytes != size_bytes:
+            return None
+        content = b""
+        while len(content) < size_bytes:
+            content += await reader.read(len(content), size_bytes - len(content))
+        return content
+    return None
+
+
+BLOB_BATCH = Route("peer_blob_batch", {"POST": Endpoint(None, get_blob_batch)})

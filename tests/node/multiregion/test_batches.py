@@ -1,0 +1,60 @@
+"""Tests of the batches in which members fetch small blobs from each other."""
+
+from __future__ import annotations
+
+from typing import cast
+
+import pytest
+
+from consensus.model.names import Digest
+from consensus.model.policy import ReplicationPolicy, ResidencyRule
+from node.api.peer import app
+from node.features.placement.copies.copier import KeepRequest, keep_blobs
+from replication.peers.client import PeerClient
+from replication.peers.messages import BatchedBlob
+from tests.support.gateway.cluster import InProcessCluster, two_regions
+from tests.support.gateway.replication import set_policy
+from tests.support.http_server import on_uvloop
+from tests.support.waiting import until
+
+
+@pytest.mark.parametrize("serves_batches", [True, False], ids=["this release", "release 0.10"])
+@on_uvloop
+async def test_second_copies_arrive_in_one_batch_or_else_one_by_one(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, serves_batches: bool
+) -> None:
+    if not serves_batches:
+        monkeypatch.setattr(app, "BLOB_BATCH_PATH", "/elsewhere")
+    async with two_regions(cluster) as (eu, us):
+        sizes = {}
+        for content in (b"small blob %d" % number for number in range(12)):
+            await eu.push(content)
+            sizes[await us.record_blob(content, eu.store_id)] = len(content)
+        us.prefer_sources(eu.store_id)
+
+        await keep_blobs.handler(us.services, KeepRequest(tuple(sizes.items()), fetch=True))
+        for digest in sizes:
+            await us.wait_for_blob(digest)
+
+        def blob_routes() -> list[str]:
+            return [record.route for record in eu.peer_recorder.finished if record.route.startswith("peer_blob")]
+
+        expected = ["peer_blob_batch"] if serves_batches else ["peer_blob"] * len(sizes)
+        await until(lambda: len(blob_routes()) >= len(expected))
+        assert blob_routes() == expected
+
+
+@on_uvloop
+async def test_source_omits_blobs_that_are_denied_missing_or_of_another_size(cluster: InProcessCluster) -> None:
+    async with two_regions(cluster) as (eu, us):
+        denied = await eu.push(b"denied", "secret/app")
+        missing = await eu.push(b"missing")
+        allowed = await eu.push(b"allowed")
+        await eu.blobs.delete(Digest.parse(missing))
+        await set_policy(
+            [eu], ReplicationPolicy(residency=(ResidencyRule(repositories=("secret/*",), regions=("us",)),))
+        )
+
+        blobs = [BatchedBlob(denied, 6), BatchedBlob(missing, 7), BatchedBlob(allowed, 8), BatchedBlob(allowed, 7)]
+        async with cast(PeerClient, us.fetcher._source).stream_batch(eu.store_id, blobs) as contents:
+            assert [content async for content in contents] == [None, None, None, b"allowed"]

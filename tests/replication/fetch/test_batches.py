@@ -1,0 +1,207 @@
+"""Tests that small background copies take few requests, and fall back to ordinary transfers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field, replace
+
+import pytest
+
+from consensus.model.names import Digest, StoreId
+from consensus.model.policy import BandwidthLimit
+from node.storage import download_files, filesystem
+from node.storage.downloads import FilesystemDownloads, discard_partial_copies
+from node.storage.filesystem import FilesystemStore
+from replication.fetch import batches, ledbat
+from replication.fetch.fetcher import Fetcher
+from replication.fetch.outcomes import TransferRecord
+from replication.fetch.ratelimit import BandwidthLimiter
+from replication.fetch.sources import BlobRequest, Priority
+from replication.peers.directory import PeerProtocolError
+from replication.peers.messages import MAX_BATCH_BLOBS, BatchedBlob
+from replication.stores import BlobDenied
+from tests.support.content import noise
+from tests.support.replication.fetching import OTHER, STORE, GatedSource, bandwidth_limiter, follow, until_idle
+from tests.support.waiting import until
+
+
+@dataclass
+class BatchingSource(GatedSource):
+    """A source that records its batches. They wait for `open_batches`, and break off after `max_blobs` blobs."""
+
+    batches: list[Sequence[BatchedBlob]] = field(default_factory=list)
+    open_batches: asyncio.Event = field(default_factory=asyncio.Event)
+    max_blobs: int = MAX_BATCH_BLOBS
+
+    def __post_init__(self) -> None:
+        self.open.set()
+        self.open_batches.set()
+
+    def copies(self, count: int, size_bytes: int = 100, project: str = "team") -> list[BlobRequest]:
+        requests = (self.add(noise(size_bytes, f"{project} {number}"), STORE, OTHER) for number in range(count))
+        return [replace(request, priority=Priority.POLICY, project=project) for request in requests]
+
+    @asynccontextmanager
+    async def stream_batch(
+        self, store: StoreId, blobs: Sequence[BatchedBlob]
+    ) -> AsyncIterator[AsyncIterator[bytes | None]]:
+        self.batches.append(blobs)
+        await self.open_batches.wait()
+        yield self._contents(store, blobs)
+
+    async def _contents(self, store: StoreId, blobs: Sequence[BatchedBlob]) -> AsyncIterator[bytes | None]:
+        for blob in blobs[: self.max_blobs]:
+            content = bytes(blob.size_bytes) if store in self.corrupt else self.contents[Digest.parse(blob.digest)]
+            yield None if store in self.empty else content
+        if len(blobs) > self.max_blobs:
+            raise PeerProtocolError("the response ended")
+
+
+@asynccontextmanager
+async def batching_fetcher(
+    store: FilesystemStore,
+    source: BatchingSource,
+    limiter: BandwidthLimiter | None = None,
+    check_allowed: Callable[[Digest], None] = lambda _: None,
+) -> AsyncIterator[tuple[Fetcher, list[TransferRecord]]]:
+    records: list[TransferRecord] = []
+    directory = store.directory.parent / "downloads"
+    downloads = FilesystemDownloads.open(directory, store, incarnation="1", check_allowed=check_allowed)
+    async with Fetcher(
+        source, store, downloads, observe=records.append, limiter=limiter, batch_source=source
+    ) as fetcher:
+        yield fetcher, records
+
+
+def has_all(store: FilesystemStore, source: BatchingSource) -> bool:
+    return all(store.path(digest).read_bytes() == content for digest, content in source.contents.items())
+
+
+async def test_backlog_takes_one_request_for_each_full_batch(store: FilesystemStore) -> None:
+    source = BatchingSource()
+    copies = source.copies(5 * MAX_BATCH_BLOBS)
+    async with batching_fetcher(store, source) as (fetcher, records):
+        for _ in range(2):  # The second time, the blobs are present.
+            fetcher.prefetch(copies)
+            fetcher.prefetch(copies)
+            await until_idle(fetcher)
+    assert (len(source.batches), source.requests) == (5, [])
+    assert [record.outcome for record in records] == ["stored"] * len(copies)
+    assert has_all(store, source)
+    assert not list((store.directory.parent / "downloads").iterdir())
+
+
+async def test_batches_are_pipelined_within_the_window_and_projects_take_turns(store: FilesystemStore) -> None:
+    source = BatchingSource()
+    source.open_batches.clear()
+    copies = [*source.copies(200, 16 * 1024, "flood"), *source.copies(1, 16 * 1024, "quiet")]
+    async with batching_fetcher(store, source) as (fetcher, _):
+        fetcher.prefetch(copies)
+        assert copies[-1].digest in fetcher._batches.digests
+        queue = fetcher._limiter._ledbat_queues[STORE]
+        await until(lambda: len(queue._waiting) + len(source.batches) == batches.MAX_BATCHES)
+        assert sum(blob.size_bytes for batch in source.batches for blob in batch) == ledbat.MIN_WINDOW_BYTES
+
+        await follow(fetcher, copies[-1])  # A reader does not wait for the batch.
+
+
+async def test_batches_acquire_their_bytes_from_a_bandwidth_limit(
+    store: FilesystemStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    source, limiter, acquired = BatchingSource(), bandwidth_limiter(BandwidthLimit(bytes_per_second=16384)), []
+
+    async def acquire(consumer: object, source_store: StoreId, count: int) -> None:
+        acquired.append(count)
+
+    monkeypatch.setattr(limiter, "acquire", acquire)
+    async with batching_fetcher(store, source, limiter) as (fetcher, _):
+        fetcher.prefetch(source.copies(30))
+        await until_idle(fetcher)
+    assert acquired == [1000] * 3
+
+
+@pytest.mark.parametrize("fault", ["corrupt", "missing", "broken response", "no response"])
+async def test_blobs_of_a_failed_batch_get_transfers(
+    store: FilesystemStore, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    source = BatchingSource(
+        corrupt={STORE} if fault == "corrupt" else set(),
+        empty={STORE} if fault == "missing" else set(),
+        max_blobs=4 if fault == "broken response" else MAX_BATCH_BLOBS,
+    )
+    if fault == "no response":
+        monkeypatch.setattr(batches, "RESPONSE_SECONDS", 0.01)
+        source.open_batches.clear()
+    async with batching_fetcher(store, source) as (fetcher, records):
+        fetcher.prefetch(source.copies(10))
+        await until(lambda: len(records) == 10)
+    assert has_all(store, source)
+    assert len({digest for _, digest in source.requests}) == (6 if fault == "broken response" else 10)
+
+
+async def test_store_that_serves_no_batches_is_not_asked_again_at_once(store: FilesystemStore) -> None:
+    source = BatchingSource(max_blobs=0)
+    copies = source.copies(2)
+    async with batching_fetcher(store, source) as (fetcher, records):
+        fetcher.prefetch(copies[:1])
+        await until(lambda: records)
+        fetcher.prefetch(copies[1:])
+        await until(lambda: len(records) == 2)
+    assert len(source.batches) == 1
+    assert has_all(store, source)
+
+
+@pytest.mark.parametrize("allowed_batches", [0, 1], ids=["before the request", "during the request"])
+async def test_residency_rule_stops_a_batch(store: FilesystemStore, allowed_batches: int) -> None:
+    source = BatchingSource()
+
+    def check_allowed(digest: Digest) -> None:
+        if len(source.batches) >= allowed_batches:
+            raise BlobDenied(str(digest))
+
+    (copy,) = source.copies(1)
+    async with batching_fetcher(store, source, check_allowed=check_allowed) as (fetcher, records):
+        fetcher.prefetch([copy])
+        await until(lambda: records)
+    assert (records[0].outcome, len(source.batches)) == ("blob_denied", allowed_batches)
+    assert not store.contains_now(copy.digest)
+
+
+async def test_blob_is_synced_before_it_is_visible(store: FilesystemStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    source, syncs = BatchingSource(), []
+    (copy,) = source.copies(1)
+    path = store.path(copy.digest)
+    monkeypatch.setattr(download_files, "sync_file", lambda _: syncs.append(("file", path.exists())))
+    monkeypatch.setattr(filesystem, "sync_directory", lambda directory: syncs.append((directory, path.exists())))
+    async with batching_fetcher(store, source) as (fetcher, _):
+        fetcher.prefetch([copy])
+        await until_idle(fetcher)
+    assert syncs == [("file", False), (path.parent, True)]
+
+
+@pytest.mark.parametrize("stores_locally", [True, False])
+async def test_purge_stops_a_blob_that_is_on_its_way(store: FilesystemStore, stores_locally: bool) -> None:
+    store.stores_locally = stores_locally
+    source = BatchingSource(empty={OTHER})
+    source.open_batches.clear()
+    source.open.clear()
+    purged, kept = source.copies(2)
+    async with batching_fetcher(store, source) as (fetcher, _):
+        fetcher.prefetch([purged, kept])
+        await until(lambda: source.batches)
+        discard_partial_copies(store.directory.parent, {purged.digest})
+        source.open_batches.set()
+        await until(lambda: source.requests)
+        assert (store.contains_now(purged.digest), store.contains_now(kept.digest)) == (False, True)
+
+
+async def test_files_that_a_crash_has_left_expire(store: FilesystemStore) -> None:
+    directory = store.directory.parent / "downloads"
+    downloads = FilesystemDownloads.open(directory, store, incarnation="1")
+    (copy,) = BatchingSource().copies(1)
+    async with downloads.open_batch({copy.digest: copy.size_bytes}):
+        assert await downloads.remove_expired(3600) == 0
+        assert await downloads.remove_expired(-60) == 1
+        assert not list(directory.iterdir())

@@ -45,6 +45,7 @@ BENCHMARKS = {
     "scale": Benchmark("cluster.scale", "Both log engines with up to 12 nodes, and under overload (make bench-scale)"),
     "wan": Benchmark("cluster.wan", "Write latency, throughput and leader stability over a WAN"),
     "leases": Benchmark("leases.benchmark", "Reads and writes while other regions are frozen or crash"),
+    "backlog": Benchmark("transfers.backlog", "Background copies: their rate, and the delay of pulls (needs root)"),
     "cold": Benchmark("transfers.cold", "Cold pulls of small images (needs root)"),
     "fetch": Benchmark("transfers.fetch", "On-demand fetches of layers between regions (needs root)"),
     "limits": Benchmark("transfers.limits", "Bandwidth limits and the priority of pulls (needs root)"),

@@ -29,7 +29,7 @@ BATCH_SIZE = 256  # The number of blobs in one request to a member.
 STEP_SIZE = 8 * BATCH_SIZE  # The number of blobs that are handled in one step, whose requests are concurrent.
 MAX_UNRECORDED = 2 * STEP_SIZE  # No step starts while the records of this many copies are on their way to the log.
 MAX_PROPOSALS = 256  # The number of records, each for one repository, that are proposed at a time.
-REQUEUE_SECONDS = 2.0  # A member that has been asked to fetch a blob is asked again after this time.
+REQUEUE_SECONDS = 2.0  # In a step of several requests, a member is asked to fetch a blob only this often.
 MAX_POLL_SECONDS = 2.0  # The longest interval between two requests about the same blob.
 STALL_SECONDS = 30.0  # Other members are preferred to one that has received nothing for this long.
 GIVE_UP_SECONDS = 120.0  # A blob is then left to the next scan, although its transfer continues.
@@ -152,7 +152,8 @@ class Copier:
                 COPY_TIMEOUTS.inc()
             elif targets:
                 target = min(targets, key=lambda target: self._stalled_at.get(target.holder.name, 0.0))
-                fetch = pending.target != target.holder.name or now - pending.queued_at >= REQUEUE_SECONDS
+                is_queued = pending.target == target.holder.name and now - pending.queued_at < REQUEUE_SECONDS
+                fetch = not is_queued or len(due) <= BATCH_SIZE  # The member may not have known a new blob yet.
                 batches[target.holder, fetch][blob] = target.repository
                 self.pending[blob.id] = pending._replace(
                     due_at=now + min(MAX_POLL_SECONDS, (now - pending.added_at) / 8),

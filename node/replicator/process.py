@@ -56,7 +56,7 @@ from node.telemetry.tracing import export_spans
 from replication.durability.upload_prefetch import ThrottledUploads, UploadPrefetcher
 from replication.fetch.fetcher import Fetcher
 from replication.fetch.ratelimit import BandwidthLimiter
-from replication.fetch.work_source import ChainedWorkSource
+from replication.fetch.work_source import ChainedWorkSource, WorkSource
 from replication.peers.client import PeerClient
 from replication.reports import MemberReport, ReplicatorReport
 from replication.stores import DownloadStore, StoreError
@@ -102,25 +102,9 @@ async def run_replicator(
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
-        fetcher = Fetcher(
-            peers,
-            blobs,
-            downloads,
-            observe=metrics.observe_transfer,
-            cache_index=cache_index,
-            work_source=ChainedWorkSource(placement, repairer),
-            limiter=limiter,
-            max_stripes=peers.max_stripes,
-            batch_source=peers,
-        )
+        fetcher = _create_fetcher(peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer))
         await stack.enter_async_context(fetcher)
-        upload_prefetcher = UploadPrefetcher(
-            ThrottledUploads(peers, limiter, peers.rtt_seconds),
-            uploads,
-            blobs,
-            fetcher,
-            reader_source=ThrottledUploads(peers, limiter),
-        )
+        upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
         stack.push_async_callback(upload_prefetcher.close)
         planning = placement.run(fetcher.start_background, watch)
         repairs = _repair_and_evict(state_dir, watch, fetcher, repairer, evictor)
@@ -166,6 +150,36 @@ def _open_staging(
         push_room_bytes=push_room_bytes if blobs.stores_locally else 0,
     )
     return uploads, downloads
+
+
+def _create_fetcher(
+    peers: PeerClient,
+    blobs: NodeStore,
+    downloads: DownloadStore,
+    cache_index: CombinedCacheIndex,
+    limiter: BandwidthLimiter,
+    *,
+    work_sources: Sequence[WorkSource],
+) -> Fetcher:
+    return Fetcher(
+        peers,
+        blobs,
+        downloads,
+        observe=metrics.observe_transfer,
+        cache_index=cache_index,
+        work_source=ChainedWorkSource(*work_sources),
+        limiter=limiter,
+        max_stripes=peers.max_stripes,
+        batch_source=peers,
+    )
+
+
+def _create_upload_prefetcher(
+    peers: PeerClient, limiter: BandwidthLimiter, uploads: FilesystemUploads, blobs: NodeStore, fetcher: Fetcher
+) -> UploadPrefetcher:
+    """Return a prefetcher that uses only spare capacity, except for uploads that clients are reading."""
+    source = ThrottledUploads(peers, limiter, peers.rtt_seconds)
+    return UploadPrefetcher(source, uploads, blobs, fetcher, reader_source=ThrottledUploads(peers, limiter))
 
 
 def _create_evictor(

@@ -33,6 +33,9 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
     # Let the client choose among the strong default ciphers. Clients written in Go choose AES-128-GCM, which is faster
     # than OpenSSL's first choice, and clients without AES instructions choose ChaCha20.
     context.options &= ~ssl.OP_CIPHER_SERVER_PREFERENCE
+    # Issuing two TLS 1.3 session tickets takes about as long as the rest of the handshake. Container runtimes never use
+    # them, and only the gateway that issued a ticket could accept it.
+    context.num_tickets = 0
     context.set_alpn_protocols(["http/1.1"])
     try:
         for file in (certificate, key):

@@ -125,3 +125,11 @@ async def test_client_chooses_the_cipher(tmp_path: Path, ciphers: tuple[str, str
         service.tls.set_ciphers(":".join(names))
         async with service.client() as client:
             assert client.writer.get_extra_info("cipher")[0] == names[0]
+
+
+@on_uvloop
+async def test_handshake_issues_no_session_tickets(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (_, client):
+        await client.send(GET)
+        await client.read_response()  # Tickets would precede the response.
+        assert not client.writer.get_extra_info("ssl_object").session.has_ticket

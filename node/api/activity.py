@@ -31,8 +31,7 @@ class ClientActivity:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request to the application."""
-        path = scope.get("path", "")
-        is_client = path.startswith("/v2/") and path != "/v2/"
+        is_client = _is_client_path(scope.get("path", ""))
         if is_client and not self._is_fresh:
             self._touch()
         self._in_flight += is_client
@@ -46,7 +45,7 @@ class ClientActivity:
     ) -> bool:
         """Pass a request to the fast path."""
         is_served = self._fast_path.try_respond(method, head, writer, client, date_line)
-        if is_served and not self._is_fresh:
+        if is_served and not self._is_fresh and _is_client_path(head.url.partition(b"?")[0].decode("latin-1")):
             self._touch()
         return is_served
 
@@ -60,3 +59,7 @@ class ClientActivity:
         self._is_fresh = False
         if self._in_flight:
             self._touch()
+
+
+def _is_client_path(path: str) -> bool:
+    return path.startswith("/v2/") and path != "/v2/"

@@ -18,7 +18,7 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 from node.access import ANONYMOUS, AccessDenied, Caller, InvalidCredentials, RateLimited
 from node.auth import tokens
-from node.auth.login import Logins
+from node.auth.login import IssuedTokens, Logins
 from node.auth.principal import Login, Principal, TokenScope
 from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
@@ -73,11 +73,15 @@ class RbacAuthenticator:
         Raises:
             StateUnconfirmed: neither is possible.
         """
-        if local := self._consistency.try_fast_read(self._local_state):
+        if local := self.try_state():
             return local
         state, applied = await self._consistency.read(lambda txn: (self._cache.load(txn), txn.applied))
         reuse_read_index(applied)
         return state
+
+    def try_state(self) -> AccessState | None:
+        """Return the state as of a linearizable read if that needs no waiting, or else None."""
+        return self._consistency.try_fast_read(self._local_state)
 
     async def authenticate(
         self, header: bytes | None, address: str, *, is_blob_pull: bool = False, is_repeat: bool = False
@@ -105,17 +109,28 @@ class RbacAuthenticator:
 
     def try_authenticate(self, header: bytes | None, address: str) -> Caller | None:
         """Return the caller if the state is confirmed, no login is needed and no limit is exceeded."""
-        state = self._consistency.try_fast_read(self._local_state)
+        state = self.try_state()
         try:
             principal = self._identify(state, header, address) if state else None
             if principal:
                 principal.check_address(address)
         except InvalidCredentials:
             return None
-        if principal and principal.grants.limits:
-            is_throttled = any(self._throttle.delay(key, rate) for key, rate in _allowances(principal, address))
-            return None if is_throttled else principal
-        return principal
+        return None if principal and self.is_throttled(principal, address) else principal
+
+    def is_throttled(self, principal: Principal, address: str) -> bool:
+        """Return whether `count` would refuse a request."""
+        if not principal.grants.limits:
+            return False
+        return any(self._throttle.delay(key, rate) for key, rate in _allowances(principal, address))
+
+    def remember_issued(self, state: AccessState, issued: IssuedTokens) -> None:
+        """Treat an access token as verified, because this gateway has just signed it with the active key of `state`.
+
+        A client usually sends the token on the same connection, so this saves one signature check in each pull.
+        """
+        principal = Principal(state, issued.login, tokens.scope_of(issued.scopes))
+        self._remember(sha256(b"Bearer " + issued.access.encode()).digest(), principal)
 
     def record_request(self, caller: Caller, address: str) -> None:
         """Count a request against the rate limits, and as a use of its key."""

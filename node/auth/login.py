@@ -40,12 +40,16 @@ _WRONG = "the user name or password is wrong"
 
 
 class IssuedTokens(NamedTuple):
-    """An access token with its granted scopes and lifetime, and a refresh token or ""."""
+    """An access token with its granted scopes and lifetime, and a refresh token or "".
+
+    `login` is the login that the access token proves.
+    """
 
     access: str
     scopes: tuple[tokens.AccessEntry, ...]
     seconds: int
     refresh: str
+    login: Login
 
 
 class _PrivateKey(NamedTuple):
@@ -107,6 +111,25 @@ class Logins:
         claimed = next((name for name in names if name in state.accounts), "")
         return await self._attempt(state, check, address, claimed)
 
+    def try_with_key(self, state: AccessState, username: str | None, secret: str, address: str) -> Principal | None:
+        """Return the owner of a key if `with_basic` would accept it without asking a provider, or else None.
+
+        `username` is None for a key that is used as a refresh token. This records nothing. Call `record_key_login` if
+        the result is used.
+        """
+        if not KEY_FORMAT.fullmatch(secret):
+            return None
+        try:
+            principal = _unexpired(Principal(state, _login_of_key(state, secret, username)))
+            principal.check_address(address)
+        except InvalidCredentials:
+            return None
+        return None if principal.account and principal.account.provider else principal
+
+    def record_key_login(self, principal: Principal, address: str) -> None:
+        """Record the login of a result of `try_with_key`."""
+        self._record_success(principal, address, f"key {principal.login.credential}")
+
     async def with_refresh_token(self, state: AccessState, token: str, address: str) -> Principal:
         """Log in with a refresh token. A key is its own refresh token."""
         check = self._check_key if KEY_FORMAT.fullmatch(token) else self._check_refresh_token
@@ -144,19 +167,41 @@ class Logins:
         Raises:
             SecretUnavailable: the signing key cannot be created or decrypted now.
         """
+        key = await self._active_key(principal.state)
+        granted: tuple[tokens.AccessEntry, ...] = ()
+        async for scope in paced(scopes, principal.account.share if principal.account else ANONYMOUS):
+            granted += tokens.grant(principal, [scope])
+        return self._sign(key, principal, granted, offline=offline, secret=secret)
+
+    def try_issue(
+        self, principal: Principal, scopes: Iterable[tokens.AccessEntry], *, offline: bool, secret: str
+    ) -> IssuedTokens | None:
+        """Return the result of `issue`, or None if the active signing key must be decrypted first.
+
+        This does not yield to other requests, so pass only a few scopes.
+        """
+        stored_key = principal.state.keys.get(self._signing_key.id)
+        if stored_key is None or not stored_key.private:
+            return None
+        return self._sign(self._signing_key, principal, tokens.grant(principal, scopes), offline=offline, secret=secret)
+
+    def _sign(
+        self,
+        key: _PrivateKey,
+        principal: Principal,
+        granted: tuple[tokens.AccessEntry, ...],
+        *,
+        offline: bool,
+        secret: str,
+    ) -> IssuedTokens:
         now_ms = clock.cluster_ms()
         login = principal.login
-        account = principal.account
-        key = await self._active_key(principal.state)
-        if account and not login.session:
-            login = login._replace(session=new_id(), expires_ms=self._session_end(principal, now_ms))
+        if principal.account and not login.session:
+            session_end_ms = self._session_end(principal, now_ms)
+            login = Login(login.principal, login.credential, new_id(), session_end_ms, login.provider_token)
 
-        expires_ms = min(login.expires_ms, now_ms + 1000 * self._config.token_seconds)
-        granted: tuple[tokens.AccessEntry, ...] = ()
-        async for scope in paced(scopes, account.share if account else ANONYMOUS):
-            granted += tokens.grant(principal, [scope])
-
-        access_login = login._replace(expires_ms=expires_ms, provider_token="")
+        expires_seconds = min(login.expires_ms // 1000, now_ms // 1000 + self._config.token_seconds)
+        access_login = Login(login.principal, login.credential, login.session, 1000 * expires_seconds)
         access = tokens.encode(key.id, key.pem, tokens.ACCESS, access_login, granted)
 
         refresh = ""
@@ -164,7 +209,7 @@ class Logins:
             # Docker stores a refresh token in place of the secret and never renews it, so it must last as the key does.
             is_key = principal.credential.type == "key"
             refresh = secret if is_key else tokens.encode(key.id, key.pem, tokens.REFRESH, login)
-        return IssuedTokens(access, granted, expires_ms // 1000 - now_ms // 1000, refresh)
+        return IssuedTokens(access, granted, expires_seconds - now_ms // 1000, refresh, access_login)
 
     def _session_end(self, principal: Principal, now_ms: int) -> int:
         assert principal.account
@@ -190,20 +235,16 @@ class Logins:
             metrics.metrics().logins.labels("throttled" if isinstance(error, RateLimited) else "failed").inc()
             raise
 
-        self._audit(AuditType.LOGIN_SUCCEEDED, principal.name, address, detail=method)
-        metrics.metrics().logins.labels("succeeded").inc()
+        self._record_success(principal, address, method)
         return principal
 
+    def _record_success(self, principal: Principal, address: str, method: str) -> None:
+        self._audit(AuditType.LOGIN_SUCCEEDED, principal.name, address, detail=method)
+        metrics.metrics().logins.labels("succeeded").inc()
+
     async def _check_key(self, state: AccessState, secret: str, username: str | None = None) -> tuple[Login, str]:
-        key_id = secret.split("_")[1]
-        account = state.owners.get(key_id)
-        if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
-            raise InvalidCredentials("the key is wrong or has been revoked")
-        name_at_provider = account.login_name.partition("/")[2] if account.provider else None
-        if username not in (None, account.login_name, name_at_provider):
-            raise InvalidCredentials(f"the user name for this key is {account.login_name}")
-        login = Login(account.name, key_id)
-        return await self._recheck(state, login), f"key {key_id}"
+        login = _login_of_key(state, secret, username)
+        return await self._recheck(state, login), f"key {login.credential}"
 
     async def _check_refresh_token(self, state: AccessState, token: str) -> tuple[Login, str]:
         login, _ = tokens.decode(state, token.encode(), tokens.REFRESH)
@@ -262,6 +303,18 @@ class Logins:
             pem = await self._keyring.decrypt(state.keys[key_id].private, signing_keys.PURPOSE)
             self._signing_key = _PrivateKey(key_id, pem)
         return self._signing_key
+
+
+def _login_of_key(state: AccessState, secret: str, username: str | None) -> Login:
+    """Return the login that a secret in the format of a key proves, or raise InvalidCredentials."""
+    key_id = secret.split("_")[1]
+    account = state.owners.get(key_id)
+    if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
+        raise InvalidCredentials("the key is wrong or has been revoked")
+    name_at_provider = account.login_name.partition("/")[2] if account.provider else None
+    if username not in (None, account.login_name, name_at_provider):
+        raise InvalidCredentials(f"the user name for this key is {account.login_name}")
+    return Login(account.name, key_id)
 
 
 def _is_own_token(secret: str, username: str) -> bool:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from node.api.oci.context import TokenEndpoint
-from node.api.oci.token import issue_token
+from node.api.oci.token import TokenIssuer
 from node.auth.authenticator import RbacAuthenticator
 from node.auth.login import Logins
 from node.auth.throttle import Throttle
@@ -33,5 +32,5 @@ def with_authentication(
     stack.push_async_callback(logins.external.close)
 
     authenticator = RbacAuthenticator(services.state, consistency, services.access, logins, throttle)
-    token_endpoint = partial(issue_token, authenticator, services.registry)
+    token_endpoint = TokenIssuer(authenticator, services.registry)
     return replace(services, authenticator=authenticator, logins=logins), token_endpoint

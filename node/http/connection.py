@@ -37,6 +37,7 @@ from node.http.request import FORWARDED, PEER_CONNECTION, AsgiApp
 from node.http.writer import SocketWriter
 
 MAX_PIPELINED = 64
+MAX_FAST_BODY_BYTES = 4096
 # The minimum rate of a request body, apart from the allowed pauses. Without it, a client could hold a connection
 # forever by sending an occasional byte.
 MIN_BODY_BYTES_PER_SECOND = 500
@@ -47,7 +48,10 @@ log = logging.getLogger(__name__)
 
 
 class FastPath(Protocol):
-    """A handler that is tried before the application, for a bodyless request with no others queued before it."""
+    """A handler that is tried before the application, for a request with no others queued before it.
+
+    The request has no body, or is a POST whose short body has arrived together with its head.
+    """
 
     def try_respond(
         self, method: bytes, head: RequestHead, writer: SocketWriter, client: str, date_line: bytes
@@ -110,6 +114,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._body_progress_at = self._last_activity_at
         self._head: RequestHead | None = None
         self._upgrade = False
+        self._is_postponed = False  # The head is complete, and the fast path may serve it if its body is in this read.
         self._parser_progressed = False
         # Only one request per read may use the fast path. Otherwise thousands of pipelined requests would block all
         # other connections.
@@ -245,6 +250,10 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._parser = httptools.HttpRequestParser(self)
         try:
             self._parser.feed_data(data)
+            if self._is_postponed:
+                self._queue_request()
+        except RejectionError as error:
+            self._reject(error.rejection)
         except httptools.HttpParserUpgrade as upgrade:
             self._parse_without_upgrade(bytes(data[upgrade.args[0] :]))
         except httptools.HttpParserError as error:
@@ -288,17 +297,28 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._upgrade = True
             return
 
-        version = parser.get_http_version()
-        keep_alive = version == "1.1" and parser.should_keep_alive()
-        forwarded = self._identify_client(head) if self.is_via_proxy else None
-        if keep_alive and self._try_fast_path(method, head):
-            return
+        if self.is_via_proxy:
+            head.forwarded = self._identify_client(head)
+        keep_alive = self._is_keep_alive()
+        has_short_body = method == b"POST" and 0 < (head.body_bytes or 0) <= MAX_FAST_BODY_BYTES
+        if keep_alive and has_short_body:
+            self._is_postponed = True
+        elif not (keep_alive and self._try_fast_path(method, head)):
+            self._queue_request()
 
-        scope = head.close(method, version)
+    def _is_keep_alive(self) -> bool:
+        return bool(self._parser.get_http_version() == "1.1" and self._parser.should_keep_alive())
+
+    def _queue_request(self) -> None:
+        """Queue the request whose head has just been parsed for the application, or raise RejectionError."""
+        assert self._head
+        head = self._head
+        self._is_postponed = False
+        scope = head.close(self._parser.get_method(), self._parser.get_http_version())
         server = self.server
         scope.update(server=server.address, client=self._client, scheme=server.scheme, extensions=server.extensions)
-        if forwarded is not None:
-            scope[FORWARDED] = forwarded
+        if head.forwarded is not None:
+            scope[FORWARDED] = head.forwarded
         if self.certificate:
             scope[PEER_CONNECTION] = self
         if self.is_proxy and not self._cycles and self._count_against(self._client) > 0:
@@ -307,7 +327,7 @@ class HttpConnection(asyncio.BufferedProtocol):
             RequestCycle(
                 self,
                 scope,
-                keep_alive=keep_alive,
+                keep_alive=self._is_keep_alive(),
                 expects_continue=head.expects_continue,
                 expected_bytes=head.body_bytes,
             )
@@ -316,6 +336,8 @@ class HttpConnection(asyncio.BufferedProtocol):
     def on_body(self, body: bytes) -> None:
         """Buffer a body chunk, and pause reading if too much is buffered (httptools callback)."""
         self._parser_progressed = True
+        if self._is_postponed and self._serve_postponed(body):
+            return
         cycle = self._cycles[-1]
         cycle.feed(body)
         if cycle.buffered_bytes > READ_AHEAD_BYTES:
@@ -335,6 +357,17 @@ class HttpConnection(asyncio.BufferedProtocol):
             self._discarding_input = True  # Data after the connection's last request is ignored.
         if cycle.response_complete:
             self._finish_cycle()
+
+    def _serve_postponed(self, body: bytes) -> bool:
+        """Serve a postponed request on the fast path and return True, or else queue it without its body."""
+        assert self._head
+        self._is_postponed = False
+        self._head.body = body
+        is_served = self._try_fast_path(b"POST", self._head)
+        self._head.body = b""
+        if not is_served:
+            self._queue_request()
+        return is_served
 
     def _identify_client(self, head: RequestHead) -> Forwarded:
         forwarded = self.server.proxies.resolve(head.headers) if self.is_proxy else Forwarded()

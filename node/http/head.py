@@ -10,6 +10,7 @@ import httptools
 import msgspec
 
 from node.config.schema import LimitsConfig
+from node.http.forwarded import Forwarded
 
 _LINE_OVERHEAD_BYTES = 4  # The separator and line ending of a header.
 _OBJECT_OVERHEAD_BYTES = 150  # The memory used by the Python objects of one header.
@@ -71,8 +72,10 @@ class RequestHead:
     __slots__ = (
         "_host_count",
         "_limits",
+        "body",
         "body_bytes",
         "expects_continue",
+        "forwarded",
         "headers",
         "is_open",
         "size_bytes",
@@ -86,6 +89,8 @@ class RequestHead:
         self.url = b""
         self.headers: list[tuple[bytes, bytes]] = []
         self.body_bytes: int | None = 0  # The declared length, or None for chunked encoding.
+        self.body = b""  # The first part of a short body, while the request is offered to the fast path.
+        self.forwarded: Forwarded | None = None  # Set if the request came through a trusted proxy.
         self.expects_continue = False  # The client waits for 100 (Continue) before it sends the body.
         self._limits = limits
         self.size_bytes = 0
@@ -98,8 +103,8 @@ class RequestHead:
 
     @property
     def is_complete_request(self) -> bool:
-        """Whether the request has no body and has the required single Host header."""
-        return self.body_bytes == 0 and self._host_count == 1
+        """Whether `body` is the whole body, and the request has the required single Host header."""
+        return self.body_bytes == len(self.body) and self._host_count == 1
 
     def add_url(self, piece: bytes) -> None:
         """Append a piece of the request target."""

@@ -45,11 +45,47 @@ class Observer(Protocol):
         """Record a finished request."""
 
 
+class Query:
+    """A query string, which is parsed when the first parameter is read."""
+
+    __slots__ = ("_encoded", "_parameters")
+
+    def __init__(self, encoded: bytes) -> None:
+        self._encoded = encoded
+        self._parameters: dict[str, list[str]] | None = None
+
+    def parameter(self, name: str) -> str | None:
+        """Return the value of a parameter, or None if it is absent.
+
+        Raises:
+            MalformedRequest: the query is invalid, or the parameter has conflicting values.
+        """
+        values = self.parameters(name)
+        if len(set(values)) > 1:
+            raise MalformedRequest(f"query parameter {name!r} is repeated with different values")
+        return values[0] if values else None
+
+    def parameters(self, name: str) -> list[str]:
+        """Return all values of a parameter.
+
+        Raises:
+            MalformedRequest: the query is invalid.
+        """
+        if not self._encoded:
+            return []
+        if self._parameters is None:
+            self._parameters = _parse_query(self._encoded)
+        values = self._parameters.get(name, [])
+        if any("\ufffd" in value for value in values):
+            raise MalformedRequest(f"invalid query parameter {name!r}: expected percent-encoded UTF-8")
+        return values
+
+
 class Request:
     """An HTTP request. Routing sets `route`, `repository`, `allowed` (the route's methods) and `caller`."""
 
     __slots__ = (
-        "_parameters",
+        "_query",
         "_receive",
         "_send",
         "allowed",
@@ -73,10 +109,10 @@ class Request:
         self.scope = scope
         self._receive = receive
         self._send = send
-        self._parameters: dict[str, list[str]] | None = None
         self.method: str = scope["method"]
         self.path: bytes = scope.get("raw_path") or quote(scope["path"]).encode()
         self.query: bytes = scope["query_string"]
+        self._query = Query(self.query)
         self.headers: dict[bytes, bytes] = dict(scope["headers"])
         self.caller: Caller = UNRESTRICTED
         self.request_id = get_request_id(self.headers)
@@ -120,30 +156,12 @@ class Request:
         return b"transfer-encoding" in self.headers or self.headers.get(b"content-length", b"0") != b"0"
 
     def parameter(self, name: str) -> str | None:
-        """Return the value of a query parameter, or None if it is absent.
-
-        Raises:
-            MalformedRequest: the query is invalid, or the parameter has conflicting values.
-        """
-        values = self.parameters(name)
-        if len(set(values)) > 1:
-            raise MalformedRequest(f"query parameter {name!r} is repeated with different values")
-        return values[0] if values else None
+        """Return the value of a query parameter as `Query.parameter` does."""
+        return self._query.parameter(name)
 
     def parameters(self, name: str) -> list[str]:
-        """Return all values of a query parameter.
-
-        Raises:
-            MalformedRequest: the query is invalid.
-        """
-        if not self.query:
-            return []
-        if self._parameters is None:
-            self._parameters = _parse_query(self.query)
-        values = self._parameters.get(name, [])
-        if any("\ufffd" in value for value in values):
-            raise MalformedRequest(f"invalid query parameter {name!r}: expected percent-encoded UTF-8")
-        return values
+        """Return all values of a query parameter as `Query.parameters` does."""
+        return self._query.parameters(name)
 
     @property
     def client(self) -> str:
@@ -175,9 +193,7 @@ class Request:
     @property
     def base_url(self) -> str:
         """The scheme and host that the client requested, such as `https://example.com`, or "" without a valid host."""
-        forwarded: Forwarded = self.scope.get(FORWARDED) or Forwarded()
-        authority = forwarded.authority(self.header(b"host") or "")
-        return f"{forwarded.scheme or self.scope['scheme']}://{authority}" if _AUTHORITY.fullmatch(authority) else ""
+        return get_base_url(self.scope["scheme"], self.headers, self.scope.get(FORWARDED))
 
     def should_sendfile(self, size_bytes: int) -> bool:
         """Return whether SEND_FILE is available and worthwhile for this many bytes."""
@@ -238,6 +254,15 @@ class Request:
             client=self.address,
             span=self.span,
         )
+
+
+def get_base_url(scheme: str, headers: Mapping[bytes, bytes], forwarded: Forwarded | None) -> str:
+    """Return `Request.base_url` for a request that has reached this server with `scheme`."""
+    authority = headers.get(b"host", b"").decode("latin-1")
+    if forwarded is not None:
+        authority = forwarded.authority(authority)
+        scheme = forwarded.scheme or scheme
+    return f"{scheme}://{authority}" if _AUTHORITY.fullmatch(authority) else ""
 
 
 def get_request_id(headers: Mapping[bytes, bytes]) -> str:

@@ -33,12 +33,12 @@ class SocketWriter:
         "_acknowledged",
         "_batch",
         "_drain_waiter",
-        "_has_tls",
         "_is_close_deferred",
         "_pending",
         "_progress_at",
         "_socket",
         "_transport",
+        "has_tls",
         "is_full",
         "unsent_bytes",
     )
@@ -47,7 +47,7 @@ class SocketWriter:
         self._batch = batch
         self._pending = b""
         self._socket = transport_socket
-        self._has_tls = transport.get_extra_info("ssl_object") is not None
+        self.has_tls = transport.get_extra_info("ssl_object") is not None
         self._transport = transport
         self._is_close_deferred = False
         # Not sampled yet. Zero would look like a stall: a distant client acknowledges nothing for a round trip.
@@ -97,7 +97,7 @@ class SocketWriter:
             RuntimeError: the file cannot be read.
         """
         stop = offset + count
-        if not self._has_tls:
+        if not self.has_tls:
             with suppress(OSError):  # The transport detects a broken connection on the write below.
                 sent_bytes = self._socket.send(head, MSG_MORE)
                 head = head[sent_bytes:]
@@ -117,7 +117,7 @@ class SocketWriter:
         while a slow client is still receiving.
         """
         self.flush()
-        self._is_close_deferred = self._has_tls and not self._transport.is_closing() and self._is_congested()
+        self._is_close_deferred = self.has_tls and not self._transport.is_closing() and self._is_congested()
         if not self._is_close_deferred:
             self._transport.close()
 
@@ -161,7 +161,7 @@ class SocketWriter:
         """
         if self._transport.get_write_buffer_size():
             return 0
-        if self._has_tls:
+        if self.has_tls:
             piece = read_file(file, min(count, TLS_PIECE_BYTES), offset)
             self._transport.write(piece)
             return len(piece)

@@ -59,8 +59,8 @@ class GatewayHooks:
         on_download: Is like `on_pull`, but is not called for HEAD requests.
         refusal: Returns the message with which a member refuses all clients, or "". It is called for each request.
         withdrawal: Returns the reason why DNS should send clients to another member, or "".
-        client_middleware: Wraps the application of /v2/, /token and /healthz. Pulls on the fast path bypass it, unless
-            there is a `refusal`.
+        client_middleware: Wraps the application of /v2/, /token and /healthz. Requests on the fast path bypass it,
+            unless there is a `refusal`.
         peer_middleware: Wraps the application of the peer API.
         serve_anonymous_peer: Serves the requests on the peer API's port that have no client certificate.
         admission: Decides whether an image may be served.

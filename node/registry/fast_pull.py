@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 
 from consensus.model.names import Digest, Reference, RepositoryName
-from consensus.state.lookup_cache import LookupCache
+from consensus.state.lookup_cache import CachedLookup, LookupCache
 from consensus.state.view import ManifestView, ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.consistency import Consistency
@@ -22,10 +22,10 @@ from replication.stores import BlobStore
 
 
 class FastPulls:
-    """Non-blocking manifest and blob lookups, which find only what `checks` lets every reader pull.
+    """Non-blocking lookups of manifests, blobs and tags, which find only what `checks` lets every reader pull.
 
     `valid_until` returns the Unix time in milliseconds from which a manifest needs an admission check or a
-    revalidation, or None if it never does.
+    revalidation, or None if it never does. `is_cached` returns whether a repository caches an upstream.
 
     Methods raise sqlite3.Error or StateRejected if the state database cannot be read.
     """
@@ -39,7 +39,10 @@ class FastPulls:
         blobs: BlobStore,
         *,
         valid_until: Callable[[ReadTxn, RepositoryName, Reference, Digest], int | None],
+        is_cached: Callable[[RepositoryName, ReadTxn], bool],
     ) -> None:
+        self._views = views
+        self._is_cached = is_cached
         self._checks = checks
         self._valid_until = valid_until
         self._manifests = LookupCache(views, self._resolve, lambda found: found[1] is not None)
@@ -80,6 +83,19 @@ class FastPulls:
             reader.close()
             return None
         return reader
+
+    def tags(self, repository: RepositoryName, after: str | None, limit: int) -> list[str] | None:
+        """Return up to `limit` tags that follow `after`, or None if an upstream may have more of them.
+
+        Lists are not cached. A client polls each one about once a minute, and a cache would have to hold them all.
+        """
+
+        def lookup() -> CachedLookup[list[str]]:
+            with self._views.snapshot() as txn:
+                tags = None if self._is_cached(repository, txn) else txn.tags(repository, after, limit)
+            return CachedLookup(tags, txn.applied, txn.generation, txn.mod_index)
+
+        return self._consistency.try_fast_read(lookup)
 
     def _resolve(
         self, txn: ReadTxn, repository: RepositoryName, reference: Reference

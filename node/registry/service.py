@@ -160,7 +160,13 @@ class Registry:
         self.admission = admission
         self.upstreams = upstreams
         self.fast_pulls = FastPulls(
-            self.checks, views, self._consistency, self._manifest_cache, blobs, valid_until=self._valid_until
+            self.checks,
+            views,
+            self._consistency,
+            self._manifest_cache,
+            blobs,
+            valid_until=self._valid_until,
+            is_cached=self.upstreams.is_cached,
         )
         self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
         self.uploads = self._create_upload_service(uploads, upload_ids, config)
@@ -182,8 +188,15 @@ class Registry:
 
     async def default_repository(self, repository: RepositoryName) -> RepositoryName:
         """Return the result of `UpstreamAccess.by_default`. Only another name than the given one is confirmed."""
-        find = partial(self.upstreams.by_default, repository=repository)
-        return repository if self._views.read(find) == repository else await self._consistency.read(find)
+        if not self.may_use_default_upstream(repository):
+            return repository
+        return await self._consistency.read(partial(self.upstreams.by_default, repository=repository))
+
+    def may_use_default_upstream(self, repository: RepositoryName) -> bool:
+        """Return whether the local state, which may be stale, maps the name to a repository of the default upstream."""
+        if not self.upstreams.has_default():
+            return False
+        return self._views.read(partial(self.upstreams.by_default, repository=repository)) != repository
 
     # Manifests
 

@@ -33,6 +33,10 @@ class UpstreamAccess:
         """Return the repository that caches `host/repository`, or else `repository`."""
         return repository
 
+    def has_default(self) -> bool:
+        """Return whether the local state has a default upstream. This is much cheaper than a read transaction."""
+        return False
+
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
         """Return the default upstream's repository for a name that has never existed here, or else `repository`."""
         return repository

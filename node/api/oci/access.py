@@ -19,8 +19,10 @@ from node.http.response import Header, Response
 from node.registry.checks import is_recorded
 from node.registry.purposes import Purpose, Requester
 from node.telemetry.audit import Auditor, AuditType
+from node.telemetry.records import RequestRecord
 
 TOKEN_PATH = "/token"  # noqa: S105
+FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
 
 _SCOPE_ACTIONS = {Action.PULL: "pull", Action.PUSH: "pull,push", Action.DELETE: "delete"}
 _CHALLENGE_ERRORS: dict[type | None, str] = {
@@ -79,12 +81,15 @@ def audit_refusal(audit: Auditor, request: Request, reference: str, error: Excep
     is_first_challenge = request.route == "base" and type(error) is Unauthenticated
     is_denial = status == 403 or isinstance(error, AccessDenied | RateLimited)
     if is_denial and not is_recorded(error) and not is_first_challenge and request.route != "token":
-        reference_field = "digest" if ":" in reference else "tag"
-        names = {} if request.route == "upload" else {reference_field: reference}
-        detail = f"{request.method} {request.route}: {error}"
-        audit(
-            AuditType.REQUEST_DENIED, request.caller.name, request.address, request.repository, **names, detail=detail
-        )
+        audit_denial(audit, request.caller.name, request.record(seconds=0), reference, str(error))
+
+
+def audit_denial(audit: Auditor, principal: str, request: RequestRecord, reference: str, reason: str) -> None:
+    """Record that a request was denied. `reference` is the last argument in its path."""
+    reference_field = "digest" if ":" in reference else "tag"
+    names = {} if request.route == "upload" else {reference_field: reference}
+    detail = f"{request.method} {request.route}: {reason}"
+    audit(AuditType.REQUEST_DENIED, principal, request.client, request.repository, **names, detail=detail)
 
 
 def audit_upload(audit: Auditor, request: Request, response: Response) -> None:

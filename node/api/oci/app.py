@@ -48,7 +48,6 @@ _EXPOSED_HEADERS = """
     Location Meridian-Explained Meridian-Index Meridian-Region Meridian-Stale OCI-Filters-Applied OCI-Subject OCI-Tag
     Range Retry-After WWW-Authenticate X-Request-Id
 """
-_FORWARDING_HEADERS = frozenset({b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto"})
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +158,7 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
 def _base_url(context: Context, request: Request) -> str:
     if context.external_url:
         return context.external_url.rstrip("/")
-    if FORWARDED not in request.scope and not _FORWARDING_HEADERS.isdisjoint(request.headers):
+    if FORWARDED not in request.scope and not access.FORWARDING_HEADERS.isdisjoint(request.headers):
         _warn_once_of_untrusted_proxy(request.address)
     return request.base_url
 

@@ -13,16 +13,30 @@ from node.api.oci.upload_proxy import UploadProxy
 from node.config.schema import LimitsConfig
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.http.request import Request
-from node.http.response import Response
+from node.http.response import JSON, Response
 from node.registry.service import Registry
 from node.runtime.fair_share import PerClientUsage
 from node.telemetry.audit import Auditor, no_audit
 
 RedirectUrlFactory = Callable[[Digest], Awaitable[str]]
-TokenEndpoint = Callable[[Request], Awaitable[Response]]
 
+TOKEN_HEADERS = (JSON, (b"cache-control", b"no-store"))
 MAX_BUFFERED_BYTES = 128 * 1024 * 1024
 MAX_CLIENT_BYTES = MAX_BUFFERED_BYTES // 4
+
+
+class TokenEndpoint(Protocol):
+    """The handler of `/token`."""
+
+    async def __call__(self, request: Request) -> Response:
+        """Respond to a request for a token."""
+
+    def try_issue(self, method: str, encoded_form: bytes, header: bytes | None, address: str) -> bytes | None:
+        """Issue a token and return the response's body, if that needs no waiting and causes no error.
+
+        Otherwise record nothing and return None. `encoded_form` is the query of a GET or the body of a POST, and
+        `header` is the Authorization header.
+        """
 
 
 class HealthCheck(Protocol):

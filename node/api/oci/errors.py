@@ -271,6 +271,12 @@ def error_response(request: Request, error: Exception) -> Response:
     return Response(rule.status, _headers(request, error, rule), msgspec.json.encode(body))
 
 
+def challenge_response(message: str) -> Response:
+    """Return the result of `error_response` for a request of the registry API that lacks credentials."""
+    rule = RULES[access.Unauthenticated]
+    return Response(rule.status, [JSON], msgspec.json.encode({"errors": [_error(rule, message, None)]}))
+
+
 def _error(rule: ErrorRule, message: str, detail: dict[str, Any] | None) -> dict[str, Any]:
     error: dict[str, Any] = {"code": rule.code, "message": message}
     return error | {"detail": detail} if detail else error

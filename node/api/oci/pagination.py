@@ -9,7 +9,7 @@ from urllib.parse import quote, urlencode
 
 from consensus.system.fair_queue import FairQueue
 from node.http.errors import ClientLimitExceeded, MalformedRequest, Overloaded
-from node.http.request import Request
+from node.http.request import Query, Request
 from node.http.response import Header
 from node.runtime.fair_share import PerClientUsage
 
@@ -75,7 +75,7 @@ class LongLists:
         self._usage.add(client, size_bytes)
 
 
-def parse_page(request: Request) -> PageRequest:
+def parse_page(request: Request | Query) -> PageRequest:
     """Parse `n` and `last`. An empty parameter counts as absent.
 
     Raises:

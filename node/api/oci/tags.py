@@ -61,6 +61,15 @@ async def get_tags(context: Context, request: Request, repository: RepositoryNam
     return response
 
 
+def try_get_tags(context: Context, repository: RepositoryName, page: PageRequest) -> Response | None:
+    """Return the response of `get_tags` if it succeeds without waiting and is not streamed, or else None."""
+    batch_size = context.limits.page_size
+    names = context.registry.fast_pulls.tags(repository, page.after, _first_batch_size(page, batch_size))
+    if names is None:
+        return None
+    return _short_page(names, page, batch_size, path=f"/v2/{repository}/tags/list", key="tags", name=repository.value)
+
+
 async def get_catalog(context: Context, request: Request) -> Response:
     """List the repositories that have manifests and that the caller may list, in ASCII order."""
 
@@ -85,12 +94,9 @@ async def _list(
 ) -> Response:
     page = parse_page(request)
     batch_size = context.limits.page_size
-    # Request one extra name to find out whether more follow.
-    first_batch_size = min(page.limit, batch_size) + 1 if page.limit else 0
-    names = await listing(page.after, first_batch_size)
-    if len(names) <= batch_size or page.limit <= batch_size:
-        headers = [next_link(path, page.limit, names[page.limit - 1])] if len(names) > page.limit else []
-        return json_response({**fields, key: names[: page.limit]}, headers)
+    names = await listing(page.after, _first_batch_size(page, batch_size))
+    if response := _short_page(names, page, batch_size, path=path, key=key, **fields):
+        return response
     del names
 
     async def read_batch(after: str | None, limit: int) -> list[str]:
@@ -102,6 +108,21 @@ async def _list(
     opening = msgspec.json.encode({**fields, key: []}).removesuffix(b"]}")
     names_in_page = _NameEncoder(read_batch, page.after, last, batch_size)
     return Response(200, (JSON, *headers), stream=partial(_send_names, opening, names_in_page))
+
+
+def _first_batch_size(page: PageRequest, batch_size: int) -> int:
+    """Return the number of names to read first, which includes one extra name to find out whether more follow."""
+    return min(page.limit, batch_size) + 1 if page.limit else 0
+
+
+def _short_page(
+    names: list[str], page: PageRequest, batch_size: int, *, path: str, key: str, **fields: str
+) -> Response | None:
+    """Return the response for a page that the first batch of names covers, or else None."""
+    if len(names) > batch_size and page.limit > batch_size:
+        return None
+    headers = [next_link(path, page.limit, names[page.limit - 1])] if len(names) > page.limit else []
+    return json_response({**fields, key: names[: page.limit]}, headers)
 
 
 async def _last_of_page(listing: Listing, page: PageRequest, batch_size: int) -> str | None:

@@ -16,25 +16,27 @@ from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.access import InvalidCredentials
+from node.api.oci.context import TOKEN_HEADERS
 from node.auth import tokens
 from node.auth.authenticator import RbacAuthenticator, parse_basic
+from node.auth.login import IssuedTokens
 from node.auth.principal import Principal
 from node.auth.providers.identity import AuthorizationPending
 from node.auth.state import AccessState
 from node.errors import ContentTooLarge, StateUnconfirmed
 from node.http.errors import BodyTimeout, MalformedRequest
 from node.http.request import Request
-from node.http.response import JSON, Response
+from node.http.response import Response
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
 from node.telemetry.logs import timestamp
 
 MAX_BODY_BYTES = 64 * 1024
 MAX_FIELDS = 128
+MAX_FAST_SCOPES = 2  # The access checks of more scopes take turns with other requests.
 BODY_TIMEOUT_SECONDS = 10.0
 DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 
-_HEADERS = (JSON, (b"cache-control", b"no-store"))
 _GRANT_FIELDS = {
     "password": ("username", "password"),
     "refresh_token": ("refresh_token",),
@@ -45,36 +47,91 @@ _GRANT_FIELDS = {
 _Form = Mapping[str, list[str]]
 
 
-async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Request) -> Response:
-    """Check the request's credentials, if any, and issue a token for the allowed part of the requested scopes."""
-    if options := read_options.get():
-        options.writes = False  # A partitioned region must still issue tokens.
-    form = await _read_form(request) if request.method == "POST" else _parse_form(request.query)
-    scopes = tokens.parse_scopes(form.get("scope", ()))
-    address = request.address
-    grant_type, fields = _grant(request, form)
+class TokenIssuer:
+    """The implementation of `node.api.oci.context.TokenEndpoint`."""
 
-    state = await auth.state()
-    try:
-        principal = await _log_in(auth, state, address, grant_type, fields)
-    except AuthorizationPending as pending:
-        return Response(400, _HEADERS, msgspec.json.encode({"error": pending.code}))
-    except InvalidCredentials:
-        auth.count(auth.anonymous(state), address)
-        raise
-    request.caller = principal
-    auth.count(principal, address)
+    def __init__(self, auth: RbacAuthenticator, registry: Registry) -> None:
+        self._auth = auth
+        self._registry = registry
 
-    wants_refresh_token = (
-        grant_type != "password" or "true" in form.get("offline_token", ()) or "offline" in form.get("access_type", ())
-    )
-    issued = await auth.logins.issue(
-        principal,
-        [*await _default_upstream_scopes(registry, scopes), *scopes],
-        offline=wants_refresh_token,
-        secret=fields.get("password") or fields.get("refresh_token", ""),
-    )
+    async def __call__(self, request: Request) -> Response:
+        """Check the request's credentials, if any, and issue a token for the allowed part of the requested scopes."""
+        auth = self._auth
+        if options := read_options.get():
+            options.writes = False  # A partitioned region must still issue tokens.
+        form = await _read_form(request) if request.method == "POST" else _parse_form(request.query)
+        scopes = tokens.parse_scopes(form.get("scope", ()))
+        address = request.address
+        grant_type, fields = _grant(request.method, request.headers.get(b"authorization"), form)
 
+        state = await auth.state()
+        try:
+            principal = await _log_in(auth, state, address, grant_type, fields)
+        except AuthorizationPending as pending:
+            return Response(400, TOKEN_HEADERS, msgspec.json.encode({"error": pending.code}))
+        except InvalidCredentials:
+            auth.count(auth.anonymous(state), address)
+            raise
+        request.caller = principal
+        auth.count(principal, address)
+
+        issued = await auth.logins.issue(
+            principal,
+            [*await _default_upstream_scopes(self._registry, scopes), *scopes],
+            offline=_wants_refresh_token(grant_type, form),
+            secret=_secret(fields),
+        )
+        return Response(200, TOKEN_HEADERS, _encode_body(issued))
+
+    def try_issue(self, method: str, encoded_form: bytes, header: bytes | None, address: str) -> bytes | None:
+        """See `TokenEndpoint.try_issue`. This serves anonymous clients and the keys of local accounts."""
+        auth = self._auth
+        try:
+            form = _parse_form(encoded_form)
+            scopes = tokens.parse_scopes(form.get("scope", ()))
+            grant_type, fields = _grant(method, header, form)
+        except (MalformedRequest, InvalidCredentials):
+            return None
+        state = auth.try_state()
+        if state is None or len(scopes) > MAX_FAST_SCOPES or self._needs_default_upstream(scopes):
+            return None
+
+        secret = _secret(fields)
+        principal: Principal | None = auth.anonymous(state)
+        if grant_type:
+            principal = auth.logins.try_with_key(state, fields.get("username"), secret, address)
+        if principal is None or auth.is_throttled(principal, address):
+            return None
+        issued = auth.logins.try_issue(principal, scopes, offline=_wants_refresh_token(grant_type, form), secret=secret)
+        if issued is None:
+            return None
+
+        if grant_type:
+            auth.logins.record_key_login(principal, address)
+        auth.record_request(principal, address)
+        auth.remember_issued(state, issued)
+        return _encode_body(issued)
+
+    def _needs_default_upstream(self, scopes: list[tokens.AccessEntry]) -> bool:
+        if not self._registry.upstreams.has_default():
+            return False
+        try:
+            names = [RepositoryName.parse(scope.name) for scope in scopes if scope.type == "repository"]
+        except InvalidName:
+            return True
+        return any(map(self._registry.may_use_default_upstream, names))
+
+
+def _wants_refresh_token(grant_type: str, form: _Form) -> bool:
+    is_offline = "true" in form.get("offline_token", ()) or "offline" in form.get("access_type", ())
+    return grant_type != "password" or is_offline
+
+
+def _secret(fields: Mapping[str, str]) -> str:
+    return fields.get("password") or fields.get("refresh_token", "")
+
+
+def _encode_body(issued: IssuedTokens) -> bytes:
     body = {
         "token": issued.access,
         "access_token": issued.access,
@@ -85,7 +142,7 @@ async def issue_token(auth: RbacAuthenticator, registry: Registry, request: Requ
     }
     if issued.refresh:
         body["refresh_token"] = issued.refresh
-    return Response(200, _HEADERS, msgspec.json.encode(body))
+    return msgspec.json.encode(body)
 
 
 async def _default_upstream_scopes(registry: Registry, scopes: list[tokens.AccessEntry]) -> list[tokens.AccessEntry]:
@@ -100,10 +157,9 @@ async def _default_upstream_scopes(registry: Registry, scopes: list[tokens.Acces
     return added
 
 
-def _grant(request: Request, form: _Form) -> tuple[str, dict[str, str]]:
+def _grant(method: str, header: bytes | None, form: _Form) -> tuple[str, dict[str, str]]:
     """Return the grant type and its fields. Basic credentials count as a password grant, and "" is anonymous."""
-    if request.method != "POST":
-        header = request.headers.get(b"authorization")
+    if method != "POST":
         username, password = parse_basic(header) if header else ("", "")
         grant_type = "password" if username or password else ""
         return grant_type, {"username": username, "password": password}

@@ -7,6 +7,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from node.http.batch import MAX_JOBS, Batch
 from node.http.head import RequestHead
 from node.http.writer import SocketWriter
@@ -41,6 +43,32 @@ async def test_response_precedes_the_rejection_of_a_pipelined_request() -> None:
         service.server.fast_path = FixedResponse()
         await client.send(GET + b"nonsense\r\n\r\n")
         assert (await client.read_until_closed()).startswith(RESPONSE + b"HTTP/1.1 400 ")
+
+
+@on_uvloop
+async def test_short_body_is_offered_to_the_fast_path_only_if_it_arrives_whole_with_the_head() -> None:
+    request = b"POST /echo HTTP/1.1\r\nHost: here\r\nContent-Length: 4\r\n\r\nbody"
+    async with running_http_server() as service, service.client() as client:
+        service.server.fast_path = FixedResponse()
+        await client.send(request + request)
+        assert await client.reader.readexactly(len(RESPONSE)) == RESPONSE
+        assert b'"body":"body"' in (await client.read_response()).body
+
+        for late_bytes in (4, 2):
+            await until(lambda: not service.server.cycles)
+            await client.send(request[:-late_bytes])
+            await until(lambda: service.server.cycles)
+            await client.send(request[-late_bytes:])
+            assert b'"body":"body"' in (await client.read_response()).body
+
+
+@pytest.mark.parametrize("body", [b"", b"body"])
+@on_uvloop
+async def test_short_post_without_host_is_rejected(body: bytes) -> None:
+    async with running_http_server() as service, service.client() as client:
+        service.server.fast_path = FixedResponse()
+        await client.send(b"POST /echo HTTP/1.1\r\nContent-Length: 4\r\n\r\n" + body)
+        assert b"exactly one Host header" in await client.read_until_closed()
 
 
 @on_uvloop

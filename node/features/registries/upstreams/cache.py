@@ -83,6 +83,8 @@ class UpstreamCache(UpstreamAccess):
         self._fresh_until: dict[_Key, float] = {}
         self._calls: dict[_Key, asyncio.Task[JobReply]] = {}
         self._unreachable_until: dict[str, float] = {}
+        self._has_default = False
+        self._default_checked_at: object = None  # The version of the state from which `_has_default` was read.
 
     @property
     def _services(self) -> Services:
@@ -106,6 +108,14 @@ class UpstreamCache(UpstreamAccess):
             if cached_name := route.cached_name(repository):
                 return cached_name
         return repository
+
+    def has_default(self) -> bool:
+        """See `UpstreamAccess.has_default`."""
+        version = self._state.version()  # Read this first, so that a commit during the lookup is detected next time.
+        if version != self._default_checked_at:
+            self._has_default = any(route.spec.default for route in self._state.read(upstream_routes))
+            self._default_checked_at = version
+        return self._has_default
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.by_default`."""

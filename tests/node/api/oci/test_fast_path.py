@@ -28,6 +28,7 @@ from tests.support.gateway.traces import RecordedSpan, recorded_spans
 from tests.support.waiting import until
 
 TAG = "/v2/a/manifests/v1"
+TAGS = "/v2/a/tags/list"
 TRACE = "00-" + "1" * 32 + "-" + "2" * 16 + "-01"
 
 
@@ -129,6 +130,32 @@ async def test_unusual_requests_fall_back_to_application(served: FastPathServer)
     assert await served.compare_with_app("/v2/a/blobs/v1") == 400
     for head in (f"GET {TAG} HTTP/1.1", f"GET {TAG}?a#b HTTP/1.1\r\nhost: here"):
         assert (await served.send_raw(f"{head}\r\n\r\n")).startswith(b"HTTP/1.1 400 ")
+
+
+async def test_queries_that_the_application_refuses_are_refused(served: FastPathServer) -> None:
+    for path in (TAG, TAGS):
+        for query in ("ns=a&ns=b", "ns=%ff", "a&" * 200):
+            assert await served.compare_with_app(f"{path}?{query}") >= 400
+    for query in ("n=-1", "n=1&n=2", "last=%ff", f"last={'a' * 513}"):
+        assert await served.compare_with_app(f"{TAGS}?{query}") == 400
+
+
+async def test_tag_lists_bypass_application_unless_they_are_streamed(data_dir: Path) -> None:
+    async with in_process_node(data_dir, limits={"page_size": 3}) as node, serving(node) as served:
+        for tag in ("v2", "v3"):
+            await node.push_image("a", tag)
+        for query in ("", "n=", "n=0", "n=1", "n=3", "n=4", "last=v1", "n=1&last=v1", "last=z", "last=%C3%A9+"):
+            assert await served.compare_with_app(f"{TAGS}?{query}") == 200
+        await node.push_image("a", "v4")
+        assert await served.compare_with_app(f"{TAGS}?n=3") == 200
+        assert served.app_requests == 0
+
+        assert (await served.client.get(TAGS)).json()["tags"] == ["v1", "v2", "v3", "v4"]
+        assert served.app_requests == 1
+        await node.client.delete(TAG)
+        assert (await served.client.get(TAGS)).json()["tags"] == ["v2", "v3", "v4"]
+        assert served.app_requests == 1
+        assert await served.compare_with_app("/v2/absent/tags/list") == 404
 
 
 async def test_next_pull_sees_every_change(served: FastPathServer) -> None:

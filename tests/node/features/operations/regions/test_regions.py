@@ -108,7 +108,10 @@ async def test_activity_is_recorded_for_as_long_as_a_client_request_lasts(path: 
     await app({"path": path}, Mock(), Mock())
     await asyncio.sleep(10)
     assert file.touch.call_count == 5 * counts
-    assert app.try_respond(b"GET", Mock(), Mock(), "", b"")
+    for url in (b"/v2/", b"/v2/?probe", b"/token?scope=repository:app:pull"):
+        assert app.try_respond(b"GET", Mock(url=url), Mock(), "", b"")
+    assert file.touch.call_count == 5 * counts
+    assert app.try_respond(b"GET", Mock(url=b"/v2/app/blobs/x"), Mock(), "", b"")
     assert file.touch.call_count == 5 * counts + 1
 
 

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import functools
+import json
 import os
+import resource
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from http.client import HTTPConnection
 
-from bench.comparison import dataset, skopeo
+from bench.comparison import dataset, skopeo, whole_pulls
 from bench.comparison.dataset import REPOSITORY, TAG
 from bench.harness import load
+from bench.harness.credentials import LONG_LIST_REPOSITORY, SHORT_LIST_REPOSITORY
 from bench.harness.load import KB, MB, LoadResult, SyntheticBlob
 from bench.harness.servers import RunningServer, ServerSpec
 from chaos.harness import oci
@@ -26,7 +29,10 @@ BLOB_SIZES = (4 * KB, 200 * KB, MB, 100 * MB, 1000 * MB)
 DURATION_BY_SIZE = {100 * MB: 2.0, 1000 * MB: 4.0}
 TLS = "TLS"  # The first word in the name of every case that uses TLS and a token.
 TLS_CLIENTS = 16
-TLS_SECONDS = 3.0
+TLS_SECONDS = 2.0
+WHOLE_PULL = f"{TLS} whole pull x{TLS_CLIENTS}"
+LISTED_TAGS = 100  # The number of tags in each response of the tag lists over TLS.
+PAGED_TAGS = 1000  # The number of tags in the repository from which a page is read.
 
 
 @dataclass(frozen=True)
@@ -57,7 +63,10 @@ class BenchmarkCase:
 
 @dataclass(frozen=True)
 class Measurement:
-    """The result of one run of one case. `cpu_seconds` covers all of the server's processes."""
+    """The result of one run of one case.
+
+    `cpu_seconds` covers all of the server's processes, and `generator_cpu_seconds` the program that applied the load.
+    """
 
     case: str
     server: str
@@ -68,12 +77,14 @@ class Measurement:
     requests: int
     bytes: int
     cpu_seconds: float
+    generator_cpu_seconds: float = 0.0
 
 
 def measure(case: BenchmarkCase, server: RunningServer, round_number: int) -> Measurement:
     """Run a case once, after flushing any writes that the previous case left in the page cache."""
     os.sync()
     before = cpu_seconds(server.pid)
+    generator_before = _children_cpu_seconds()
     result = case.run(server, round_number)
     cpu_used = cpu_seconds(server.pid) - before
     amount = result.bytes / MB if case.unit == "MB/s" else result.requests
@@ -87,16 +98,71 @@ def measure(case: BenchmarkCase, server: RunningServer, round_number: int) -> Me
         result.requests,
         result.bytes,
         cpu_used,
+        _children_cpu_seconds() - generator_before,
     )
+
+
+def _children_cpu_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def all_cases() -> list[BenchmarkCase]:
     """Return every case, with the reads first."""
-    return [*tls_cases(), *manifest_cases(), *blob_cases(), tag_list_case(), *push_cases()]
+    return [
+        whole_pull_case(),
+        *tls_tag_list_cases(),
+        *tls_cases(),
+        *manifest_cases(),
+        *blob_cases(),
+        tag_list_case(),
+        *push_cases(),
+    ]
+
+
+def whole_pull_case() -> BenchmarkCase:
+    """Return the case in which each pull opens a connection, logs in, and fetches a manifest and three blobs."""
+
+    def prepare(server: RunningServer) -> None:
+        whole_pulls.prepare(server)
+        for content in dataset.whole_pull_blobs():
+            check_access(server, oci.get_blob(REPOSITORY, content.digest).target)
+
+    def run(server: RunningServer, _: int) -> LoadResult:
+        return whole_pulls.pull_repeatedly(server, clients=TLS_CLIENTS, seconds=TLS_SECONDS)
+
+    return BenchmarkCase(WHOLE_PULL, "pulls/s", run, prepare, TLS_SECONDS)
+
+
+def tls_tag_list_cases() -> Iterator[BenchmarkCase]:
+    """Yield the cases that poll a whole tag list, and a page from the middle of a longer one."""
+    yield tls_tag_list_case(f"list of {LISTED_TAGS} tags", SHORT_LIST_REPOSITORY, LISTED_TAGS, skipped=0)
+    page_name = f"page of {LISTED_TAGS} of {PAGED_TAGS:,} tags"
+    yield tls_tag_list_case(page_name, LONG_LIST_REPOSITORY, PAGED_TAGS, skipped=PAGED_TAGS // 2)
+
+
+def tls_tag_list_case(name: str, repository: str, stored: int, *, skipped: int) -> BenchmarkCase:
+    """Return a case that lists `LISTED_TAGS` of a repository's `stored` tags. It uses `n` and `last` to skip some."""
+    tags = dataset.tag_names(stored)
+    expected = tags[skipped : skipped + LISTED_TAGS]
+    query = f"?n={LISTED_TAGS}&last={tags[skipped - 1]}" if skipped else ""
+    path = oci.list_tags(repository).target + query
+
+    def prepare(server: RunningServer) -> None:
+        dataset.store_tags(server, repository, stored)
+        request = oci.next_page(path)
+        with closing(load.connect_to(server)) as connection:
+            listed = json.loads(oci.read_body(oci.open_response(connection, request), 200))["tags"]
+        if listed != expected:
+            raise load.LoadFailed(f"{path} does not list the tags from {expected[0]} to {expected[-1]}")
+        check_refusals(server, request)
+
+    run = read_load(lambda: path, TLS_CLIENTS, seconds=TLS_SECONDS)
+    return BenchmarkCase(f"{TLS} {name} x{TLS_CLIENTS}", "lists/s", run, prepare, TLS_SECONDS)
 
 
 def tls_cases() -> Iterator[BenchmarkCase]:
-    """Yield the headline cases, which pull over TLS with a bearer token."""
+    """Yield the cases that repeat one request of a pull, over TLS and with a bearer token."""
     manifest_path = functools.partial(oci.manifest_path, REPOSITORY, TAG)
     yield tls_case("manifest by tag", manifest_path, len(dataset.image_manifest()), dataset.store_image)
     for size_bytes in (200 * KB, 100 * MB):
@@ -112,7 +178,8 @@ def tls_case(
     wrk reports only a status of 400 or above, because inspecting each response would slow it down. The number of bytes
     that it received shows that the other responses carried the content.
     """
-    read = read_load(path, TLS_CLIENTS, seconds=TLS_SECONDS, threads=2 if size_bytes >= MB else 1)
+    seconds = TLS_SECONDS + 1 if size_bytes >= MB else TLS_SECONDS
+    read = read_load(path, TLS_CLIENTS, seconds=seconds, threads=2 if size_bytes >= MB else 1)
 
     def prepare(server: RunningServer) -> None:
         store(server)
@@ -125,7 +192,7 @@ def tls_case(
         return result
 
     unit = "req/s" if size_bytes < 100 * KB else "MB/s"
-    return BenchmarkCase(f"{TLS} {name} x{TLS_CLIENTS}", unit, run, prepare, TLS_SECONDS)
+    return BenchmarkCase(f"{TLS} {name} x{TLS_CLIENTS}", unit, run, prepare, seconds)
 
 
 def check_access(server: RunningServer, path: str) -> None:
@@ -141,7 +208,11 @@ def check_access(server: RunningServer, path: str) -> None:
         digest = digest_of(response.read())
     if response.status != 200 or response.headers["Docker-Content-Digest"] != digest:
         raise load.LoadFailed(f"{path} returned status {response.status} and content with the digest {digest}")
+    check_refusals(server, request)
 
+
+def check_refusals(server: RunningServer, request: oci.Request) -> None:
+    """Raise UnexpectedStatus unless a server that has a token returns 401 if that is missing or altered."""
     if server.token:
         altered_token = server.token[:-10] + "A" * 10
         for token in ("", altered_token):

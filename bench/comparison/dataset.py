@@ -24,6 +24,7 @@ from chaos.harness.images import (
 
 REPOSITORY = credentials.REPOSITORY
 TAG = "v1"
+WHOLE_PULL_TAG = "whole"
 TAGS_REPOSITORY = "bench/tags"
 TAG_COUNT = 10_000
 TAGGING_CLIENTS = 16
@@ -37,6 +38,30 @@ def blob(size_bytes: int) -> SyntheticBlob:
 def image_manifest() -> bytes:
     """Return the standard test manifest, which references three blobs."""
     return _manifest(blob(4 * KB), [blob(4 * KB), blob(200 * KB), blob(MB)])
+
+
+def whole_pull_blobs() -> list[SyntheticBlob]:
+    """Return the config and the two layers of the image for whole pulls."""
+    return [SyntheticBlob.create(f"whole pull {number}", 200 * KB) for number in range(3)]
+
+
+def whole_pull_manifest() -> bytes:
+    """Return the manifest of the image for whole pulls."""
+    config, *layers = whole_pull_blobs()
+    return _manifest(config, layers)
+
+
+def store_whole_pull_image(server: RunningServer) -> None:
+    """Push the image for whole pulls under `WHOLE_PULL_TAG`."""
+    with closing(load.connect_to(server)) as connection:
+        for content in whole_pull_blobs():
+            load.upload(connection, REPOSITORY, content)
+        oci.call(connection, oci.put_manifest(REPOSITORY, WHOLE_PULL_TAG, whole_pull_manifest()))
+
+
+def tag_names(count: int) -> list[str]:
+    """Return the tags that `store_tags` creates, in ASCII order."""
+    return [f"v{number:05}" for number in range(count)]
 
 
 def store_blob(server: RunningServer, size_bytes: int, repository: str = REPOSITORY) -> None:
@@ -64,23 +89,23 @@ def store_image(server: RunningServer) -> None:
         oci.call(connection, oci.put_manifest(REPOSITORY, TAG, image_manifest()))
 
 
-def store_tags(server: RunningServer) -> None:
-    """Create a repository in which `TAG_COUNT` tags point to one image.
+def store_tags(server: RunningServer, repository: str = TAGS_REPOSITORY, count: int = TAG_COUNT) -> None:
+    """Create a repository in which `count` tags point to one image.
 
     For servers that store OCI image layouts, write the layout directly, because pushing each tag would take minutes.
     """
-    tags = [f"v{number:05}" for number in range(TAG_COUNT)]
+    tags = tag_names(count)
     layers = [blob(4 * KB)]
     if server.product.uses_oci_layout:
-        write_layout(server.directory / "data" / TAGS_REPOSITORY, layers, tags)
+        write_layout(server.directory / "data" / repository, layers, tags)
         return
 
-    store_blob(server, 4 * KB, TAGS_REPOSITORY)
+    store_blob(server, 4 * KB, repository)
 
     def put(batch: list[str]) -> None:
         with closing(load.connect_to(server)) as connection:
             for tag in batch:
-                oci.call(connection, oci.put_manifest(TAGS_REPOSITORY, tag, _manifest(blob(4 * KB), layers)))
+                oci.call(connection, oci.put_manifest(repository, tag, _manifest(blob(4 * KB), layers)))
 
     with ThreadPoolExecutor(TAGGING_CLIENTS) as pool:
         for _ in pool.map(put, [tags[first::TAGGING_CLIENTS] for first in range(TAGGING_CLIENTS)]):

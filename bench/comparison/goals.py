@@ -33,6 +33,11 @@ class Goal:
 
 
 GOALS = (
+    Goal("TLS whole pull x16", "olareg", 0.8),
+    Goal("TLS whole pull x16", "zot", 1),
+    Goal("TLS whole pull x16", "distribution", 1),
+    Goal("TLS list of 100 tags x16", "olareg", 0.5),
+    Goal("TLS page of 100 of 1,000 tags x16", "olareg", 0.5),
     Goal("TLS manifest by tag x16", "olareg", 1),
     Goal("TLS manifest by tag x16", "zot", 2),
     Goal("TLS manifest by tag x16", "distribution", 2),

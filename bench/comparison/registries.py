@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
 from bench.comparison import goals, memory, plot, report, rounds
-from bench.comparison.cases import TLS, BenchmarkCase, all_cases
+from bench.comparison.cases import TLS, WHOLE_PULL, BenchmarkCase, all_cases
 from bench.harness.load import MB, SyntheticBlob
 from bench.harness.run import BenchmarkRun, InvalidOption, require_space, scratch_directory
 from bench.harness.servers import (
     DOCKER_REGISTRY,
     MERIDIAN,
+    PATH,
     PRODUCTS,
     TLS_PRODUCTS,
     ServerSpec,
@@ -33,6 +35,9 @@ def main(run: BenchmarkRun) -> None:
     options = run.options
     round_count = options.rounds or (1 if options.quick else ROUNDS)
     cases = [case for case in all_cases() if options.only in case.name]
+    if not shutil.which("go", path=PATH):
+        print("Go is not installed, so the whole pulls are left out", flush=True)
+        cases = [case for case in cases if case.name != WHOLE_PULL]
     if options.quick:
         cases = [case for case in cases if case.name in CASES_WITH_GOALS]
 

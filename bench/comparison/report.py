@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from bench.comparison.cases import BenchmarkCase, Measurement
+from bench.comparison.cases import WHOLE_PULL, BenchmarkCase, Measurement
 from bench.comparison.goals import GB, GOALS, MERIDIAN_NAME, cost, median_speed, ratio, ratio_to_fastest
 from bench.comparison.memory import MAX_GROWTH_BYTES, MemoryUse
 from bench.comparison.rounds import RoundResults
@@ -26,6 +26,20 @@ TLS_PAGE = "tls"
 _TLS_NOTES = f"""The TLS cases use TLS 1.3 with AES-128-GCM, and a bearer token in every request. Meridian has
 {BINDINGS:,} role bindings, a robot's token, and its audit and access logs turned on. zot and distribution use their own
 token authentication, with an RS256 token that was signed in advance. olareg uses TLS without authentication.
+"""
+_WHOLE_PULL_NOTES = """A whole pull is what containerd does for a kubelet. It opens a new TLS connection (X25519, a
+P-256 certificate and no session resumption), resolves the tag with HEAD, and gets the manifest by digest and three
+blobs of 200 KB. The requests are sent one at a time over HTTP/1.1. The servers differ in the rest of their work:
+
+| server | requests | work for authentication in each pull |
+| --- | ---: | --- |
+| meridian | 7 | It answers the first HEAD with 401. For `POST /token`, it checks the robot's key and signs a new \
+ES256 token. It checks each later request against the current role bindings, and writes audit records. |
+| zot, distribution | 6 | They answer the first HEAD with 401, and verify the RS256 token in each later request. They \
+hash no password. They need a separate token service, whose connection and work are left out in their favor. |
+| olareg | 5 | None. |
+
+The tag lists reuse their connections and their token. The page is requested with `n` and `last`.
 """
 _PLAIN_NOTES = """In the cases without TLS, each server runs with its default settings and no authentication. nginx
 serves the same bytes as static files, which shows the limit of the machine. Meridian fsyncs all pushed data before it
@@ -102,8 +116,9 @@ def format_json(report: ComparisonReport) -> str:
 
 def format_page(report: ComparisonReport, name: str = PAGE) -> str:
     """Format the results as the Markdown page with this name."""
-    parts = [_introduction(report, name), _goals(report), _speed(report), _latency(report), _cost(report)]
-    return wrap("\n".join(part for part in [*parts, _memory(report), _failures(report)] if part))
+    sections = (_goals, _whole_pulls, _speed, _latency, _cost, _memory, _failures)
+    parts = [_introduction(report, name), *(section(report) for section in sections)]
+    return wrap("\n".join(part for part in parts if part))
 
 
 def _introduction(report: ComparisonReport, page: str) -> str:
@@ -123,8 +138,8 @@ def _introduction(report: ComparisonReport, page: str) -> str:
 
 `{report.command}`, {report.date}. All servers run at the same time on one machine. They are put under load one at a
 time, in a different order in each round. Results are medians of {report.rounds} rounds. The load generators (wrk,
-skopeo and a Python client) share the cores with the servers, so treat differences under 30% as ties. "x16" means 16
-concurrent clients.
+skopeo, and clients in Go and Python) share the cores with the servers, so treat differences under 30% as ties. "x16"
+means 16 concurrent clients.
 
 {_bullet_list(facts)}
 {notes}
@@ -163,6 +178,18 @@ def _cells(
     return cells
 
 
+def _whole_pulls(report: ComparisonReport) -> str:
+    rows = []
+    for server in report.servers:
+        if rounds := report.results.select(WHOLE_PULL, server):
+            pulls = sum(measurement.requests for measurement in rounds)
+            server_ms = 1000 * sum(measurement.cpu_seconds for measurement in rounds) / pulls
+            generator_ms = 1000 * sum(measurement.generator_cpu_seconds for measurement in rounds) / pulls
+            rows.append([server, _format_number(median_speed(rounds)), f"{server_ms:.2f}", f"{generator_ms:.2f}"])
+    columns = ["server", "pulls/s", "server CPU per pull (ms)", "load generator CPU per pull (ms)"]
+    return f"## Whole pulls\n\n{_WHOLE_PULL_NOTES}\n{table(columns, rows)}" if rows else ""
+
+
 def _speed(report: ComparisonReport) -> str:
     rows = []
     for case in report.cases:
@@ -170,7 +197,7 @@ def _speed(report: ComparisonReport) -> str:
         ratio_cell = "" if speed_ratio is None else f"**{speed_ratio:.2f}x**"
         rows.append([case.name, case.unit, *_cells(report, case, median_speed), ratio_cell])
     columns = ["case", "unit", *report.servers, "Meridian / fastest other registry"]
-    return "## Speed\n\nThe goal is a ratio above 1x in the last column.\n\n" + table(columns, rows, text_columns=2)
+    return "## Speed\n\n" + table(columns, rows, text_columns=2)
 
 
 def _latency(report: ComparisonReport) -> str:
@@ -189,7 +216,7 @@ def _cost(report: ComparisonReport) -> str:
     for case in report.cases:
         metric = functools.partial(cost, unit=case.unit)
         rows.append([case.name, "GB" if case.unit == "MB/s" else "10,000", *_cells(report, case, metric)])
-    description = "CPU seconds used by all of the server's processes, per GB or per 10,000 requests."
+    description = "CPU seconds used by all of the server's processes, per GB or per 10,000 requests, lists or pulls."
     return f"## CPU time\n\n{description}\n\n" + table(["case", "per", *report.servers], rows, text_columns=2)
 
 

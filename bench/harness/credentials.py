@@ -7,7 +7,7 @@ import subprocess
 import time
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx
 from joserfc import jwt
@@ -22,10 +22,20 @@ from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
 from node.supervisor.handles import runtime_directory
 
-REPOSITORY = "bench/image"  # The repository that the tokens can pull from and push to.
+REPOSITORY = "bench/image"
+SHORT_LIST_REPOSITORY = "bench/short-list"
+LONG_LIST_REPOSITORY = "bench/long-list"
 BINDINGS = 1000
 TOKEN_SECONDS = 86400
 _ROBOT = "bench"
+_REPOSITORIES = (REPOSITORY, SHORT_LIST_REPOSITORY, LONG_LIST_REPOSITORY)  # The tokens can pull from and push to them.
+
+
+class Access(NamedTuple):
+    """A bearer token or "", and the user name and password that get further tokens if the server issues them."""
+
+    token: str = ""
+    account: tuple[str, str] | None = None
 
 
 def write_keys(directory: Path) -> str:
@@ -39,13 +49,13 @@ def write_keys(directory: Path) -> str:
     key = RSAKey.generate_key(2048, {"kid": "bench"})
     now = clock.wall_ms() // 1000
     (directory / "jwks.json").write_text(json.dumps({"keys": [key.as_dict(private=False)]}))
-    access = [{"type": "repository", "name": REPOSITORY, "actions": ["pull", "push"]}]
+    access = [{"type": "repository", "name": name, "actions": ["pull", "push"]} for name in _REPOSITORIES]
     claims = {"iss": "bench", "aud": "bench", "sub": _ROBOT, "nbf": now, "exp": now + TOKEN_SECONDS, "access": access}
     return jwt.encode({"alg": "RS256", "kid": "bench"}, claims, key)
 
 
-def log_in_to_meridian(data_dir: Path, address: str) -> str:
-    """Create a robot and `BINDINGS` role bindings, and return a token that the node has issued to the robot.
+def log_in_to_meridian(data_dir: Path, address: str) -> Access:
+    """Create a robot and `BINDINGS` role bindings, and return its key and a token that the node has issued to it.
 
     Raises:
         httpx.HTTPError: the node refused a request.
@@ -58,9 +68,11 @@ def log_in_to_meridian(data_dir: Path, address: str) -> str:
         for first in range(0, len(resources), 100):
             _json(api.post("/apply", json={"resources": resources[first : first + 100]}))
         key = _json(api.post(f"/robots/{_ROBOT}/keys", json={}))["secret"]
-    url = f"https://{address}/token?scope=repository:{REPOSITORY}:pull,push"
-    response = httpx.get(url, auth=(f"robot+{_ROBOT}", key), verify=False, timeout=60, trust_env=False)
-    return str(_json(response)["token"])
+
+    account = (f"robot+{_ROBOT}", key)
+    query = "&".join(f"scope=repository:{name}:pull,push" for name in _REPOSITORIES)
+    response = httpx.get(f"https://{address}/token?{query}", auth=account, verify=False, timeout=60, trust_env=False)
+    return Access(_json(response)["token"], account)
 
 
 def _wait_for_cluster_version(data_dir: Path) -> None:

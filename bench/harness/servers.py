@@ -56,8 +56,8 @@ class ServerSpec:
     environment: Mapping[str, str] = field(default_factory=dict)
     version_pattern: str = r"\d+\.\d+\.\d+[^\s,]*"
     has_tls: bool = False  # Whether it uses the files that `credentials.write_keys` writes to $directory.
-    # Returns the bearer token that the started server requires. The default is the token of `credentials.write_keys`.
-    log_in: Callable[[RunningServer], str] = lambda server: server.token
+    # Returns the credentials that the started server requires. The default is the token of `credentials.write_keys`.
+    log_in: Callable[[RunningServer], credentials.Access] = lambda server: credentials.Access(server.token)
 
     @property
     def installed(self) -> bool:
@@ -184,7 +184,7 @@ OLAREG_TLS = replace(
     OLAREG,
     has_tls=True,
     ready_url=TLS_READY_URL,
-    log_in=lambda _: "",
+    log_in=lambda _: credentials.Access(),
     serve_args=f"{OLAREG.serve_args} --tls-cert $directory/tls.crt --tls-key $directory/tls.key",
 )
 ZOT_TLS = replace(
@@ -214,7 +214,8 @@ class RunningServer:
     """A running server.
 
     `address` is `host:port`. `pid` is the ancestor of all of the server's processes. `directory` holds its data and
-    log. `token` is the bearer token that it requires, if any.
+    log. `token` is the bearer token that it requires, if any. `account` is the user name and password with which
+    it issues further tokens, if it does.
     """
 
     product: ServerSpec
@@ -223,6 +224,7 @@ class RunningServer:
     pid: int
     directory: Path
     token: str = ""
+    account: tuple[str, str] | None = None
 
     @property
     def url(self) -> str:
@@ -279,7 +281,8 @@ def start(product: ServerSpec, directory: Path) -> Iterator[RunningServer]:
     command = [executable, *shlex.split(expand(product.serve_args))]
     with running(command, directory, expand(product.ready_url), environment) as pid:
         server = RunningServer(product, version(product), f"127.0.0.1:{port}", pid, directory, token)
-        yield replace(server, token=product.log_in(server))
+        access = product.log_in(server)
+        yield replace(server, token=access.token, account=access.account)
 
 
 def unverified_tls() -> ssl.SSLContext:

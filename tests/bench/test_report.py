@@ -8,7 +8,7 @@ from xml.etree import ElementTree
 import pytest
 
 from bench.comparison import plot, report
-from bench.comparison.cases import BenchmarkCase, all_cases
+from bench.comparison.cases import WHOLE_PULL, BenchmarkCase, all_cases
 from bench.comparison.memory import MemoryUse
 from bench.comparison.report import ComparisonReport, Machine
 from bench.harness.load import LoadResult
@@ -39,6 +39,17 @@ def test_page_lists_missing_servers_and_failed_loads() -> None:
     page = report.format_page(results)
     assert "- zot: not installed" in page
     assert "- pulls, zot: 500" in page
+
+
+def test_page_shows_cpu_time_per_whole_pull_and_chart_starts_with_it() -> None:
+    results = round_results(WHOLE_PULL, {"meridian": [500.0]})
+    results.measurements[0] = dataclasses.replace(
+        results.measurements[0], requests=1000, cpu_seconds=2.5, generator_cpu_seconds=1.25
+    )
+    page = report.format_page(dataclasses.replace(comparison_report([1.0], [1.0]), results=results))
+    assert "| meridian | 500 | 2.50 | 1.25 |" in page
+    svg = ElementTree.fromstring(plot.render_svg(results, all_cases()))
+    assert svg.findtext("{*}g/{*}text") == f"{WHOLE_PULL}, pulls/s"
 
 
 def test_page_shows_memory_above_idle() -> None:

@@ -9,6 +9,7 @@ import pytest
 from bench.comparison import cases, dataset, rounds
 from bench.comparison.cases import BenchmarkCase
 from bench.harness import load
+from bench.harness.credentials import LONG_LIST_REPOSITORY
 from bench.harness.load import LoadFailed, LoadResult
 from bench.harness.servers import MERIDIAN, MERIDIAN_TLS, NGINX, RunningServer, ServerMissing, meridian, program, start
 from chaos.harness import oci
@@ -66,6 +67,23 @@ def test_tls_case_needs_a_server_that_checks_the_token(tmp_path: Path, monkeypat
         monkeypatch.setattr(load, "connect_to", lambda _, connect=load.connect_to: connect(server))
         with pytest.raises(oci.UnexpectedStatus, match="expected status 401, got 200"):
             case.prepare(server)
+
+
+@pytest.mark.chaos
+def test_whole_pulls_and_tag_lists_need_valid_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    try:
+        [program(name) for name in ("go", "wrk")]
+    except ServerMissing as error:
+        pytest.skip(str(error))
+    monkeypatch.setattr(cases, "TLS_SECONDS", 0.5)
+    whole_pull = cases.whole_pull_case()
+    page = cases.tls_tag_list_case("page", LONG_LIST_REPOSITORY, 5, skipped=2)
+    with start(MERIDIAN_TLS, tmp_path) as server:
+        for case in (whole_pull, page):
+            case.prepare(server)
+            assert case.run(server, 0).requests > 0
+        with pytest.raises(LoadFailed, match="POST /token returned status 40"):
+            whole_pull.run(replace(server, account=("robot+bench", "wrong")), 0)
 
 
 @pytest.mark.chaos

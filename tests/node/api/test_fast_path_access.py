@@ -224,8 +224,8 @@ async def test_each_request_counts_once_against_rate_limits(paths: Paths, monkey
     token = await paths.bearer(paths.robot)
     limit = {"requests_per_second": 1, "burst": 3, "subjects": ["anonymous", "robot:ci"]}
     await paths.node.admin.apply(document("RateLimit", "tight", limit))
-    anonymous = [("/v2/", None, 401), (MANIFEST, None, 401), (TOKEN, None, 200)]
-    robot = [(TOKEN, paths.robot, 200), (TAGS, token, 200), (MANIFEST, token, 200)]
+    anonymous: list[tuple[str, Sender, int]] = [("/v2/", None, 401), (MANIFEST, None, 401), (TOKEN, None, 200)]
+    robot: list[tuple[str, Sender, int]] = [(TOKEN, paths.robot, 200), (TAGS, token, 200), (MANIFEST, token, 200)]
     for target, sender, status in (*anonymous, *robot):
         assert (await paths.send(target, sender)).status_code == status
     assert paths.server.app_requests == 0

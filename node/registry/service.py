@@ -159,17 +159,20 @@ class Registry:
         self.ensure_copies = self._pushes.ensure_copies
         self.admission = admission
         self.upstreams = upstreams
-        self.fast_pulls = FastPulls(
+        self.fast_pulls = self._create_fast_pulls()
+        self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
+        self.uploads = self._create_upload_service(uploads, upload_ids, config)
+
+    def _create_fast_pulls(self) -> FastPulls:
+        return FastPulls(
             self.checks,
-            views,
+            self._views,
             self._consistency,
             self._manifest_cache,
-            blobs,
+            self._blobs,
             valid_until=self._valid_until,
             is_cached=self.upstreams.is_cached,
         )
-        self.artifacts = ArtifactWriter(uploads, blobs, proposer, self.checks)
-        self.uploads = self._create_upload_service(uploads, upload_ids, config)
 
     def _create_upload_service(self, uploads: UploadStore, upload_ids: UploadIds, config: Config) -> UploadService:
         limits = UploadLimits(config.limits.uploads, config.limits.uploads_per_client, config.limits.blob_bytes)

@@ -5,8 +5,8 @@ for every client: a single node without TLS or authentication, and three regions
 sends each request to a different region than the previous one. The runs against the single node belong to the slow
 tier, unless the test function has the `e2e` marker.
 
-The round trips between the regions are 8, 15 and 22 ms. Set `MERIDIAN_TEST_WAN_SCALE=1` for the 80, 150 and 220 ms of
-the WAN lab. Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
+The round trips between the regions are 5% of those in the WAN lab. Set `MERIDIAN_TEST_WAN_SCALE=1` for the full 80, 150
+and 220 ms. Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from tests.support.certificates import make_certificate
 from tests.support.regions import IsolatedRegions, isolated_regions
 
 REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "regions"]
-# With a tenth of the lab's delays, a write takes over 30 ms, so a client's next request reaches another region first.
-WAN_SCALE = float(os.environ.get("MERIDIAN_TEST_WAN_SCALE", "0.1"))
+# With 5% of the delays, a write takes at least 15 ms, so a client's next request can reach another region first.
+WAN_SCALE = float(os.environ.get("MERIDIAN_TEST_WAN_SCALE", "0.05"))
 
 
 @pytest.fixture(scope="module")

@@ -128,7 +128,7 @@ RULES: dict[str, RuleMutation] = {
     "rule 2: a read uses one transaction": RuleMutation(
         ETCD,
         "hot_tag",
-        4,
+        7,
         _edit(LeaseReader, "read", _WAIT_FOR_STABLE, f"({_WAIT_FOR_STABLE}, self._run_query(query).unwrap())[1]"),
     ),
     "rule 2: a read is not repeated until it is stable": RuleMutation(
@@ -161,8 +161,8 @@ RULES: dict[str, RuleMutation] = {
             "generation(path); self._connection.execute('DELETE FROM tombstones')",
         ),
     ),
-    "rule 2: tag lists have a mod index": RuleMutation(ETCD, "slow_holder", 1, _without_mod_index("tags")),
-    "rule 2: referrer lists have a mod index": RuleMutation(ETCD, "slow_holder", 11, _without_mod_index("referrers")),
+    "rule 2: tag lists have a mod index": RuleMutation(ETCD, "slow_holder", 2, _without_mod_index("tags")),
+    "rule 2: referrer lists have a mod index": RuleMutation(ETCD, "slow_holder", 1, _without_mod_index("referrers")),
     "rule 2: the lease is valid after the transaction": RuleMutation(
         RAFT,
         "partitioned_leader",
@@ -193,7 +193,7 @@ RULES: dict[str, RuleMutation] = {
         _edit(LeaseReader, "_read_with_read_index", "await self._wait_for_read_index(limit)", "0"),
     ),
     "rule 3: a Raft read index waits for a confirmation round": RuleMutation(
-        RAFT, "paused_leader", 1, *GUARDS["reads wait for a confirmation round"]
+        RAFT, "paused_leader", 2, *GUARDS["reads wait for a confirmation round"]
     ),
     "rule 3: an etcd read index comes from a barrier": RuleMutation(
         ETCD,
@@ -307,7 +307,7 @@ RULES: dict[str, RuleMutation] = {
         _returns(LeaseTicker, "_change_roster", None),
     ),
     "rule 7: a removed node gets no new lease": RuleMutation(
-        ETCD, "removed_holder", 1, _returns(Grantor, "_is_eligible", True)
+        ETCD, "removed_holder", 6, _returns(Grantor, "_is_eligible", True)
     ),
     "rule 7: a removal waits for the lease to end": RuleMutation(
         RAFT, "removed_holder", 1, _returns(Grantor, "_holds_lease", False)

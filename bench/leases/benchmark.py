@@ -26,9 +26,9 @@ the safety margin is {bounds.MARGIN_SECONDS * 1e3:g} ms.
 """
 FAILOVER_ROUNDS = 25
 HEADINGS = {
+    "pause": "The pause of pushes after the leader crashes",
     "frozen": "Reads while the other regions are frozen",
     "failover": "Failover after a region crashes",
-    "pause": "The pause of pushes after the leader crashes",
 }
 
 

@@ -107,6 +107,7 @@ class ClusterLog:
         self._etcd_membership: Membership | None = None  # From another member or from the file.
         self._cluster_version: Callable[[], int] = lambda: 0
         self._connected: set[str] = set()
+        self._append_order = asyncio.Lock()
         self._message_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
         self._migration: Migration | None = None
         self._needs_snapshot = False
@@ -243,11 +244,10 @@ class ClusterLog:
         """Wait up to LEADER_WAIT_SECONDS while Raft has a quorum but no leader to which this node is connected.
 
         An append would fail at once, and the proposer's back-off could then outlast the election by up to a second.
+        The appends continue in the order of their calls.
         """
-        if not self._lacks_raft_leader():
-            return
         with suppress(TimeoutError):
-            async with asyncio.timeout(LEADER_WAIT_SECONDS):
+            async with asyncio.timeout(LEADER_WAIT_SECONDS), self._append_order:
                 while self._lacks_raft_leader():
                     await self._engine.leadership_changed()
 

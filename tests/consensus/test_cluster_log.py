@@ -57,6 +57,12 @@ async def test_append_waits_for_the_election(logs: dict[str, ClusterLog]) -> Non
     assert await logs[survivor].append(b"entry") > commit
 
 
+async def test_appends_that_wait_for_the_election_keep_their_order(logs: dict[str, ClusterLog]) -> None:
+    survivor, _ = await stop_leader(logs)
+    indexes = await asyncio.gather(*(logs[survivor].append(b"%d" % number) for number in range(50)))
+    assert indexes == sorted(indexes)
+
+
 async def test_waiting_append_fails_when_the_quorum_is_lost(
     logs: dict[str, ClusterLog], network: InMemoryNetwork
 ) -> None:

@@ -22,6 +22,7 @@ MIN_CONCURRENCY = 4
 FAST_SECONDS = 0.6  # Longer than a write across the world takes.
 SLOW_SECONDS = 1.2
 DECREASE_FACTOR = 0.7
+MIN_DECREASE_FACTOR = 0.25
 
 
 def cpu_wait_seconds() -> float:
@@ -62,7 +63,7 @@ class ConcurrencyLimit:
     """A limit on concurrent operations that follows their latency, like TCP's congestion window (RFC 5681).
 
     While the limit is in use, it doubles with each round of fast operations, and grows by one with each round of other
-    operations that are not slow. It shrinks once for each round of slow operations.
+    operations that are not slow. It shrinks once for each round of slow operations, in proportion to their latency.
     """
 
     def __init__(self, maximum: int) -> None:
@@ -82,7 +83,8 @@ class ConcurrencyLimit:
             # A few operations can be slow only for another reason, such as a change of the leader.
             if concurrency > MIN_CONCURRENCY and started_at > self._decreased_at:
                 self._decreased_at = now
-                self._limit = max(MIN_CONCURRENCY, DECREASE_FACTOR * min(self._limit, 2 * concurrency))
+                factor = max(MIN_DECREASE_FACTOR, min(DECREASE_FACTOR, SLOW_SECONDS / seconds))
+                self._limit = max(MIN_CONCURRENCY, factor * min(self._limit, 2 * concurrency))
         elif 3 * concurrency >= self._limit:
             increase = 1 if seconds < FAST_SECONDS else 1 / self._limit
             self._limit = min(self._maximum, self._limit + increase)

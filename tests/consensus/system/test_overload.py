@@ -25,12 +25,18 @@ def test_overload_lasts_while_the_process_waits_for_the_cpu_and_a_few_seconds_mo
 def test_limit_shrinks_once_for_each_round_of_slow_operations_and_recovers() -> None:
     limit = ConcurrencyLimit(maximum=100)
     for _ in range(INITIAL_CONCURRENCY):
-        limit.record(started_at=0.0, now=3.0, concurrency=limit.value)
+        limit.record(started_at=0.0, now=1.5, concurrency=limit.value)
     assert limit.value == int(DECREASE_FACTOR * INITIAL_CONCURRENCY)
 
     for _ in range(200):
         limit.record(started_at=4.0, now=4.1, concurrency=limit.value)
     assert limit.value == 100
+
+
+def test_very_slow_operation_shrinks_the_limit_further() -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    limit.record(started_at=0.0, now=60.0, concurrency=limit.value)
+    assert limit.value == INITIAL_CONCURRENCY // 4
 
 
 @pytest.mark.parametrize("seconds", [0.01, 6.0])

@@ -39,7 +39,7 @@ from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from consensus.state.view import StateReader
 from consensus.system import clock
 
-CASES = ("3x1000", "6x1000", "12x1000")
+CASES = ("3x500", "6x500", "12x500")
 ENGINES = ("raft", "etcd")
 PULLED_TAGS = 1000
 CATCH_UP_TIMEOUT_SECONDS = 1800.0

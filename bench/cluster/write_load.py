@@ -73,9 +73,10 @@ class Writers:
 
 @asynccontextmanager
 async def open_writers(cluster: ProcessCluster, images: Iterator[int]) -> AsyncIterator[Writers]:
-    """Connect to the metadata server of every node, and wait until each one accepts writes."""
+    """Connect to the metadata server of every running node, and wait until each one accepts writes."""
     async with AsyncExitStack() as stack:
-        clients = [MetadataClient(node.runtime_dir / "metadata.sock") for node in cluster.nodes.values()]
+        running = [node for node in cluster.nodes.values() if node.is_running]
+        clients = [MetadataClient(node.runtime_dir / "metadata.sock") for node in running]
         for client in clients:
             stack.push_async_callback(client.close)
 

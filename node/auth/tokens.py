@@ -3,25 +3,19 @@
 A token proves identity and limits scope. It grants nothing by itself, because every request is checked against the
 current role bindings. The scopes are those of the Docker token flow (https://distribution.github.io/distribution/spec/
 auth/scope/), with `registry:api:*` added for a token that is not limited.
-
-Every pull needs a new token, and a JOSE library spends more time on its generality than on the signature. This module
-therefore writes and reads the one form that it needs (RFC 7515, section 7.1, and RFC 7518, section 3.4).
 """
 
 from __future__ import annotations
 
-import base64
 import re
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import lru_cache
-from typing import Literal
 
 import msgspec
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature, encode_dss_signature
+from joserfc import jws, jwt
+from joserfc.errors import JoseError
+from joserfc.jwk import ECKey
 
 from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
@@ -39,8 +33,7 @@ MAX_SCOPES = 64
 MAX_SCOPE_CHARACTERS = 4096
 MAX_CLOCK_SKEW_SECONDS = 60
 
-_ECDSA = ec.ECDSA(hashes.SHA256())
-_NUMBER_BYTES = 32  # A signature consists of the two numbers r and s.
+_ALGORITHM = "ES256"
 _REPOSITORY_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
 _SCOPE = re.compile(r"(?P<type>[a-z]+)(\([a-z]+\))?:(?P<name>.+):(?P<actions>[^:]*)")
 
@@ -58,12 +51,6 @@ class AccessEntry(msgspec.Struct, frozen=True):
 
 CATALOG = AccessEntry("registry", "catalog", ("*",))
 API = AccessEntry("registry", "api", ("*",))
-
-
-class _Header(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    typ: Literal["JWT"]
-    alg: Literal["ES256"]
-    kid: str
 
 
 class _Claims(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,10 +109,8 @@ def encode(key_id: str, private_pem: str, audience: str, login: Login, access: t
         sid=login.session,
         ext=login.provider_token,
     )
-    signed_part = _encoded_header(key_id) + b"." + _to_base64(msgspec.json.encode(claims))
-    r, s = decode_dss_signature(_private_key(private_pem).sign(signed_part, _ECDSA))
-    signature = r.to_bytes(_NUMBER_BYTES) + s.to_bytes(_NUMBER_BYTES)
-    return (signed_part + b"." + _to_base64(signature)).decode()
+    header = {"alg": _ALGORITHM, "kid": key_id}
+    return jwt.encode(header, msgspec.to_builtins(claims), _key(private_pem), algorithms=[_ALGORITHM])
 
 
 def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, TokenScope | None]:
@@ -139,8 +124,10 @@ def decode(state: AccessState, token: bytes, audience: str) -> tuple[Login, Toke
     if len(token) > MAX_TOKEN_BYTES:
         raise InvalidCredentials("the token is too long")
     try:
-        claims = _verified_claims(state, token)
-    except (InvalidSignature, msgspec.DecodeError, ValueError, KeyError) as error:
+        key_id = jws.extract_compact(token).protected["kid"]
+        verified = jwt.decode(token, _key(state.keys[key_id].public), algorithms=[_ALGORITHM])
+        claims = msgspec.convert(verified.claims, _Claims)
+    except (JoseError, ValueError, TypeError, LookupError, AttributeError, RecursionError) as error:
         raise InvalidCredentials("the token is invalid, or its key has been revoked. Log in again.") from error
 
     if (claims.iss, claims.aud) != (ISSUER, audience):
@@ -162,46 +149,6 @@ def scope_of(access: tuple[AccessEntry, ...]) -> TokenScope | None:
     return scope
 
 
-def _verified_claims(state: AccessState, token: bytes) -> _Claims:
-    encoded_header, encoded_claims, encoded_signature = token.split(b".")
-    header = msgspec.json.decode(_from_base64(encoded_header), type=_Header)
-    signature = _from_base64(encoded_signature)
-    if len(signature) != 2 * _NUMBER_BYTES:
-        raise InvalidSignature
-
-    r = int.from_bytes(signature[:_NUMBER_BYTES])
-    s = int.from_bytes(signature[_NUMBER_BYTES:])
-    key = _public_key(state.keys[header.kid].public)
-    key.verify(encode_dss_signature(r, s), encoded_header + b"." + encoded_claims, _ECDSA)
-    return msgspec.json.decode(_from_base64(encoded_claims), type=_Claims)
-
-
-def _to_base64(content: bytes) -> bytes:
-    return base64.urlsafe_b64encode(content).rstrip(b"=")
-
-
-def _from_base64(encoded: bytes) -> bytes:
-    """Decode unpadded base64url. Raises ValueError for any other spelling than that of `_to_base64`."""
-    content = base64.urlsafe_b64decode(encoded + b"==")
-    if _to_base64(content) != encoded:
-        raise ValueError("not canonical base64url")
-    return content
-
-
 @lru_cache(maxsize=64)
-def _encoded_header(key_id: str) -> bytes:
-    return _to_base64(msgspec.json.encode(_Header("JWT", "ES256", key_id)))
-
-
-@lru_cache(maxsize=64)
-def _private_key(pem: str) -> ec.EllipticCurvePrivateKey:
-    key = serialization.load_pem_private_key(pem.encode(), password=None)
-    assert isinstance(key, ec.EllipticCurvePrivateKey)
-    return key
-
-
-@lru_cache(maxsize=64)
-def _public_key(pem: str) -> ec.EllipticCurvePublicKey:
-    key = serialization.load_pem_public_key(pem.encode())
-    assert isinstance(key, ec.EllipticCurvePublicKey)
-    return key
+def _key(pem: str) -> ECKey:
+    return ECKey.import_key(pem)

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Collection
 from dataclasses import dataclass
-from functools import partial
 from typing import Annotated, Any
 
 from msgspec import Meta
@@ -15,7 +14,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import ResultStatus
-from consensus.state.intents.commands import MAX_ENDED_INTENTS, EndIntents
+from consensus.state.intents.commands import MAX_ENDED_INTENTS, EndIntents, IntentId
 from consensus.state.intents.queries import intents_of, intents_on
 from consensus.state.view import ReadTxn
 from consensus.system.tasks import run_all
@@ -87,11 +86,14 @@ class IntentHolder:
         with disk_errors("removing a pending record"):
             await asyncio.to_thread(self.records.remove, record, refusal)
 
-    async def commit_blobs(self, repository: RepositoryName | None, digests: Collection[Digest]) -> list[Violation]:
-        """Commit the pending records of some blobs, and return the reasons for which the log refused any of them."""
-        intents = await self.read(partial(self.own_intents, repository=repository))
-        if not intents:
-            return []
+    async def commit_blobs(self, intents: Collection[str] | None, digests: Collection[Digest]) -> list[Violation]:
+        """Commit the pending records of some blobs, and return the reasons for which the log refused any of them.
+
+        None stands for all intents. This must not read the state, which can lack an intent after a power loss.
+        """
+        if intents is None:
+            with disk_errors("listing the write intents"):
+                intents = list(await asyncio.to_thread(self.records.intents))
         await run_all(self.commit(record) for record in await self.find(intents, digests))
         with disk_errors("reading the pending records"):
             return await asyncio.to_thread(self.records.refusals, intents, digests)
@@ -118,9 +120,9 @@ def _report_dropped(record: PendingRecord, reason: str) -> None:
 
 
 class CommitRequest(Schema, frozen=True):
-    """A request to commit the pending records of some blobs in a repository, or in all repositories for ""."""
+    """A request to commit the pending records of some blobs under the given intents, or under all for None."""
 
-    repository: Annotated[str, Meta(max_length=255)]
+    intents: tuple[IntentId, ...] | None
     digests: Annotated[tuple[DigestText, ...], Meta(max_length=MAX_DIGESTS)]
 
 
@@ -135,8 +137,7 @@ class CommitReply(Schema, frozen=True):
 @peer_call("intents/commits", processing_seconds=lambda _: COMMIT_SECONDS)
 async def commit_pending(holder: IntentHolder, request: CommitRequest) -> CommitReply:
     """Commit the member's pending records of some blobs (rule 3)."""
-    repository = RepositoryName.parse(request.repository) if request.repository else None
-    refusals = await holder.commit_blobs(repository, [Digest.parse(text) for text in request.digests])
+    refusals = await holder.commit_blobs(request.intents, [Digest.parse(text) for text in request.digests])
     return CommitReply(holder.member, holder.region, tuple(refusals[:1]))
 
 

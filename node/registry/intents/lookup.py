@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,16 +27,18 @@ T = TypeVar("T")
 
 
 class AskedMember(NamedTuple):
-    """A member that may have pending records for a repository, or for any repository if that is None."""
+    """A member that may have pending records under the intents with these ids, or under any intent for None."""
 
     member: str
-    repository: RepositoryName | None
+    intents: tuple[str, ...] | None
 
 
 def holders_of(txn: ReadTxn, repository: RepositoryName | None) -> list[AskedMember]:
     """Return the holders of intents on a repository, or on any repository for None."""
-    members = {intent.member for intent in intents_on(txn, repository)}
-    return [AskedMember(member, repository) for member in sorted(members)]
+    ids_by_member = defaultdict[str, list[str]](list)
+    for intent in intents_on(txn, repository):
+        ids_by_member[intent.member].append(intent.id)
+    return [AskedMember(member, tuple(ids) if repository else None) for member, ids in sorted(ids_by_member.items())]
 
 
 async def _never() -> bool:
@@ -148,12 +151,10 @@ class IntentLookup:
 
     async def _ask(self, holder: AskedMember, digests: Sequence[Digest]) -> list[Violation]:
         if holder.member == self._holder.member:
-            return await self._holder.commit_blobs(holder.repository, digests)
+            return await self._holder.commit_blobs(holder.intents, digests)
 
-        repository = holder.repository.value if holder.repository else ""
-        reply = await self._cluster.call(
-            holder.member, commit_pending, CommitRequest(repository, tuple(map(str, digests)))
-        )
+        request = CommitRequest(holder.intents, tuple(map(str, digests)))
+        reply = await self._cluster.call(holder.member, commit_pending, request)
         if isinstance(reply, UnreachableMember):
             raise IntentHolderUnreachable(holder.member, digests[0], reply.reason)
         return list(reply.refusals)
@@ -175,7 +176,7 @@ class IntentLookup:
     async def _probe(self, member: str) -> None:
         try:
             while member in self._cluster.others:
-                reply = await self._cluster.call(member, commit_pending, CommitRequest("", ()))
+                reply = await self._cluster.call(member, commit_pending, CommitRequest((), ()))
                 if not isinstance(reply, UnreachableMember):
                     return
                 await asyncio.sleep(PROBE_SECONDS)

@@ -153,6 +153,20 @@ async def test_unreachable_holder_makes_the_client_push_again(
     assert (await put_image(eu, layer)).status_code == 201
 
 
+@pytest.mark.parametrize("way", ["get", "manifest", "mount from anywhere"])
+async def test_holder_finds_its_records_while_its_state_lacks_the_intent(
+    cluster: SharedLogCluster, layer: str, way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a power loss, a member answers the others before it has applied the log again."""
+    monkeypatch.setattr(IntentHolder, "own_intents", lambda *_, **__: [])
+    request = {
+        "get": oci.get_blob(APP, layer),
+        "manifest": oci.put_manifest(APP, "v1", image(layer)),
+        "mount from anywhere": oci.Request("POST", f"/v2/team/copy/blobs/uploads/?mount={layer}", 201),
+    }[way]
+    assert (await cluster.members["us"].send(request)).status_code == request.success
+
+
 async def test_frozen_holder_delays_only_one_check_for_a_blob(
     cluster: SharedLogCluster, ap: SharedLogMember, layer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

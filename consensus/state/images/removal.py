@@ -197,6 +197,8 @@ def purge_images(ctx: ApplyContext, command: PurgeImages) -> CommandResult:
             if manifests.expire_deleted(ctx, repository, content.id):
                 events.record(ctx, EventType.MANIFEST_PURGED, command.repository, digest=step.digest)
 
+    for digest in command.blobs:  # A blob that has no link yet may be pending.
+        add_fence(ctx, repository, digest)
     for digest in dict.fromkeys(blobs):
         for (blob,) in ctx.rows(_UNUSED_LINK, repository, digest.packed):
             ctx.write("DELETE FROM links WHERE repository = ? AND blob = ?", repository, blob)

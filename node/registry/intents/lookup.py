@@ -13,6 +13,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.state.intents.queries import intents_on, is_current, members_writing_to
 from consensus.state.view import ReadTxn
+from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable
 from node.metadata.background_reads import BackgroundReader
@@ -120,10 +121,23 @@ class IntentLookup:
             raise unreachable
         return refusals[0] if refusals else None
 
-    async def commit_everywhere(self, digest: Digest) -> None:
-        """Have all members that answer commit their pending records of a blob, in any repository."""
-        holders = await self._confirm(partial(holders_of, repository=None))
-        await self.commit(holders, [digest], is_optional=True)
+    async def commit_everywhere(self, digest: Digest) -> set[str]:
+        """Have all members commit their pending records of a blob, in any repository.
+
+        Return the repositories in which it may still be pending, because their holder did not answer.
+        """
+        intents = await self._confirm(partial(intents_on, repository=None))
+        unreachable = set()
+
+        async def ask(member: str) -> None:
+            try:
+                await self._ask_if_reachable(AskedMember(member, None), [digest])
+            except IntentHolderUnreachable:
+                UNANSWERED_LOOKUPS.inc()
+                unreachable.add(member)
+
+        await run_all(map(ask, {intent.member for intent in intents}))
+        return {intent.repository for intent in intents if intent.member in unreachable}
 
     async def commit_in_store(self, digests: Sequence[Digest]) -> bool:
         """Have the members that use this store commit their pending records of blobs. Return whether any was asked."""

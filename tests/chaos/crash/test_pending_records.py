@@ -24,7 +24,7 @@ from consensus.leases import LEASE_SECONDS
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.intents.queries import intents_of
 from consensus.state.view import StateReader
-from tests.support.nodes import TEST_SETTINGS, wait_until_ready
+from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(300)
@@ -208,3 +208,20 @@ def test_record_that_a_power_cut_brings_back_does_not_undo_a_deletion(tmp_path: 
         assert {event["reason"] for event in cluster.holder.events("pending_record_dropped")} == {"superseded"}
         for node in (cluster.holder, cluster.other):
             assert send_until_available(node, oci.get_blob(APP, digest_of(layer))).status_code == 404
+
+
+def test_purge_covers_a_blob_that_is_pending_at_a_stopped_member(tmp_path: Path) -> None:
+    with intent_cluster(tmp_path, lossy=False) as cluster:
+        secret, other_layer = cluster.acknowledge_layers(2)
+        cluster.crash_holder()
+        purge = {"digest": digest_of(secret)}
+        assert [entry["member"] for entry in cluster.other.api("/purges", purge).json()["pending"]] == [HOLDER]
+        assert cluster.other.api("/purges", {"digest": digest_of(other_layer), "repositories": "hr/**"}).is_success
+
+        cluster.restart_holder()
+        cluster.check_push_completes(other_layer)
+        eventually(lambda: not cluster.pending_files(secret))
+        assert send(cluster.other, oci.get_blob(APP, digest_of(secret))).status_code == 404
+
+        assert not cluster.other.api("/purges", purge).json()["pending"]
+        assert digest_of(secret) not in blobs_at(cluster.holder)

@@ -20,6 +20,7 @@ from consensus.state.commands import PurgeImages, RemovalStep
 from consensus.state.gc_queries import blobs_purged_with, unlinked_and_unknown_blobs
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
+from consensus.system.tasks import run_all
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember
 from node.errors import Conflict, NotFound
@@ -121,7 +122,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     nothing else uses. That includes deleted manifests which could still be restored. Pins do not prevent a purge.
     """
     digest = Digest.parse(request.digest)
-    await services.registry.intents.lookup.commit_everywhere(digest)
+    may_be_pending_in = await services.registry.intents.lookup.commit_everywhere(digest)
     purges, shared = await read_in_background(services, partial(_plan, request))
     contents = tuple(purge.content for purge in purges)
     other_copies = await services.read(_other_copies)
@@ -133,6 +134,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
         return PurgeResult(dry_run=True, repositories=contents, shared_blobs=shared, other_copies=other_copies)
 
     await _remove_from_repositories(services, request, purges)
+    await _fence(services, request, may_be_pending_in)
     earlier = await read_in_background(services, partial(blobs_purged_with, digest=digest, limit=MAX_REPEATED_BLOBS))
 
     blobs = {request.digest, *map(str, earlier)}
@@ -191,6 +193,13 @@ async def _remove_from_repositories(services: Services, request: PurgeRequest, p
             await _apply(services, purge, Digest.parse(request.digest), force=request.force)
         purges, _ = await read_in_background(services, partial(_plan, request))  # A client may have pushed meanwhile.
     raise Conflict(f"clients keep pushing {request.digest}; revoke their access and purge it again")
+
+
+async def _fence(services: Services, request: PurgeRequest, repositories: set[str]) -> None:
+    """Keep the pending records of members that did not answer from adding the digest to these repositories later."""
+    blobs = (Digest.parse(request.digest),)
+    selected = [RepositoryName(name) for name in repositories if globs.matches((request.repositories,), name)]
+    await run_all(propose(services.proposer, PurgeImages(repository, steps=(), blobs=blobs)) for repository in selected)
 
 
 async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bool) -> None:

@@ -44,6 +44,11 @@ def test_record_can_be_repeated_until_its_blob_is_deleted(images: ImageNode, upl
     assert count(images, "links") == 1
 
 
+def test_purge_supersedes_the_record_of_a_blob_that_has_no_link(images: ImageNode, upload: RecordPendingBlob) -> None:
+    images.run(c.PurgeImages(APP, (), (LAYER.digest,)))
+    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+
+
 def test_fences_end_with_the_last_intent(images: ImageNode, upload: RecordPendingBlob) -> None:
     other = OpenIntent("2" * 32, APP, "eu-1", STORES[1])
     images.run(other, upload, c.DeleteBlob(APP, LAYER.digest), EndIntents((other.intent,)))

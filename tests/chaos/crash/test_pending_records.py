@@ -16,6 +16,7 @@ import httpx
 import pytest
 
 from chaos.disk.control import fuse_unavailable_reason
+from chaos.disk.faults import Fault
 from chaos.harness import images, oci
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.images import build_manifest, descriptor_of, digest_of
@@ -225,3 +226,27 @@ def test_purge_covers_a_blob_that_is_pending_at_a_stopped_member(tmp_path: Path)
 
         assert not cluster.other.api("/purges", purge).json()["pending"]
         assert digest_of(secret) not in blobs_at(cluster.holder)
+
+
+@needs_fuse
+def test_member_that_cannot_end_its_intent_can_be_removed(tmp_path: Path) -> None:
+    with intent_cluster(tmp_path, lossy=True) as cluster:
+        cluster.open_intent()
+        cluster.cluster.mounts[HOLDER].set_faults([Fault("fsyncdir", "EIO", match="/intents")])
+        path = f"/cluster/members/{HOLDER}/removal"
+        assert cluster.other.api(path, {}).is_success
+        eventually(lambda: cluster.other.api(path).json().get("removed"), seconds=120)
+
+        assert cluster.holder.count_events("controller_failed")
+        assert send(cluster.other, oci.get_blob(APP, digest_of(CONFIG))).content == CONFIG
+        assert send(cluster.other, oci.get_blob(APP, digest_of(b"unknown"))).status_code == 404
+
+
+def test_clean_stop_ends_the_intents_of_a_member(tmp_path: Path) -> None:
+    with intent_cluster(tmp_path, lossy=False) as cluster:
+        cluster.open_intent()
+        assert send(cluster.holder, oci.post_blob(APP, b"layer")).status_code == 201
+        assert cluster.holder.stop() == 0
+
+        eventually(lambda: not has_intent(cluster.other))
+        assert is_linked(cluster.other, b"layer")

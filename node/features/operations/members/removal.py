@@ -43,6 +43,8 @@ from node.schemas.replication import MAX_DIGESTS
 _PATH = "/cluster/members/{member}/removal"
 PROGRESS_SECONDS = 0.25
 BLOCKED_RETRY_SECONDS = 3.0
+# A leaving member ends its write intents within seconds. One whose disk has failed can answer, but never ends them.
+INTENTS_WAIT_SECONDS = 30.0
 
 log = logging.getLogger(__name__)
 
@@ -178,13 +180,19 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
 async def remove_leaving_members(context: ControllerContext) -> None:
     """Complete the removal of each member that is marked as leaving, until cancelled."""
     changes = context.watch(MEMBERSHIP)
+    leaving_since: dict[str, float] = {}
     while True:
-        leaving = await context.until(_leaving_members, MEMBERSHIP)
+        leaving = await context.read(_leaving_members)
+        if not leaving:
+            leaving_since.clear()
+            leaving = await context.until(_leaving_members, MEMBERSHIP)
         started_at = clock.monotonic()
+        leaving_since = {name: leaving_since.get(name, started_at) for name in leaving}
         pause_seconds = PROGRESS_SECONDS
         for name in leaving:
+            waits_for_intents = started_at - leaving_since[name] < INTENTS_WAIT_SECONDS
             try:
-                await finish_removal(context, name)
+                await finish_removal(context, name, waits_for_intents=waits_for_intents)
             except Conflict as error:
                 log.warning("member_removal_delayed", extra={"member": name, "reason": str(error)})
                 pause_seconds = BLOCKED_RETRY_SECONDS
@@ -200,11 +208,11 @@ def _leaving_members(txn: ReadTxn) -> list[str]:
     return [member.name for member in membership.members if member.leaving]
 
 
-async def finish_removal(context: ControllerContext, name: str) -> None:
+async def finish_removal(context: ControllerContext, name: str, *, waits_for_intents: bool = True) -> None:
     """Remove a leaving member if no blob depends on it any more.
 
-    An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none. A
-    member that is reachable first ends its write intents.
+    An upload is not acknowledged if its member is leaving when it has been recorded, so the scan misses none. With
+    `waits_for_intents`, a member that is reachable first ends its write intents.
 
     Raises:
         Conflict: the removal is blocked.
@@ -218,7 +226,7 @@ async def finish_removal(context: ControllerContext, name: str) -> None:
     layout = await survey_layout(context.config, context.cluster, context.read)
     is_reachable = any(holder.name == name and holder.reachable for holder in layout.holders)
     intents = await context.read(partial(intents_of, member=name))
-    if is_reachable and intents:
+    if waits_for_intents and is_reachable and intents:
         return
 
     removal = await _progress(context.read, membership, layout, name)

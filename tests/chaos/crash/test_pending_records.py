@@ -181,11 +181,10 @@ def test_member_records_the_blob_of_a_killed_gateway(tmp_path: Path) -> None:
 def test_holder_whose_state_lost_the_intent_does_not_deny_the_blob(tmp_path: Path) -> None:
     """The state database is not synced for each entry, so a member can serve before it knows of its own intent."""
     with intent_cluster(tmp_path, lossy=True) as cluster:
-        assert cluster.holder.stop() == 0  # This syncs the state, which then has the membership.
-        cluster.restart_holder()
         (layer,) = cluster.acknowledge_layers(1)
         cluster.crash_holder()
-        cluster.holder.start_and_wait()
+        cluster.holder.start()
+        cluster.holder.wait_for("gateway_serving")
         assert not has_intent(cluster.holder)
         assert send(cluster.other, oci.get_blob(APP, digest_of(layer))).status_code == 503
 

@@ -6,7 +6,8 @@ all references and no tag needs to be read, the references are not read again an
 counts. If the replication policy requires copies in several regions, they are made before the manifest is proposed.
 
 A manifest does not wait for this member's pending records (`node.registry.intents`). They were proposed first, so the
-log nearly always has them first. If it does not, the manifest is proposed again once they have been committed.
+log nearly always has them first. If it does not, the manifest is proposed again once they have been committed. The
+same happens if the local state was outdated, because a deleted blob may be pending again at any member.
 """
 
 from __future__ import annotations
@@ -191,29 +192,28 @@ class ManifestPusher:
 
         is_plain = _is_small(parsed) and not (parsed.ambiguous or parsed.optional)
         pending = await self._intents.own_pending(repository, parsed.facts.blobs) if is_plain else {}
-        if pending:
+        lookup = await self._look_up_all(repository, push, parsed, pending)
+        if lookup.policy is None:
             with suppress(ManifestIncomplete):
-                return await self._commit(repository, push, digest, parsed, pending)
-        return await self._commit(repository, push, digest, parsed, {})
+                return await self._commit(repository, push, digest, parsed, lookup)
+        if pending or lookup.policy is None:  # The log lacked a blob, or the copies of a new rule need recorded blobs.
+            lookup = await self._look_up_all(repository, push, parsed, {})
+        return await self._commit(repository, push, digest, parsed, lookup)
 
-    async def _commit(
-        self,
-        repository: RepositoryName,
-        push: ManifestPush,
-        digest: Digest,
-        parsed: ParsedManifest,
-        pending: Mapping[Digest, int],
-    ) -> ManifestPushResult:
-        """Commit a manifest. The blobs in `pending`, which has their sizes, are assumed to reach the log first."""
-        tag = None if push.condition.is_static or not push.tags else push.tags[0]
+    async def _look_up_all(
+        self, repository: RepositoryName, push: ManifestPush, parsed: ParsedManifest, pending: Mapping[Digest, int]
+    ) -> _Lookup:
+        """Check all references. The blobs in `pending`, which has their sizes, are assumed to reach the log first."""
+        tag = _conditional_tag(push)
         sparse = self._sparse or push.sparse
         if _is_small(parsed):
-            lookup = await self._look_up(repository, parsed, tag, sparse, pending)
-        else:
-            lookup = await self._look_up_in_batches(repository, parsed, tag, sparse)
-        if pending and lookup.policy:  # A durability rule was added during the push. Copies need recorded blobs.
-            raise ManifestIncomplete(list(pending))
+            return await self._look_up(repository, parsed, tag, sparse, pending)
+        return await self._look_up_in_batches(repository, parsed, tag, sparse)
 
+    async def _commit(
+        self, repository: RepositoryName, push: ManifestPush, digest: Digest, parsed: ParsedManifest, lookup: _Lookup
+    ) -> ManifestPushResult:
+        """Wait for any required copies, and propose a manifest whose references have been checked."""
         location_commands: Sequence[RecordBlobs] = ()
         previous_targets = list[Digest | None]()
         is_late = False
@@ -237,9 +237,9 @@ class ManifestPusher:
             content=push.content,
             facts=lookup.facts,
             tags=push.tags,
-            sparse=sparse,
+            sparse=self._sparse or push.sparse,
         )
-        if tag:
+        if _conditional_tag(push):
             put_operation = self._put(command, push.condition, lookup.current)
         elif is_late and push.tags and push.condition == UNCONDITIONAL:
             put_operation = self._put_late(command, previous_targets)
@@ -407,6 +407,11 @@ async def _slot(slots: FairQueue) -> AsyncIterator[None]:
         yield
     finally:
         slots.release(share)
+
+
+def _conditional_tag(push: ManifestPush) -> Tag | None:
+    """Return the tag whose current target the push's condition needs, if there is one."""
+    return None if push.condition.is_static or not push.tags else push.tags[0]
 
 
 def _is_small(parsed: ParsedManifest) -> bool:

@@ -56,7 +56,7 @@ class BlobMounts:
             require_access(requester, sources, Action.PULL, destination=destination, digest=str(digest))
             size_bytes = (await self.intents.lookup.own_pending(repository, [digest])).get(digest)
             if size_bytes is None:
-                intent = await self.intents.writer.stable_intent(repository)
+                intent = await self.intents.writer.stable_intent(repository, digest)
                 plan = await self._plan(repository, digest, source, may_answer_early=intent is not None)
                 await self._link(requester, repository, digest, plan, intent)
                 size_bytes = plan.size_bytes
@@ -73,7 +73,7 @@ class BlobMounts:
         plan = self.views.read(query)
         state_machine_decides = plan and isinstance(plan.command, MountBlobIfUnchanged) and not may_answer_early
         if not state_machine_decides:
-            searched = {repository, source} if source else {None}
+            searched: list[RepositoryName | None] = list(dict.fromkeys((repository, source))) if source else [None]
             plan = await self.intents.lookup.read(query, searched, digest, is_optional=True)
         if plan is None:
             raise BlobUnknown(repository, digest)

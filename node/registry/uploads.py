@@ -422,7 +422,7 @@ class UploadService:
         A residency rule may have been added since the upload started. If one is added after this check, residency
         enforcement finds the blob in the log and removes it like any existing blob.
         """
-        intent = None if until_recorded else await self._intents.stable_intent(repository)
+        intent = None if until_recorded else await self._intents.stable_intent(repository, digest)
         addition = Addition(repository, arriving=ArrivingBlob(digest, upload.offset))
         async with self._checks.reserving(CONTINUATION, addition):
             started = clock.monotonic()

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.model.names import RepositoryName, StoreId
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state.intents.commands import INTENTS_VERSION, RecordPendingBlob
 from consensus.state.intents.fences import is_superseded
 from consensus.state.view import ReadTxn
 
 _SELECT = "SELECT id, repository, member, mod_index FROM write_intents"
+_FENCE = "SELECT entry FROM repositories r CROSS JOIN intent_fences ON repository = r.id WHERE name = ? AND digest = ?"
 
 
 class Intent(NamedTuple):
@@ -46,6 +47,12 @@ def newest_intent_index(txn: ReadTxn, member: str) -> int:
     """Return the index of the entry that opened a member's newest intent, or 0 if it has none."""
     newest = _select(txn, f"{_SELECT} WHERE member = ? ORDER BY mod_index DESC LIMIT 1", member)
     return newest[0].mod_index if newest else 0
+
+
+def fence_index(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int:
+    """Return the index of the entry that last deleted a blob from a repository that has intents, or 0."""
+    rows = txn.rows(_FENCE, repository.value, digest.packed)
+    return int(rows[0][0]) if rows else 0
 
 
 def is_current(txn: ReadTxn, record: RecordPendingBlob) -> bool:

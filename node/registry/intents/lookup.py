@@ -136,7 +136,7 @@ class IntentLookup:
                 UNANSWERED_LOOKUPS.inc()
                 unreachable.add(member)
 
-        await run_all(map(ask, {intent.member for intent in intents}))
+        await run_all(map(ask, sorted({intent.member for intent in intents})))
         return {intent.repository for intent in intents if intent.member in unreachable}
 
     async def commit_in_store(self, digests: Sequence[Digest]) -> bool:

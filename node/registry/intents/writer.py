@@ -12,12 +12,12 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.errors import LogError
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
 from consensus.state.cluster import get_membership
 from consensus.state.commands import Actor, BlobDescriptor, Command
 from consensus.state.intents.commands import INTENTS_VERSION, OpenIntent, RecordPendingBlob
-from consensus.state.intents.queries import intents_on
+from consensus.state.intents.queries import fence_index, intents_on
 from consensus.state.view import ReadTxn
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all
@@ -70,12 +70,12 @@ class IntentWriter:
         self._committing: set[asyncio.Task[None]] = set()
         self._pending_by_share = Counter[str]()
 
-    async def stable_intent(self, repository: RepositoryName) -> StableIntent | None:
+    async def stable_intent(self, repository: RepositoryName, digest: Digest) -> StableIntent | None:
         """Return an intent under which a blob can be acknowledged. Call this before checking the blob's rules."""
         if not await self._holder.read(partial(self._holder.own_intents, repository=repository)):
             return None
         with suppress(StateUnconfirmed):  # The blob then waits for the log, which reports the problem.
-            return await self._confirm(partial(self._find_intent, repository))
+            return await self._confirm(partial(self._find_intent, repository, digest))
         return None
 
     async def record(
@@ -139,7 +139,7 @@ class IntentWriter:
             return False
         return not self._holder.is_stepping_down(txn) and durability_policy(txn, repository) is None
 
-    def _find_intent(self, repository: RepositoryName, txn: ReadTxn) -> StableIntent | None:
+    def _find_intent(self, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> StableIntent | None:
         own = [intent for intent in intents_on(txn, repository) if intent.member == self._holder.member]
         # The first blob creates the repository, unless the log refused it.
         if not (own and self._may_hold_intent(repository, txn) and txn.has_repository(repository)):
@@ -147,6 +147,8 @@ class IntentWriter:
 
         oldest = min(own, key=lambda intent: intent.mod_index)
         txn.observe(oldest.mod_index)
+        # A member that has not applied the blob's last deletion would find its old link, and would ask no holder.
+        txn.observe(fence_index(txn, repository, digest))
         return StableIntent(oldest.id, txn.applied)
 
     def _needs_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:

@@ -27,4 +27,5 @@ faults, and a checker verifies invariants. The same seed on the same commit repr
     mutations        disables one safety guard, fsync or lease rule of the production code
     leased           read leases: in every fourth seed, clients use a registry
     membership       learners, membership changes and wiped disks, in five seeds out of eight
+    intents          write intents, in seeds of their own: whole gateways on a model of the log and of leases
 """

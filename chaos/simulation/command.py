@@ -11,8 +11,11 @@ import click
 
 from chaos.simulation.campaign import TABLE_HEADER, CampaignProgress, run_mutations, run_seeds
 from chaos.simulation.checker import InvariantViolation
+from chaos.simulation.intents import campaign as intents
+from chaos.simulation.intents.world import IntentOutcome
 from chaos.simulation.leased import capacity
 from chaos.simulation.mutations.guards import GUARDS
+from chaos.simulation.mutations.intents import INTENT_GUARDS
 from chaos.simulation.mutations.leases import RULES
 from chaos.simulation.mutations.membership import MEMBERSHIP_GUARDS
 from chaos.simulation.plan import ENGINES, ETCD, FAILOVER_SCENARIOS, LEASE_SCENARIOS, RAFT, draw
@@ -53,6 +56,11 @@ _ALL_EVENTS = 1_000_000
     "unless --leases or --no-leases is given.",
 )
 @click.option(
+    "--intents",
+    is_flag=True,
+    help="Simulate write intents instead: pushes through several gateways, with leases and membership changes.",
+)
+@click.option(
     "--engine",
     type=click.Choice(ENGINES),
     help="Log engine. A run on etcd always has leases and fixed members. By default, half of such seeds use etcd.",
@@ -81,7 +89,7 @@ _ALL_EVENTS = 1_000_000
 @click.option(
     "--without",
     "removed",
-    type=click.Choice([*GUARDS, *MEMBERSHIP_GUARDS, *RULES]),
+    type=click.Choice([*GUARDS, *MEMBERSHIP_GUARDS, *RULES, *INTENT_GUARDS]),
     metavar="NAME",
     help="Disable this safety guard or lease rule. An unknown name prints the valid names.",
 )
@@ -106,6 +114,8 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
         raise click.UsageError("--engine etcd always runs with leases and fixed members")
     if options["engine"] == ETCD and options["scenario"] in FAILOVER_SCENARIOS:
         raise click.UsageError(f"the scenario {options['scenario']} needs --engine raft")
+    if options["intents"] or options["removed"] in INTENT_GUARDS:
+        sys.exit(not _simulate_intents(base, seeds, jobs, options))
     if options["regions"]:
         _measure(base, options["engine"] or RAFT, options["regions"], choices["members"] or 3, options["write_rates"])
     elif options["trace"]:
@@ -119,6 +129,29 @@ def simulate_command(base: int, seeds: int, jobs: int, **options: Any) -> None:
     else:
         progress = CampaignProgress(options["state"], base)
         sys.exit(not _run_campaign(base, seeds, jobs, progress, removed=options["removed"], **choices))
+
+
+def _simulate_intents(first_seed: int, seeds: int, jobs: int, options: dict[str, Any]) -> bool:
+    """Run the simulation of write intents, and return whether it passed."""
+    for name in ("members", "leases", "membership", "engine", "scenario", "regions", "state"):
+        if options[name] is not None:
+            raise click.UsageError(f"--intents cannot be combined with --{name}")
+    removed = options["removed"]
+    if removed and removed not in INTENT_GUARDS:
+        raise click.UsageError(f"{removed!r} is not a guard of write intents")
+
+    if options["trace"]:
+        outcome = intents.run(first_seed, removed=removed, with_trace=True)
+        _print_outcome(outcome)
+        return outcome.invariant is None
+    if not options["proving"]:
+        return intents.run_seeds(first_seed, seeds, jobs, click.echo, removed=removed)
+
+    guards = [name for name in INTENT_GUARDS if options["only"] in name]
+    if not guards:
+        raise click.UsageError(f"no mutation has {options['only']!r} in its name")
+    click.echo(TABLE_HEADER)
+    return intents.run_mutations(first_seed, seeds, guards, click.echo, jobs=jobs)
 
 
 def _measure(seed: int, engine: str, regions: int, voters: int, write_rates: list[float]) -> None:
@@ -161,7 +194,7 @@ def _speed(done: int, started_at: float) -> str:
     return f"{done / max(0.001, monotonic() - started_at):.1f} per second"
 
 
-def _print_outcome(outcome: SimulationOutcome) -> None:
+def _print_outcome(outcome: SimulationOutcome | IntentOutcome) -> None:
     click.echo(outcome.trace_text)
     click.echo(f"seed {outcome.seed}: {outcome.invariant or 'no invariant violated'} {outcome.detail}")
     click.echo(f"trace {outcome.digest}")

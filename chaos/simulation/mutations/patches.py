@@ -32,6 +32,7 @@ def edited(target: type | ModuleType, name: str, edits: Sequence[tuple[str, str]
         nested = (constant for constant in code.co_consts if isinstance(constant, CodeType))
         code = next(inner for inner in nested if inner.co_name == inner_name)
     replacement = FunctionType(code, function.__globals__, name, function.__defaults__, function.__closure__)
+    replacement.__kwdefaults__ = function.__kwdefaults__
     return target, name, property(replacement) if isinstance(original, property) else replacement
 
 

@@ -72,9 +72,11 @@ class BlobChecker:
     def on_deletion_missed(self, key: BlobKey, started_at: float, answered_at: float) -> None:
         """Record a deletion that did not find its blob, which also tells the client that the blob is gone.
 
-        A mount is exempt. If its source lacked the blob at first, it can succeed when it is repeated.
+        A mount is exempt, because it can succeed when it is repeated if its source lacked the blob at first. So is the
+        blob of a removed member, which that member still reports until its lease expires.
         """
-        if not any(addition.source for addition in self.additions[key]):
+        additions = self.additions[key]
+        if not any(addition.source or addition.member_id in self._removed_members for addition in additions):
             self.on_deleted(key, started_at, answered_at)
 
     def on_member_removed(self, member_id: str) -> None:

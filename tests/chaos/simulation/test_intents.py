@@ -9,9 +9,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from chaos.simulation.checker import InvariantViolation
 from chaos.simulation.command import simulate_command
 from chaos.simulation.intents.campaign import run, run_mutation
+from chaos.simulation.intents.checker import FOUND, STAYS_DELETED, Addition, BlobChecker, BlobKey
 from chaos.simulation.mutations.intents import INTENT_GUARDS
+from consensus.model.names import Digest, RepositoryName
 from tests.support.seeds import SEED
 
 ROOT = Path(__file__).parents[3]
@@ -41,6 +44,23 @@ def test_removed_guard_fails_a_seed_that_otherwise_passes(guard: str) -> None:
     outcome = run_mutation(1, MAX_SEEDS, guard).outcome
     assert outcome.invariant is not None
     assert run(outcome.seed).invariant is None
+
+
+def test_deletion_may_miss_only_the_blob_of_a_removed_member() -> None:
+    key = BlobKey(RepositoryName("team/app"), Digest("sha256", "0" * 64))
+    checker = BlobChecker(lambda _: True)
+    checker.additions[key].append(Addition("b", "b1", 0, acknowledged_at=1.0, answered_at=1.0))
+    with pytest.raises(InvariantViolation, match=FOUND):
+        checker.check_missing(key, 2.0)
+
+    checker.on_member_removed("b1")
+    checker.check_missing(key, 2.0)
+    checker.on_deletion_missed(key, 2.0, 3.0)
+    checker.check_found(key, 4.0)
+
+    checker.on_deleted(key, 5.0, 6.0)
+    with pytest.raises(InvariantViolation, match=STAYS_DELETED):
+        checker.check_found(key, 7.0)
 
 
 def test_seed_determines_the_trace() -> None:

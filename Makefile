@@ -160,6 +160,7 @@ soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests 
 	$(BIN)/meridian chaos dos
 	@mkdir -p build
 	$(BIN)/meridian chaos simulate --seeds $(SEEDS) --state build/simulation.json
+	$(BIN)/meridian chaos simulate --intents --seeds 500
 	$(BIN)/meridian chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
 
 fuzz: $(DEV) ## Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.

@@ -193,7 +193,7 @@ class Request:
     @property
     def base_url(self) -> str:
         """The scheme and host that the client requested, such as `https://example.com`, or "" without a valid host."""
-        return get_base_url(self.scope["scheme"], self.headers, self.scope.get(FORWARDED))
+        return get_base_url(self.scope.get("scheme", "http"), self.headers, self.scope.get(FORWARDED))
 
     def should_sendfile(self, size_bytes: int) -> bool:
         """Return whether SEND_FILE is available and worthwhile for this many bytes."""

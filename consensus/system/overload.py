@@ -7,6 +7,7 @@ A process lacks CPU time if the kernel keeps it waiting. It then sends fewer and
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
@@ -21,6 +22,10 @@ INITIAL_CONCURRENCY = 48
 MIN_CONCURRENCY = 4
 FAST_SECONDS = 0.6  # Longer than a write across the world takes.
 SLOW_SECONDS = 1.2
+# Over slow links, an operation is slow only if it takes SLOW_FACTOR times as long as without load, or MAX_SLOW_SECONDS.
+SLOW_FACTOR = 1.5
+MAX_SLOW_SECONDS = 3.0
+UNLOADED_SAMPLES = 8
 DECREASE_FACTOR = 0.7
 MIN_DECREASE_FACTOR = 0.25
 
@@ -64,12 +69,14 @@ class ConcurrencyLimit:
 
     While the limit is in use, it doubles with each round of fast operations, and grows by one with each round of other
     operations that are not slow. It shrinks once for each round of slow operations, in proportion to their latency.
+    Latency that remains at the smallest concurrency does not count as slow, because a lower limit would not reduce it.
     """
 
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum
         self._limit = float(min(INITIAL_CONCURRENCY, maximum))
         self._decreased_at = -math.inf
+        self._unloaded_seconds = deque([0.0], maxlen=UNLOADED_SAMPLES)  # The latest latencies at a low concurrency.
 
     @property
     def value(self) -> int:
@@ -79,11 +86,15 @@ class ConcurrencyLimit:
     def record(self, started_at: float, now: float, concurrency: int) -> None:
         """Record an operation that has ended. `concurrency` is the number in progress at its start or its end."""
         seconds = now - started_at
-        if seconds > SLOW_SECONDS:
+        if concurrency <= MIN_CONCURRENCY:
+            self._unloaded_seconds.append(seconds)
+
+        slow_seconds = max(SLOW_SECONDS, min(MAX_SLOW_SECONDS, SLOW_FACTOR * min(self._unloaded_seconds)))
+        if seconds > slow_seconds:
             # A few operations can be slow only for another reason, such as a change of the leader.
             if concurrency > MIN_CONCURRENCY and started_at > self._decreased_at:
                 self._decreased_at = now
-                factor = max(MIN_DECREASE_FACTOR, min(DECREASE_FACTOR, SLOW_SECONDS / seconds))
+                factor = max(MIN_DECREASE_FACTOR, min(DECREASE_FACTOR, slow_seconds / seconds))
                 self._limit = max(MIN_CONCURRENCY, factor * min(self._limit, 2 * concurrency))
         elif 3 * concurrency >= self._limit:
             increase = 1 if seconds < FAST_SECONDS else 1 / self._limit

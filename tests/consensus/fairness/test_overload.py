@@ -111,6 +111,17 @@ async def test_distant_leader_does_not_count_as_an_overload() -> None:
     assert not log.refusals
 
 
+@pytest.mark.parametrize("delay_seconds", [1.3, 2.0])
+@on_virtual_time
+async def test_slow_links_do_not_keep_the_limit_at_its_minimum(delay_seconds: float) -> None:
+    log = SlowLog(rate=100_000, delay_seconds=delay_seconds)
+    await log.run_writers(["project:a"] * 20, seconds=90)
+
+    before = log.applied.total()
+    await log.run_writers(["project:a"] * 20, seconds=delay_seconds + 0.1)
+    assert log.applied.total() - before == 20
+
+
 @pytest.mark.parametrize("share", [access_share("project:0"), ADMINISTRATORS_SHARE, "system:leases"])
 @on_virtual_time
 async def test_revocations_and_the_registry_itself_do_not_wait_for_pushes(share: str) -> None:

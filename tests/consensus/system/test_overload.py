@@ -39,6 +39,22 @@ def test_very_slow_operation_shrinks_the_limit_further() -> None:
     assert limit.value == INITIAL_CONCURRENCY // 4
 
 
+@pytest.mark.parametrize(
+    ("unloaded_seconds", "seconds", "shrinks"),
+    [([1.3] * 20, 1.5, False), ([1.3] * 20, 2.5, True), ([6.0] * 20, 3.5, True), ([1.3] * 20 + [0.1], 1.5, True)],
+    ids=["as slow as without load", "much slower", "close to the timeouts", "the link has recovered"],
+)
+def test_latency_is_compared_with_that_without_load(
+    unloaded_seconds: list[float], seconds: float, shrinks: bool
+) -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    for sample_seconds in unloaded_seconds:
+        limit.record(started_at=0.0, now=sample_seconds, concurrency=1)
+
+    limit.record(started_at=10.0, now=10.0 + seconds, concurrency=limit.value)
+    assert (limit.value < INITIAL_CONCURRENCY) == shrinks
+
+
 @pytest.mark.parametrize("seconds", [0.01, 6.0])
 def test_limit_that_is_not_in_use_does_not_change(seconds: float) -> None:
     limit = ConcurrencyLimit(maximum=100)

@@ -62,6 +62,13 @@ class CombinedCacheIndex:
         return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
 
 
+def is_in_repository(metadata: BlobLocations, digest: Digest) -> bool:
+    """Return whether a repository contains the blob. If the metadata cannot be read, assume that one does."""
+    with suppress(ConsensusError, sqlite3.Error):
+        return bool(metadata.read(lambda txn: txn.repositories_with(digest, 1)))
+    return True
+
+
 def check_residency(region: str, metadata: BlobLocations, digest: Digest) -> None:
     """Check that the current metadata allows the blob in the region.
 

@@ -35,7 +35,7 @@ from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
-from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency
+from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, is_in_repository
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
@@ -102,7 +102,9 @@ async def run_replicator(
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
-        fetcher = _create_fetcher(peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer))
+        fetcher = _create_fetcher(
+            peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer), locations=locations
+        )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
         stack.push_async_callback(upload_prefetcher.close)
@@ -160,6 +162,7 @@ def _create_fetcher(
     limiter: BandwidthLimiter,
     *,
     work_sources: Sequence[WorkSource],
+    locations: BlobLocations,
 ) -> Fetcher:
     return Fetcher(
         peers,
@@ -171,6 +174,7 @@ def _create_fetcher(
         limiter=limiter,
         max_stripes=peers.max_stripes,
         batch_source=peers,
+        is_wanted=partial(is_in_repository, locations),
     )
 
 

@@ -64,6 +64,7 @@ class BatchFetcher:
 
     `on_stored` gets each blob that is now present, with the seconds that its fetch took, or None if it was there
     already. `on_done` is called after each batch. The owner must take the blobs that were not stored from `failed`.
+    A batch fails if `is_wanted` returns False for one of its blobs.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class BatchFetcher:
         downloads: DownloadStore,
         limiter: BandwidthLimiter,
         *,
+        is_wanted: Callable[[Digest], bool],
         on_stored: StoredObserver,
         on_done: Callable[[], None],
     ) -> None:
@@ -80,6 +82,7 @@ class BatchFetcher:
         self._source = source
         self._downloads = downloads
         self._limiter = limiter
+        self._is_wanted = is_wanted
         self._on_stored = on_stored
         self._on_done = on_done
         self._unsent: dict[tuple[StoreId, Priority], _Batch] = {}
@@ -164,6 +167,8 @@ class BatchFetcher:
             with suppress(StoreError):
                 sizes = {request.digest: request.size_bytes for request in batch.requests}
                 async with self._downloads.open_batch(sizes) as download:
+                    if not all(map(self._is_wanted, sizes)):  # A later purge stops its blob by deleting the file.
+                        return
                     for digest in sizes.keys() - download.missing:
                         finish(digest, None)
                     contents = await self._receive(source, batch, list(remaining.values())) if remaining else {}

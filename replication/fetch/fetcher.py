@@ -111,12 +111,14 @@ class Fetcher:
         limiter: BandwidthLimiter | None = None,
         max_stripes: Callable[[StoreId], int] = lambda _: 1,
         batch_source: BatchSource | None = None,
+        is_wanted: Callable[[Digest], bool] = lambda _: True,
     ) -> None:
         """Create a fetcher that writes to `downloads` and commits finished blobs to `blobs`.
 
         `observe` is called for every finished transfer, and `cache_index` is notified of every stored blob. `limiter`
         applies to all incoming data. `max_stripes` returns how many connections to a store small blobs may share.
-        Without `batch_source`, every blob gets a transfer of its own.
+        Without `batch_source`, every blob gets a transfer of its own. A copy or repair is dropped if `is_wanted`
+        returns False when its turn comes, so that it cannot bring back a blob that was purged while it waited.
         """
         self._source = source
         self._blobs = blobs
@@ -127,8 +129,14 @@ class Fetcher:
         self._work_source = work_source or ChainedWorkSource()
         self._limiter = limiter or BandwidthLimiter()
         self._max_stripes = max_stripes
+        self._is_wanted = is_wanted
         self._batches = BatchFetcher(
-            batch_source, downloads, self._limiter, on_stored=self._record_batched, on_done=self.start_background
+            batch_source,
+            downloads,
+            self._limiter,
+            is_wanted=is_wanted,
+            on_stored=self._record_batched,
+            on_done=self.start_background,
         )
         self._planned: set[Transfer] = set()  # The transfers that came from the work source.
         self._blocklist = SourceBlocklist()
@@ -366,7 +374,7 @@ class Fetcher:
         request = self._next_planned(has_free_slot=preempted is None)
         if request is None:
             return False
-        if self._is_unreachable(request):
+        if self._is_unreachable(request) or not self._is_wanted(request.digest):
             self._work_source.on_finished(request.digest, stored=False, tried=False)
         elif may_batch and self._add_to_batch(request):
             return True

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
-from typing import cast
+import asyncio
+from typing import Any, cast
 
 import pytest
 
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
+from consensus.state.commands import DeleteBlob
 from node.api.peer import app
+from node.api.peer import batches as peer_batches
 from node.features.placement.copies.copier import KeepRequest, keep_blobs
+from node.storage.downloads import discard_partial_copies
+from replication.fetch import batches
 from replication.peers.client import PeerClient
 from replication.peers.messages import BatchedBlob
-from tests.support.gateway.cluster import InProcessCluster, two_regions
+from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.replication import set_policy
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
@@ -58,3 +63,43 @@ async def test_source_omits_blobs_that_are_denied_missing_or_of_another_size(clu
         blobs = [BatchedBlob(denied, 6), BatchedBlob(missing, 7), BatchedBlob(allowed, 8), BatchedBlob(allowed, 7)]
         async with cast(PeerClient, us.fetcher._source).stream_batch(eu.store_id, blobs) as contents:
             assert [content async for content in contents] == [None, None, None, b"allowed"]
+
+
+@pytest.mark.parametrize("state", ["queued", "unsent", "in flight"])
+@on_uvloop
+async def test_purged_blob_is_not_copied_from_a_member_that_has_yet_to_erase_it(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    async with two_regions(cluster) as (eu, us):
+        sizes = {}
+        for content in (b"purged", b"kept"):
+            await eu.push(content)
+            sizes[await us.record_blob(content, eu.store_id)] = len(content)
+        us.prefer_sources(eu.store_id)
+        purged, kept = map(Digest.parse, sizes)
+
+        is_requested, may_respond = asyncio.Event(), asyncio.Event()
+        read_blob = peer_batches._read_blob
+
+        async def read_later(*arguments: Any) -> bytes | None:
+            is_requested.set()
+            await may_respond.wait()
+            return await read_blob(*arguments)
+
+        with monkeypatch.context() as delays:
+            delays.setattr(peer_batches, "_read_blob", read_later)
+            if state == "queued":
+                delays.setattr(batches, "MAX_BATCHES", 0)
+            if state == "unsent":
+                delays.setattr(us.fetcher._batches, "send_all", lambda: None)
+            await keep_blobs.handler(us.services, KeepRequest(tuple(sizes.items()), fetch=True))
+            await until(lambda: us.fetcher._copy_queue or us.fetcher._batches._unsent or is_requested.is_set())
+
+            await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), purged))
+            discard_partial_copies(us.services.this_member.state_dir.parent, {purged})  # The last step of a purge.
+
+        may_respond.set()
+        us.fetcher.start_background()
+        await us.wait_for_blob(str(kept))
+        await until(lambda: not us.fetcher.status.transfers and not us.fetcher._batches._tasks)
+        assert not us.blobs.contains_now(purged)

@@ -9,14 +9,16 @@ can delete those results.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextvars import ContextVar
+from functools import partial
 from typing import Protocol
 
 from msgspec.structs import replace
 
 from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogOverloaded, LogPartitioned, LogUnavailable
 from consensus.fairness import costs
-from consensus.model.shares import access_share, is_limited
+from consensus.model.shares import access_share, is_access_share, is_limited
 from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
 from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
@@ -26,6 +28,12 @@ DEFAULT_DEADLINE_SECONDS = 10.0
 MAX_QUEUED_SECONDS = 20.0  # How long a command waits for the turn of its share.
 MAX_IN_FLIGHT = 1024  # For one share. All shares together can have half as many more.
 MAX_SEQUENCE_WINDOW = 32_768  # Maximum distance from the watermark, half of the limit in consensus.state.sessions.
+
+# Sending a command again costs CPU time, which an overloaded member lacks. Only a few more of the commands that were
+# refused are therefore on their way again than the log can take soon. The others wait in the proposer.
+_MIN_RESENT = 16
+_RESENT_PER_RESULT = 2  # For each result of the last _RESULTS_SECONDS.
+_RESULTS_SECONDS = 5.0
 
 _MAX_SESSIONS = 3  # Sessions to try for one command.
 _MIN_BACKOFF_SECONDS = 0.02
@@ -70,6 +78,8 @@ class Proposer:
         self._name = name
         self._deadline_seconds = deadline_seconds
         self._slots = FairQueue(MAX_IN_FLIGHT * 3 // 2, MAX_IN_FLIGHT)
+        self._resend_slots = FairQueue(_MIN_RESENT, MAX_IN_FLIGHT)
+        self._results_at = deque[float](maxlen=MAX_IN_FLIGHT)
         self._register_lock = asyncio.Lock()
         self._session: _Session | None = None
 
@@ -110,19 +120,42 @@ class Proposer:
     async def _propose_in_turn(self, command: Command, actor: Actor) -> CommandResult:
         give_up_at = clock.monotonic() + MAX_QUEUED_SECONDS
         if not await self._slots.acquire(actor.share, seconds=MAX_QUEUED_SECONDS):
-            raise LogBusy(f"too many changes of {actor.share or actor.name} are waiting. Retry shortly.")
+            raise _too_many_waiting(actor)
 
         backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
+        attempt = partial(self._propose, command, actor)
         try:
             while True:
                 try:
-                    return await self._propose(command, actor)
+                    result = await attempt()
                 except LogBusy as error:
                     if isinstance(error, HistoryFull | LogOverloaded) or clock.monotonic() >= give_up_at:
                         raise
+                else:
+                    self._results_at.append(clock.monotonic())
+                    self._resize_resend_slots()
+                    return result
+
                 await asyncio.sleep(backoff.next_delay())
+                if not is_access_share(actor.share):  # A revocation must not wait behind pushes.
+                    attempt = partial(self._propose_again, command, actor, give_up_at)
         finally:
             self._slots.release(actor.share)
+
+    async def _propose_again(self, command: Command, actor: Actor, give_up_at: float) -> CommandResult:
+        self._resize_resend_slots()
+        if not await self._resend_slots.acquire(actor.share, seconds=give_up_at - clock.monotonic()):
+            raise _too_many_waiting(actor)
+        try:
+            return await self._propose(command, actor)
+        finally:
+            self._resend_slots.release(actor.share)
+
+    def _resize_resend_slots(self) -> None:
+        cutoff = clock.monotonic() - _RESULTS_SECONDS
+        while self._results_at and self._results_at[0] < cutoff:
+            self._results_at.popleft()
+        self._resend_slots.resize(max(_MIN_RESENT, _RESENT_PER_RESULT * len(self._results_at)))
 
     async def _propose(self, command: Command, actor: Actor) -> CommandResult:
         try:
@@ -191,6 +224,10 @@ class Proposer:
     def _drop_session(self, session: _Session) -> None:
         if self._session is session:
             self._session = None
+
+
+def _too_many_waiting(actor: Actor) -> LogBusy:
+    return LogBusy(f"too many changes of {actor.share or actor.name} are waiting. Retry shortly.")
 
 
 class _Session:

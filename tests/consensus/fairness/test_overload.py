@@ -39,6 +39,7 @@ class SlowLog:
     applied: Counter[str] = field(default_factory=Counter)
     refusals: list[LogBusy] = field(default_factory=list)
     longest_seconds: float = 0.0  # Of one call.
+    calls: int = 0
     _free_at: float = 0.0
 
     async def register(self, name: str) -> int:
@@ -47,6 +48,7 @@ class SlowLog:
     async def propose(
         self, proposer: int, sequence: int, acknowledged: int, command: Command, actor: Actor = SYSTEM
     ) -> CommandResult:
+        self.calls += 1
         started_at = clock.monotonic()
         async with self.queue.admit(command, actor):
             self._free_at = max(self._free_at, clock.monotonic()) + 1 / self.rate
@@ -84,6 +86,26 @@ async def test_overload_keeps_the_rate_and_refuses_the_excess_before_anything_ti
     assert log.applied.total() > 0.95 * 20 * 18
     assert log.longest_seconds < CALL_TIMEOUT_SECONDS
     assert {type(refusal) for refusal in log.refusals} == {LogOverloaded}
+
+
+@on_virtual_time
+async def test_backlog_of_many_projects_is_not_sent_again_and_again() -> None:
+    log = SlowLog(rate=10)
+    await log.run_writers([f"project:{number % 50}" for number in range(600)], seconds=18)
+
+    assert log.applied.total() > 0.95 * 10 * 18
+    assert log.calls < 3 * 600
+
+
+@on_virtual_time
+async def test_backlog_drains_quickly_after_a_pause_of_the_log() -> None:
+    log = SlowLog(rate=100_000, delay_seconds=0.3, _free_at=clock.monotonic() + 4)
+    proposer = Proposer(log, "test")
+    current_actor.set(actor_of("project:a"))
+
+    async with asyncio.timeout(10):
+        await asyncio.gather(*(proposer.propose(COMMAND) for _ in range(500)))
+    assert log.applied.total() == 500
 
 
 @on_virtual_time

@@ -118,6 +118,22 @@ class PlatformFilter:
         self._txn = txn
         self._repository = repository
         self._steps = 0
+        self._unfiltered_rows = 0
+        self._last_unfiltered: dict[tuple[Digest, int], list[ManifestSelectors]] = {}
+
+    @property
+    def is_overused(self) -> bool:
+        """Whether `all_related_manifests`, which MAX_STEPS does not stop, has read more rows than that."""
+        return self._unfiltered_rows > MAX_STEPS
+
+    def all_related_manifests(self, digest: Digest, limit: int) -> list[ManifestSelectors]:
+        """Return the result of `ReadTxn.related_manifests`. Consecutive calls for one manifest read it only once."""
+        key = (digest, limit)
+        if key not in self._last_unfiltered:
+            related = self._txn.related_manifests(self._repository, digest, limit)
+            self._unfiltered_rows += sum(1 + len(manifest.tags) for manifest in related)
+            self._last_unfiltered = {key: related}
+        return self._last_unfiltered[key]
 
     def related_manifests(self, digest: Digest, platforms: Sequence[str], limit: int) -> list[ManifestSelectors]:
         """Return the result of `ReadTxn.related_manifests`, without the indexes that exclude the manifest.
@@ -127,7 +143,7 @@ class PlatformFilter:
         try:
             return self._related_manifests(digest, platforms)
         except (_LimitReached, ManifestDamaged):
-            return self._txn.related_manifests(self._repository, digest, limit)
+            return self.all_related_manifests(digest, limit)
 
     def selected_blobs(self, digest: Digest, platforms: Sequence[str]) -> SelectedBlobs | None:
         """Return the blobs that the platforms select from an image, or None if the image is needed as a whole."""

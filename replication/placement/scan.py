@@ -181,7 +181,7 @@ class PolicyScan:
             for plan in scan._plan_manifest(txn, pushed._replace(digest=digest), platform_filter):
                 plans.append(plan)
                 blobs += plan.blobs
-            if blobs >= MAX_BLOBS:
+            if blobs >= MAX_BLOBS or platform_filter.is_overused:
                 break
         return plans
 
@@ -259,9 +259,11 @@ def placement_of(
     Pass a `platform_filter` for the repository if several calls should share its limit.
     """
     rules = rules_of(policy, str(repository))
-    selectors = txn.related_manifests(repository, digest, MAX_RELATED_MANIFESTS) if filters_by_manifest(rules) else []
-
     platform_filter = platform_filter or PlatformFilter(txn, repository)
+    selectors = (
+        platform_filter.all_related_manifests(digest, MAX_RELATED_MANIFESTS) if filters_by_manifest(rules) else []
+    )
+
     by_platforms = {
         platforms: platform_filter.related_manifests(digest, platforms, MAX_RELATED_MANIFESTS)
         for platforms in dict.fromkeys(rule.platforms for rule in rules if rule.platforms)

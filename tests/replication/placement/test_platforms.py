@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 from chaos.harness.images import CONFIG, build_index, digest_of
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, StoreId, Tag
-from consensus.model.policy import ReplicationPolicy, ReplicationRule
+from consensus.model.policy import ManifestSelectors, ReplicationPolicy, ReplicationRule
 from consensus.state.commands import BlobDescriptor, PutManifest, RecordBlobs
+from consensus.state.view import ReadTxn
 from replication.placement import platforms, scan
 from replication.placement.backlog import PlannedFetch, merge_fetches
 from replication.placement.platforms import excluded_entries
@@ -265,6 +266,31 @@ def test_many_children_cannot_restart_the_scan_of_all_projects(
 
     registry.follow(only_images)  # This is the periodic scan.
     assert registry.planned() == {"amd", "arm", "shared"}
+
+
+@pytest.mark.parametrize("wanted", [(), ("linux/amd64", "linux/arm64", "linux/s390x")], ids=["tags", "platforms"])
+def test_push_reads_a_bounded_number_of_indexes_that_share_its_children(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch, wanted: tuple[str, ...]
+) -> None:
+    entries = [entry(registry.image(f"child {number}")) for number in range(20)]
+    for number in range(30):
+        registry.index(*entries, annotations={"number": str(number)})
+    rules = [rule(platform, name=f"rule-{number}", types=("none/*",)) for number, platform in enumerate(wanted)]
+    registry.follow(*rules or [rule(tags=("v*",), types=("none/*",))])
+    registry.planned()
+
+    read_manifests = []
+    related_manifests = ReadTxn.related_manifests
+
+    def counting(*arguments: Any) -> list[ManifestSelectors]:
+        related = related_manifests(*arguments)
+        read_manifests.extend(related)
+        return related
+
+    monkeypatch.setattr(ReadTxn, "related_manifests", counting)
+    monkeypatch.setattr(platforms, "MAX_STEPS", 50)
+    registry.index(*entries, tag="v1")
+    assert len(read_manifests) < 3 * platforms.MAX_STEPS
 
 
 @pytest.mark.parametrize("limit", ["MAX_STEPS", "MAX_INDEX_BYTES"])

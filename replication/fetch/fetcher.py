@@ -309,7 +309,12 @@ class Fetcher:
     def _start(self, request: BlobRequest) -> Transfer:
         request = self._blocklist.without_blocked(self._with_cached_sources(request), clock.monotonic())
         transfer = Transfer(
-            request, self._source, self._advertised_sources(request), self._rebalance, limiter=self._limiter
+            request,
+            self._source,
+            self._advertised_sources(request),
+            self._rebalance,
+            limiter=self._limiter,
+            is_wanted=partial(self._is_wanted, request.digest),
         )
         lock_holders = [task for other, task in self._tasks.items() if other.blob_request.digest == request.digest]
         if request.digest in self._blocking_tasks:

@@ -71,7 +71,8 @@ class Transfer(TransferProgress):
     """The download of one blob. Call `run` once.
 
     `max_requests` limits the concurrent range requests and may be changed at any time. 0 pauses the transfer.
-    `stripe_bytes` is the size of the stripes in which new requests are made, or 0 for no stripes.
+    `stripe_bytes` is the size of the stripes in which new requests are made, or 0 for no stripes. A transfer without
+    readers fails if `is_wanted` returns False once its files exist. A later purge stops it by deleting them.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class Transfer(TransferProgress):
         on_last_unsubscribe: Callable[[], None] = lambda: None,
         *,
         limiter: BandwidthLimiter | None = None,
+        is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
         super().__init__(on_last_unsubscribe)
         self.blob_request = blob_request
@@ -101,6 +103,7 @@ class Transfer(TransferProgress):
         self.suspended = False  # The transfer was stopped without failing, and may be resumed.
         self._advertised = advertised or AdvertisedSources()
         self._source = source
+        self._is_wanted = is_wanted
         self._limiter = limiter or BandwidthLimiter()
         self._wakeup = asyncio.Event()
         self._requests: dict[RangeRequest, asyncio.Task[None]] = {}
@@ -192,6 +195,8 @@ class Transfer(TransferProgress):
 
         resumable = False
         try:
+            if not self.subscriptions and not self._is_wanted():
+                raise TransferAborted("no repository has the blob any more", blob_request.digest)
             await self._receive(download)
             await download.commit(blob_request.digest)
         except DigestMismatch as error:

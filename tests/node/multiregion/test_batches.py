@@ -17,6 +17,7 @@ from node.storage.downloads import discard_partial_copies
 from replication.fetch import batches
 from replication.peers.client import PeerClient
 from replication.peers.messages import BatchedBlob
+from replication.placement.scan import build_blob_request
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
 from tests.support.gateway.replication import set_policy
 from tests.support.http_server import on_uvloop
@@ -103,3 +104,17 @@ async def test_purged_blob_is_not_copied_from_a_member_that_has_yet_to_erase_it(
         await us.wait_for_blob(str(kept))
         await until(lambda: not us.fetcher.status.transfers and not us.fetcher._batches._tasks)
         assert not us.blobs.contains_now(purged)
+
+
+@on_uvloop
+async def test_prefetch_of_a_purged_blob_stores_nothing(cluster: InProcessCluster) -> None:
+    async with two_regions(cluster) as (eu, us):
+        await eu.push(b"purged")
+        digest = Digest.parse(await us.record_blob(b"purged", eu.store_id))
+        request = us.state_reader.read(lambda txn: build_blob_request(txn, digest, len(b"purged"), us.store_id))
+        await us.proposer.propose(DeleteBlob(RepositoryName(REPOSITORY), digest))
+
+        us.fetcher.prefetch([request])
+        assert us.fetcher.status.transfers == 1
+        await us.wait_for_downloads()
+        assert not us.blobs.contains_now(digest)

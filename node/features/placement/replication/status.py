@@ -136,9 +136,7 @@ class ReplicationStatus:
         distinct_blobs = list(dict.fromkeys(chain.from_iterable(images.values())))
         recorded = await self._this_member.lookup_blobs(distinct_blobs)
         denied = await self._this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
-        parts = await self._this_member.read(
-            lambda txn: {digest: {} if all_platforms else _needed_parts(repository, digest, txn) for digest in images}
-        )
+        parts = {} if all_platforms else await self._confirmed_parts(repository, list(images))
         replies = await self._cluster.presence(list(recorded))
 
         statuses = []
@@ -146,7 +144,11 @@ class ReplicationStatus:
             blobs = [_blob_details(blob, recorded[blob]) for blob in digests if blob in recorded]
             members = tuple(
                 member_image_status(
-                    reply, blobs, replies, is_denied=reply.region in denied, part=parts[digest].get(reply.region)
+                    reply,
+                    blobs,
+                    replies,
+                    is_denied=reply.region in denied,
+                    part=parts.get(digest, {}).get(reply.region),
                 )
                 for reply in replies
             )
@@ -258,6 +260,24 @@ class ReplicationStatus:
                 similar = tuple(stats for stats in reply.pull_stats if stats.tags in tag_patterns)
                 results.append(msgspec.structs.replace(reply, pull_stats=similar))
         return results
+
+    async def _confirmed_parts(
+        self, repository: RepositoryName, images: Sequence[Digest]
+    ) -> dict[Digest, dict[str, RequiredPart]]:
+        """Return the parts of images that regions need. Under a policy that may be outdated, they need everything."""
+
+        def needed_parts(txn: ReadTxn) -> dict[Digest, dict[str, RequiredPart]]:
+            return {digest: _needed_parts(repository, digest, txn) for digest in images}
+
+        policy_version = (await self._this_member.read(ReadTxn.policy)).version
+        parts = await self._this_member.read(needed_parts)
+        if not any(parts.values()):
+            return {}
+
+        active, is_confirmed = await self._active_policy()
+        if not is_confirmed:
+            return {}
+        return parts if active.version == policy_version else await self._this_member.read(needed_parts)
 
     async def _active_policy(self) -> tuple[CurrentPolicy, bool]:
         """Return the policy and whether it is confirmed to be the latest.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,6 +13,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index,
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule
 from consensus.state.view import ReadTxn
 from node.cluster.candidates import recipients
+from node.features.placement.replication.status import ReplicationStatus
 from replication.reports import MemberReport
 from tests.support.console.client import Browser, Document
 from tests.support.content import typed_digest
@@ -152,3 +153,12 @@ def test_durable_push_uses_a_region_with_platforms_only_if_it_must() -> None:
         policy = ReplicationPolicy(rules=(only_amd64_in("ap"),), durability=(durability,))
         assert recipients(Mock(member="eu", region="eu"), peers, policy, "app") == chosen
     assert recipients(Mock(member="eu", region="eu"), peers, policy, "app", {"us"}) == ("ap", "us")
+
+
+async def test_image_is_not_complete_under_platforms_that_may_be_outdated(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await api.apply(rule("linux/amd64"))
+    local_policy = api.node.state_reader.read(ReadTxn.policy)
+    monkeypatch.setattr(ReplicationStatus, "_active_policy", AsyncMock(return_value=(local_policy, False)))
+    assert await status(api) == ("incomplete", [], 0, 1)

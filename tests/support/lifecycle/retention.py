@@ -67,7 +67,9 @@ class Repo:
     async def tags(self) -> dict[str, str]:
         names = (await self.api.node.client.get(f"/v2/{self.name}/tags/list")).json()["tags"]
         heads = {name: await self.api.node.client.head(f"/v2/{self.name}/manifests/{name}") for name in names}
-        return {name: response.headers["docker-content-digest"] for name, response in heads.items()}
+        # A running policy can remove a tag after it has been listed.
+        present = {name: response for name, response in heads.items() if response.status_code != 404}
+        return {name: response.headers["docker-content-digest"] for name, response in present.items()}
 
     async def manifests(self) -> set[str]:
         """Return those of the pushed manifests that still exist."""

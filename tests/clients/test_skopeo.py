@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from chaos.harness.images import IMAGE_MANIFEST, digest_of
+from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import DOCKER_LIST, DOCKER_MANIFEST, Layout, children_of, encode_json, layer, only_digest
 from tests.clients.security import Security
@@ -195,7 +195,12 @@ def test_region_stores_one_platform_and_serves_the_other_on_demand(
     copy_all = ("skopeo", "copy", "--all", *NO_TLS_VERIFY)
 
     images = Layout(tmp_path / "images")
-    digest = images.tag("v1", images.add_index(seed="platforms"))
+    children = []
+    for architecture in ("amd64", "arm64"):  # No other test may have brought these layers to a region.
+        layers = [layer({"shared": b"platforms"}), layer({"platforms": architecture.encode()})]
+        platform = {"architecture": architecture, "os": "linux"}
+        children.append(images.add_image(architecture, seed="platforms", layers=layers) | {"platform": platform})
+    digest = images.tag("v1", images.add_blob(build_index(children), IMAGE_INDEX))
     amd, arm = (set(children_of(images.content(child))) for child in children_of(images.content(digest)))
     skopeo.run(
         *copy_all,

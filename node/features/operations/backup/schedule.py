@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.errors import ConsensusError
+from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.policy import RegionName
 from consensus.model.spec import ResourceSpec
@@ -166,6 +166,8 @@ async def _run(context: ControllerContext, stored: StoredResource, previous: Sch
                 status = replace(status, error=reason)
             await prune_backups(archive, created.manifest.cluster_id, name, spec.keep)
     except (BackupError, SecretUnavailable, ConsensusError, StoreError, sqlite3.Error, OSError) as error:
+        if isinstance(error, LogUnavailable) and not status.backup:
+            raise  # Usually the leader has changed. The schedule stays due, so the next leader runs it at once.
         status = replace(status, error=f"cannot remove old backups: {error}" if status.backup else str(error))
 
     if status.error:

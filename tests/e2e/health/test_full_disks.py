@@ -200,5 +200,8 @@ def check_restart(node: NodeProcess, robot: tuple[str, str], manifest: bytes, *,
         assert oci.send(client, oci.get_manifest("team/small", "v1")).content == manifest
         assert oci.send(client, oci.get_blob("team/small", digest_of(b"layer"))).content == b"layer"
 
-    assert cause in node.wait_for("health_changed")["reason"]
+    def disk_reasons() -> list[str]:
+        return [event["reason"] for event in node.events("health_changed") if event["check"] == "disk"]
+
+    assert cause in eventually(disk_reasons)[0]
     assert 'meridian_health_check{check="disk",state="degraded"} 1' in node.admin("/metrics").text

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
+from consensus.state.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn, StateReader
 from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied
@@ -62,10 +63,11 @@ class CombinedCacheIndex:
         return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
 
 
-def is_in_repository(metadata: BlobLocations, digest: Digest) -> bool:
-    """Return whether a repository contains the blob. If the metadata cannot be read, assume that one does."""
+def may_be_needed(metadata: BlobLocations, digest: Digest) -> bool:
+    """Return False if a blob has left all repositories. An unknown blob can be a durable push that is in progress."""
     with suppress(ConsensusError, sqlite3.Error):
-        return bool(metadata.read(lambda txn: txn.repositories_with(digest, 1)))
+        unlinked, _ = metadata.read(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
+        return not unlinked
     return True
 
 

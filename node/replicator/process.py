@@ -35,7 +35,7 @@ from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.eviction import CacheEvictor
 from node.replicator.gossip import run_gossip
-from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, is_in_repository
+from node.replicator.locations import BlobLocations, CombinedCacheIndex, check_residency, may_be_needed
 from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
@@ -174,7 +174,7 @@ def _create_fetcher(
         limiter=limiter,
         max_stripes=peers.max_stripes,
         batch_source=peers,
-        is_wanted=partial(is_in_repository, locations),
+        is_wanted=partial(may_be_needed, locations),
     )
 
 

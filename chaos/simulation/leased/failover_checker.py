@@ -22,7 +22,7 @@ _FULL_WAIT_SECONDS = LEASE_SECONDS + 2 * drift_margin(LEASE_SECONDS)
 
 @dataclass(slots=True)
 class _ObservedProcess:
-    """What the last step of a process has shown. Times are on the clock of its machine."""
+    """The observations from a process's last step. Times are on the clock of its machine."""
 
     membership_version: int
     observed_at: float

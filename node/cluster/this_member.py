@@ -25,6 +25,7 @@ from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
+from consensus.state.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from consensus.system.fair_queue import FairQueue
@@ -308,12 +309,14 @@ class ThisMember:
         )
 
     async def blob_requests(self, digests: Sequence[Digest]) -> dict[Digest, BlobRequest]:
-        """Return fetch requests for the blobs that are in the log and are allowed in this region.
+        """Return fetch requests for the blobs that belong to a repository and are allowed in this region.
 
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
-        records = await self.lookup_blobs(digests)
+        unlinked, unknown = await self.read(lambda txn: unlinked_and_unknown_blobs(txn, digests))
+        excluded = {*unlinked, *unknown}
+        records = await self.lookup_blobs([digest for digest in digests if digest not in excluded])
         return {request.digest: request for request in self._allowed_requests(records)}
 
     async def received_bytes(self, digests: Collection[Digest]) -> int:

@@ -71,8 +71,8 @@ class Transfer(TransferProgress):
     """The download of one blob. Call `run` once.
 
     `max_requests` limits the concurrent range requests and may be changed at any time. 0 pauses the transfer.
-    `stripe_bytes` is the size of the stripes in which new requests are made, or 0 for no stripes. A transfer without
-    readers fails if `is_wanted` returns False once its files exist. A later purge stops it by deleting them.
+    `stripe_bytes` is the size of the stripes in which new requests are made, or 0 for no stripes. A transfer fails,
+    even with readers, if `is_wanted` returns False once its files exist. A later purge finds those files.
     """
 
     def __init__(
@@ -188,6 +188,11 @@ class Transfer(TransferProgress):
         download = await downloads.open_download(
             blob_request.digest, blob_request.size_bytes, blob_request.parts, is_for_cache=is_optional
         )
+        if not self._is_wanted():
+            with suppress(StoreError):  # Any leftovers expire later.
+                await download.discard()
+            raise TransferAborted("no repository has the blob any more", blob_request.digest)
+
         self.resumed_bytes = download.pieces.received_bytes
         self._unverified_sources.update((piece, {None}) for piece in download.pieces.unverified_pieces())
         self.download = download
@@ -195,8 +200,6 @@ class Transfer(TransferProgress):
 
         resumable = False
         try:
-            if not self.subscriptions and not self._is_wanted():
-                raise TransferAborted("no repository has the blob any more", blob_request.digest)
             await self._receive(download)
             await download.commit(blob_request.digest)
         except DigestMismatch as error:

@@ -164,7 +164,7 @@ class CopyHolder:
                 reasons.append(f"{type(error).__name__}: {error}")
 
     async def _requests_when_recorded(self, digests: list[Digest]) -> AsyncIterator[BlobRequest]:
-        """Yield the fetch request of each blob as soon as this member's state has the blob."""
+        """Yield the fetch request of each blob as soon as this member's state has the blob in a repository."""
         unknown = set(digests)
         changes = self._watch.subscribe(ANY_WRITE)
         while unknown:

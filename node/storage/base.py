@@ -274,6 +274,14 @@ class NodeStore(ABC):
     def size_of(self, digest: Digest) -> int:
         """Return the size of a blob in bytes. This is the blocking variant of `stat`."""
 
+    def sizes_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        """Return the sizes in bytes of those blobs that are present. Blocks, and raises StoreFailed."""
+        sizes = {}
+        for digest in digests:
+            with suppress(BlobNotFound):
+                sizes[digest] = self.size_of(digest)
+        return sizes
+
     @abstractmethod
     def confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Return whether the blob is already stored with this size, and protect it if so. Blocks.

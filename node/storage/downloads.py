@@ -228,11 +228,8 @@ class FilesystemDownloads:
         return await threads.run(self._store.writers, partial(self._remove_idle, clock.wall_ms() / 1000 - idle_seconds))
 
     def _stage(self, batch: StagedBatch, sizes: Mapping[Digest, int]) -> StagedBatch:
-        missing = dict(sizes)
-        for digest, size_bytes in sizes.items():
-            with suppress(BlobNotFound):
-                if self._store.size_of(digest) == size_bytes:
-                    del missing[digest]
+        stored = self._store.sizes_of(sizes)
+        missing = {digest: size_bytes for digest, size_bytes in sizes.items() if stored.get(digest) != size_bytes}
         if missing:
             with self._space_lock:
                 self._require_free_space(sum(missing.values()))

@@ -298,6 +298,11 @@ class S3Store(NodeStore):
         """Return the size of a blob in bytes, bypassing the link cache. Blocks."""
         return self.s3.wait(self._newest_link(digest)).size_bytes
 
+    def sizes_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
+        """Return the sizes in bytes of those blobs that are present, with concurrent requests. Blocks."""
+        links_by_blob = self.s3.wait(self._links_of_each(digests))
+        return {digest: links[0].size_bytes for digest, links in zip(digests, links_by_blob, strict=True) if links}
+
     def confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Return whether the blob is stored with this size. If its link is old, create a new one. Blocks."""
         return self.s3.wait(self._confirm(digest, size_bytes))

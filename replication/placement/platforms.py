@@ -56,26 +56,39 @@ class _Entry(msgspec.Struct, gc=False):
             return None
         return normalize_platform(self.platform.os or "", self.platform.architecture or "", self.platform.variant or "")
 
+    @property
+    def attested_image(self) -> str | None:
+        """The digest of the image that the entry describes, if it is an attestation."""
+        return (self.annotations or {}).get(_ATTESTED_IMAGE)
+
+    @property
+    def is_runnable(self) -> bool:
+        """Whether any client could run the entry. One without a platform matches all machines, and `unknown` none."""
+        return bool(self.known_platform) if self.platform else self.attested_image is None
+
 
 class _IndexDocument(msgspec.Struct):
     manifests: list[_Entry] | None = None
 
 
-def excluded_entries(index: bytes, platforms: Sequence[str]) -> set[str]:
-    """Return the digests of the entries of an index that no client on one of the platforms needs.
-
-    For each platform, the entries of the best match are needed, in all versions of the operating system. An attestation
-    is needed with the image that it describes, and any other entry without a platform is always needed. Nothing is
-    excluded if the platforms in the index are malformed.
-    """
+def parse_entries(index: bytes) -> list[_Entry]:
+    """Return the entries of an index, or none if their platforms are malformed."""
     try:
         document = decode_document(index, lambda text: msgspec.json.decode(text, type=_IndexDocument))
     except InvalidManifest:
-        return set()
+        return []
+    return document.manifests or []
 
+
+def excluded_entries(entries: Iterable[_Entry], platforms: Sequence[str]) -> set[str]:
+    """Return the digests of the entries of an index that no client on one of the platforms needs.
+
+    For each platform, the entries of the best match are needed, in all versions of the operating system. An attestation
+    is needed with the image that it describes, and any other entry without a platform is always needed.
+    """
     images: defaultdict[Platform, set[str]] = defaultdict(set)
     others = []
-    for entry in document.manifests or ():
+    for entry in entries:
         if platform := entry.known_platform:
             images[platform].add(entry.digest)
         else:
@@ -90,7 +103,7 @@ def excluded_entries(index: bytes, platforms: Sequence[str]) -> set[str]:
     attestations = set()
     needed = set()
     for entry in others:
-        if (entry.annotations or {}).get(_ATTESTED_IMAGE) in excluded:
+        if entry.attested_image in excluded:
             attestations.add(entry.digest)
         else:
             needed.add(entry.digest)
@@ -100,7 +113,8 @@ def excluded_entries(index: bytes, platforms: Sequence[str]) -> set[str]:
 class SelectedBlobs(NamedTuple):
     """The blobs that some platforms select from an image, with their sizes in bytes.
 
-    `pulled` has those of the manifest and its selected descendants. `attached` has those of their referrers.
+    `pulled` has those of the manifest and its selected descendants. `attached` has those of their referrers. If none
+    of those descendants is an image that the platforms can run, `pulled` is empty and `attached` has all the blobs.
     """
 
     pulled: dict[Digest, int]
@@ -125,6 +139,11 @@ class PlatformFilter:
     def is_overused(self) -> bool:
         """Whether `all_related_manifests`, which MAX_STEPS does not stop, has read more rows than that."""
         return self._unfiltered_rows > MAX_STEPS
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether a limit has been reached, after which the platforms select every image as a whole."""
+        return self._steps > MAX_STEPS or self.is_overused
 
     def all_related_manifests(self, digest: Digest, limit: int) -> list[ManifestSelectors]:
         """Return the result of `ReadTxn.related_manifests`. Consecutive calls for one manifest read it only once."""
@@ -165,21 +184,30 @@ class PlatformFilter:
 
     def _selected_blobs(self, digest: Digest, platforms: Sequence[str]) -> SelectedBlobs | None:
         left_out: list[str] = []
+        runnable_children: dict[LinkedManifest, list[LinkedManifest]] = {}
 
         def entries(manifest: LinkedManifest) -> list[LinkedManifest]:
-            excluded = self._excluded(manifest, platforms)
+            listed = self._entries(manifest)
+            excluded = excluded_entries(listed, platforms)
             left_out.extend(excluded)
             children = self._read(queries.child_manifests, manifest)
-            return [child for child in children if str(child.digest) not in excluded]
+            selected = [child for child in children if str(child.digest) not in excluded]
+
+            runnable = {entry.digest for entry in listed if entry.is_runnable}
+            runnable_children[manifest] = [child for child in selected if not listed or str(child.digest) in runnable]
+            return selected
 
         def referrers(manifest: LinkedManifest) -> list[LinkedManifest]:
             return self._read(queries.referring_manifests, manifest)
 
-        pulled = _walk(self._find(digest), entries)
+        root = self._find(digest)
+        pulled = _walk(root, entries)
         first_attached = [referrer for manifest in pulled for referrer in referrers(manifest)]
         attached = _walk(first_attached, lambda manifest: entries(manifest) + referrers(manifest))
         if not left_out:
             return None
+        if all(manifest.media_type in _INDEX_TYPES for manifest in _walk(root, runnable_children.__getitem__)):
+            return SelectedBlobs({}, self._blobs(pulled + attached))
         return SelectedBlobs(self._blobs(pulled), self._blobs(attached))
 
     def _find(self, digest: Digest) -> list[LinkedManifest]:
@@ -192,13 +220,17 @@ class PlatformFilter:
         return sizes
 
     def _excluded(self, manifest: LinkedManifest, platforms: Sequence[str]) -> set[str]:
+        return excluded_entries(self._entries(manifest), platforms)
+
+    def _entries(self, manifest: LinkedManifest) -> list[_Entry]:
+        """Return the entries of an index, or none if it is not filtered."""
         if manifest.media_type not in _INDEX_TYPES or manifest.size_bytes > MAX_INDEX_BYTES:
-            return set()
+            return []
         self._count_steps(manifest.size_bytes // BYTES_PER_STEP)
         found = self._txn.manifest(self._repository, manifest.digest)
         assert found
         _, content = found
-        return excluded_entries(content, platforms)
+        return parse_entries(content)
 
     def _read(self, query: Callable[[ReadTxn, LinkedManifest, int], list[T]], manifest: LinkedManifest) -> list[T]:
         self._count_steps(1)

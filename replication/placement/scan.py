@@ -283,13 +283,23 @@ class RequiredPart(NamedTuple):
 
 
 def required_parts(
-    txn: ReadTxn, policy: ReplicationPolicy, repository: RepositoryName, digest: Digest
+    txn: ReadTxn,
+    policy: ReplicationPolicy,
+    repository: RepositoryName,
+    digest: Digest,
+    platform_filter: PlatformFilter | None = None,
 ) -> dict[str, RequiredPart]:
-    """Return the required part of an image for each region whose rules all leave out some of its platforms."""
+    """Return the required part of an image for each region whose rules all leave out some of its platforms.
+
+    Pass a `platform_filter` for the repository if several calls should share its limit.
+    """
     if not any(rule.platforms for rule in rules_of(policy, str(repository))):
         return {}
 
-    platform_filter = PlatformFilter(txn, repository)
+    platform_filter = platform_filter or PlatformFilter(txn, repository)
+    if platform_filter.is_exhausted:
+        return {}
+
     selected_blobs = cache(partial(platform_filter.selected_blobs, digest))
     parts = {}
     for region, requirement in placement_of(txn, policy, repository, digest, platform_filter).requirements.items():

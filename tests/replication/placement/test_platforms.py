@@ -21,7 +21,7 @@ from consensus.state.commands import BlobDescriptor, PutManifest, RecordBlobs
 from consensus.state.view import ReadTxn
 from replication.placement import platforms, scan
 from replication.placement.backlog import PlannedFetch, merge_fetches
-from replication.placement.platforms import excluded_entries
+from replication.placement.platforms import excluded_entries, parse_entries
 from replication.placement.rules import RegionRequirement
 from replication.placement.scan import PolicyScan, ScanCursor, required_parts
 from tests.support.consensus.manifests import APP
@@ -131,26 +131,27 @@ def registry(tmp_path: Path) -> Iterator[Registry]:
 )
 def test_best_match_of_each_platform_is_selected(wanted: str, offered: str, selected: str) -> None:
     index = build_index([entry(name.encode(), name) for name in offered.split()])
-    excluded = excluded_entries(index, wanted.split())
+    excluded = excluded_entries(parse_entries(index), wanted.split())
     assert [name for name in offered.split() if digest_of(name.encode()) not in excluded] == selected.split()
 
 
 def test_every_version_of_an_operating_system_is_selected() -> None:
     versions = [entry(version.encode(), "windows/amd64", **{"os.version": version}) for version in ("10.0.1", "10.0.2")]
     index = build_index([*versions, entry(b"linux", "linux/amd64")])
-    assert excluded_entries(index, ["windows/amd64"]) == {digest_of(b"linux")}
+    assert excluded_entries(parse_entries(index), ["windows/amd64"]) == {digest_of(b"linux")}
 
 
 def test_entry_that_is_listed_twice_is_needed_if_either_listing_is() -> None:
     arm = entry(b"both", "linux/arm64")
     for other in (entry(b"both", "linux/amd64"), entry(b"both"), attestation_entry(b"both", b"amd")):
-        assert not excluded_entries(build_index([arm, other, entry(b"amd", "linux/amd64")]), ["linux/amd64"])
+        index = build_index([arm, other, entry(b"amd", "linux/amd64")])
+        assert not excluded_entries(parse_entries(index), ["linux/amd64"])
 
 
 @pytest.mark.parametrize("platform", [7, "linux/arm64", [], {"os": "linux", "architecture": ["arm64"]}])
 def test_index_with_a_malformed_platform_is_not_filtered(platform: object) -> None:
     index = build_index([entry(b"arm", "linux/arm64"), entry(b"other") | {"platform": platform}])
-    assert not excluded_entries(index, ["linux/amd64"])
+    assert not excluded_entries(parse_entries(index), ["linux/amd64"])
 
 
 def test_children_wait_for_their_index_and_a_shared_layer_is_required(registry: Registry) -> None:

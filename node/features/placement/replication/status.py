@@ -15,6 +15,7 @@ from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.model.policy import CurrentPolicy, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
 from consensus.state.view import ReadTxn
+from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
 from node.cluster.this_member import BlobRecord
@@ -51,11 +52,13 @@ from node.schemas.replication import (
     PolicyDraft,
     RepositoryRequest,
 )
+from replication.placement.platforms import PlatformFilter
 from replication.placement.pull_model import tag_pattern_of
 from replication.placement.rules import allows_prefetch, denied_regions
 from replication.placement.scan import RequiredPart, placement_of, required_parts
 
 MAX_LOCATED_BLOBS = 5000
+LOCATE_SECONDS = 1.0  # The time for listing those blobs. Images can have thousands of manifests and few blobs.
 
 
 class ReplicationStatus:
@@ -113,11 +116,12 @@ class ReplicationStatus:
         return (await self._progress(repository, {digest: digests}, all_platforms=all_platforms))[0]
 
     async def images(self, repository: RepositoryName, digests: Sequence[Digest]) -> list[ImageStatus]:
-        """Return the progress of those images that exist and fit within MAX_LOCATED_BLOBS, in one round trip."""
+        """Return the progress of those images that exist and fit within the limits, in one round trip."""
 
         def read(txn: ReadTxn) -> dict[Digest, list[Digest]]:
             found = {}
             remaining = MAX_LOCATED_BLOBS
+            deadline = clock.monotonic() + LOCATE_SECONDS
             for digest in digests:
                 if txn.resolve(repository, digest) is None:
                     continue
@@ -126,6 +130,8 @@ class ReplicationStatus:
                 if remaining < 0:
                     break
                 found[digest] = [blob for blob, _ in blobs]
+                if clock.monotonic() > deadline:
+                    break
             return found
 
         return await self._progress(repository, await self._this_member.read(read))
@@ -135,7 +141,7 @@ class ReplicationStatus:
     ) -> list[ImageStatus]:
         distinct_blobs = list(dict.fromkeys(chain.from_iterable(images.values())))
         recorded = await self._this_member.lookup_blobs(distinct_blobs)
-        denied = await self._this_member.read(lambda txn: denied_regions(txn.policy().policy, repository.value))
+        denied = await self._denied_regions(repository)
         parts = {} if all_platforms else await self._confirmed_parts(repository, list(images))
         replies = await self._cluster.presence(list(recorded))
 
@@ -261,13 +267,38 @@ class ReplicationStatus:
                 results.append(msgspec.structs.replace(reply, pull_stats=similar))
         return results
 
+    async def _denied_regions(self, repository: RepositoryName) -> Collection[str]:
+        """Return the regions that residency rules deny, under the latest rules if the client refuses stale results.
+
+        Without a quorum, such a client can still locate the blobs of a repository that the local rules deny nowhere.
+
+        Raises:
+            StateUnconfirmed: the local rules deny a region, and cannot be confirmed for such a client.
+        """
+
+        def query(txn: ReadTxn) -> Collection[str]:
+            return denied_regions(txn.policy().policy, repository.value)
+
+        options = read_options.get()
+        if not (options and options.strict):
+            return await self._this_member.read(query)
+
+        try:
+            active = await self._read(ReadTxn.policy)
+        except StateUnconfirmed:
+            if await self._this_member.read(query):
+                raise
+            return ()
+        return denied_regions(active.policy, repository.value)
+
     async def _confirmed_parts(
         self, repository: RepositoryName, images: Sequence[Digest]
     ) -> dict[Digest, dict[str, RequiredPart]]:
         """Return the parts of images that regions need. Under a policy that may be outdated, they need everything."""
 
         def needed_parts(txn: ReadTxn) -> dict[Digest, dict[str, RequiredPart]]:
-            return {digest: _needed_parts(repository, digest, txn) for digest in images}
+            platform_filter = PlatformFilter(txn, repository)  # The images share its limit.
+            return {digest: _needed_parts(repository, digest, txn, platform_filter) for digest in images}
 
         policy_version = (await self._this_member.read(ReadTxn.policy)).version
         parts = await self._this_member.read(needed_parts)
@@ -314,9 +345,11 @@ class ReplicationStatus:
         return view.digest, digests
 
 
-def _needed_parts(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> dict[str, RequiredPart]:
+def _needed_parts(
+    repository: RepositoryName, digest: Digest, txn: ReadTxn, platform_filter: PlatformFilter | None = None
+) -> dict[str, RequiredPart]:
     """Return the regions in which a part of an image counts as complete. An empty part never does."""
-    parts = required_parts(txn, txn.policy().policy, repository, digest)
+    parts = required_parts(txn, txn.policy().policy, repository, digest, platform_filter)
     return {region: part for region, part in parts.items() if part.pulled}
 
 

@@ -84,6 +84,50 @@ async def test_index_without_the_platform_is_neither_required_nor_complete(api: 
     assert await placement(api) == ("allowed", "incomplete", [], len(b"arm64"))
 
 
+@pytest.mark.parametrize("platform", ["unknown/unknown", "linux/"])
+async def test_entry_that_no_client_pulls_does_not_make_an_index_complete(api: ManagedNode, platform: str) -> None:
+    await put_manifest(api, build_index([entry(ARM, "linux/arm64"), entry(AMD, platform)]), "v1", IMAGE_INDEX)
+    await api.apply(rule("linux/amd64"))
+    assert await status(api) == ("incomplete", [], 0, 1)
+    assert await placement(api) == ("allowed", "incomplete", [], len(b"arm64"))
+
+
+async def test_entry_without_a_platform_serves_every_platform(api: ManagedNode) -> None:
+    await put_manifest(api, build_index([entry(ARM, "linux/arm64"), entry(AMD)]), "v1", IMAGE_INDEX)
+    await api.apply(rule("linux/amd64"))
+    assert await status(api) == ("complete", ["linux/amd64"], 1, 0)
+
+
+async def test_index_of_only_attestations_needs_all_of_its_blobs(api: ManagedNode) -> None:
+    await put_manifest(api, build_index([entry(ARM, "unknown/unknown")]), "v1", IMAGE_INDEX)
+    await api.apply(rule("linux/amd64"))
+    assert await status(api) == ("incomplete", [], 0, 1)
+
+
+async def locate_copies_of_index(api: ManagedNode, count: int) -> list[str]:
+    """Push indexes that differ only in an annotation, and return the states that one request reports for them."""
+    entries = [entry(AMD, "linux/amd64"), entry(ARM, "linux/arm64")]
+    indexes = [build_index(entries, annotations={"copy": str(number)}) for number in range(count)]
+    for index in indexes:
+        await put_manifest(api, index, "", IMAGE_INDEX)
+    page = await api.get("/repositories/team/app/locations", digests=",".join(map(digest_of, indexes)))
+    return [image["members"][0]["state"] for image in page["items"]]
+
+
+async def test_located_images_share_one_limit_of_steps(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.placement.platforms.MAX_STEPS", 50)
+    await api.apply(rule("linux/amd64"))
+    states = await locate_copies_of_index(api, 10)
+    assert (len(states), states[0], states[-1]) == (10, "complete", "incomplete")
+
+
+async def test_images_are_left_out_once_listing_their_blobs_has_taken_too_long(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.features.placement.replication.status.LOCATE_SECONDS", -1)
+    assert len(await locate_copies_of_index(api, 3)) == 1
+
+
 async def test_dry_run_counts_only_the_selected_platforms(api: ManagedNode) -> None:
     for platform, amount in ("linux/amd64", "0 blobs (0 bytes)"), ("linux/arm64/v8", "1 blob (5 bytes)"):
         result = await api.apply(rule(platform), dry_run=True)

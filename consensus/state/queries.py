@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
+from consensus.model.names import Digest
+
 META = "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version FROM meta"
 # The most frequent queries also select the applied index, so that such a read needs only one statement.
 BY_TAG = (
@@ -66,7 +70,8 @@ REFERENCING_MANIFESTS = (
 )
 # The blobs of a manifest, of its descendants, and of the referrers of any of them. Each manifest is visited once, every
 # row is found by key, and the number of rows is limited. `subjects` avoids most searches in `referrers`, where each
-# comparison of keys reads a whole row, which may have megabytes of annotations.
+# comparison of keys reads a whole row, which may have megabytes of annotations. The first row is the number of
+# manifests that were visited.
 IMAGE_BLOBS = (
     "WITH RECURSIVE tree (content) AS (SELECT m.content FROM contents c CROSS JOIN manifests m ON m.content = c.id"
     " AND m.repository = ?1 WHERE c.digest = ?2 UNION SELECT c.id FROM tree t CROSS JOIN manifest_children k"
@@ -74,8 +79,9 @@ IMAGE_BLOBS = (
     " UNION SELECT f.content FROM tree t CROSS JOIN contents c ON c.id = t.content"
     " CROSS JOIN subjects s ON s.repository = ?1 AND s.digest = c.digest"
     " CROSS JOIN referrers f ON f.repository = ?1 AND f.subject = s.digest LIMIT ?3)"
+    " SELECT NULL, count(*) FROM tree t UNION ALL"
     " SELECT DISTINCT b.digest, b.size_bytes FROM tree t CROSS JOIN manifest_blobs m ON m.content = t.content"
-    " AND m.repository = ?1 CROSS JOIN blobs b ON b.id = m.blob LIMIT ?3"
+    " AND m.repository = ?1 CROSS JOIN blobs b ON b.id = m.blob LIMIT ?3 + 1"
 )
 # The blobs of a manifest and of its children, which is all that a pull of an image or an ordinary index needs.
 OWN_BLOBS = (
@@ -173,3 +179,10 @@ IS_DELETED = (
     "SELECT 1 FROM repositories r CROSS JOIN contents c CROSS JOIN deleted_manifests d"
     " ON d.content = c.id AND d.repository = r.id WHERE r.name = ? AND c.digest = ?"
 )
+
+
+class ImageBlobs(NamedTuple):
+    """Blobs of an image, with their sizes in bytes. If `is_truncated` is true, the image may have further blobs."""
+
+    blobs: list[tuple[Digest, int]]
+    is_truncated: bool

@@ -286,14 +286,16 @@ class ReadTxn:
             for name, packed in self.rows(queries.REFERENCING_MANIFESTS, digest.packed, limit)
         ]
 
-    def image_blobs(self, repository: RepositoryName, digest: Digest, limit: int) -> list[tuple[Digest, int]]:
+    def image_blobs(self, repository: RepositoryName, digest: Digest, limit: int) -> queries.ImageBlobs:
         """Return up to `limit` distinct blobs of an image, with their sizes.
 
-        The search covers the manifest, its descendants and their referrers, and visits at most `limit` manifests.
+        The search covers the manifest, its descendants and their referrers. The result is truncated if there are
+        more than `limit` of those manifests, or more than `limit` blobs.
         """
         self.observe(self.applied)
-        rows = self.rows(queries.IMAGE_BLOBS, self.repository_id(repository), digest.packed, limit)
-        return [(Digest.from_bytes(packed), size) for packed, size in rows]
+        (_, manifests), *rows = self.rows(queries.IMAGE_BLOBS, self.repository_id(repository), digest.packed, limit + 1)
+        blobs = [(Digest.from_bytes(packed), size) for packed, size in rows[:limit]]
+        return queries.ImageBlobs(blobs, is_truncated=max(manifests, len(rows)) > limit)
 
     def related_manifests(self, repository: RepositoryName, digest: Digest, limit: int) -> list[ManifestSelectors]:
         """Return the types and tags by which placement rules can match a manifest.

@@ -360,11 +360,6 @@ class ThisMember:
             lambda txn: (txn.repositories_with(digest, limit), txn.manifests_referencing(digest, limit))
         )
 
-    async def image_blobs(self, repository: RepositoryName, digest: Digest, limit: int) -> list[Digest]:
-        """Return up to `limit` blobs that a manifest or its child manifests reference."""
-        result = await self.read(lambda txn: txn.image_blobs(repository, digest, limit))
-        return [blob for blob, _ in result]
-
     async def read_blob(self, grant: ReadGrant, max_bytes: int) -> bytes:
         """Return the start of a blob in this member's store. This fetches nothing, and does not count as a pull.
 

@@ -169,7 +169,7 @@ class Prefetcher:
         if not allows_prefetch(policy, repository, self._region):
             return []
 
-        blobs = txn.image_blobs(RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS)
+        blobs = txn.image_blobs(RepositoryName(repository), Digest.parse(scheduled.digest), MAX_BLOBS).blobs
         fetches = []
         for digest, size_bytes in blobs:
             if self._blobs.contains(digest):

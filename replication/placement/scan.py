@@ -77,6 +77,7 @@ class _RulePlan(NamedTuple):
     requirement: RegionRequirement
     missing: list[PlannedFetch]
     blobs: int
+    is_truncated: bool
 
 
 def ignore_push(requirement: RegionRequirement, missing: list[PlannedFetch]) -> None:
@@ -89,8 +90,8 @@ class PolicyScan:
 
     `is_present` returns whether a blob is in the local store. `was_present` may return a cached answer, which is good
     enough for old images; it defaults to `is_present`. `on_push` is called for each new push that the region must
-    store, with the missing blobs. Rules with different platforms get separate calls. `on_truncated` is called for a new
-    push whose manifests together have too many blobs to plan at once. The caller must then scan the older manifests
+    store, with the missing blobs. Rules with different platforms get separate calls. `on_truncated` is called instead
+    for a new push with too many blobs or manifests to plan at once. The caller must then scan the older manifests
     again, which plans each of them separately.
     """
 
@@ -116,7 +117,8 @@ class PolicyScan:
                 break
             for plan in self._plan_new_push(txn, pushed):
                 fetches += plan.missing
-                self.on_push(plan.requirement, plan.missing)
+                if not plan.is_truncated:  # The arrival of only some of its blobs must not meet an SLO.
+                    self.on_push(plan.requirement, plan.missing)
             cursor = replace(cursor, newest=pushed.entry - 1 if rest else pushed.entry, new_rest=rest)
 
         if cursor.projects and len(fetches) < old_limit:
@@ -197,15 +199,16 @@ class PolicyScan:
 
         for platforms, part in split_by_platforms(self.policy, str(pushed.repository), requirement).items():
             selected = platform_filter.selected_blobs(pushed.digest, platforms) if platforms else None
-            blobs = list((selected.pulled | selected.attached).items()) if selected else self._all_blobs(txn, pushed)
-            if selected is None or blobs:  # An index without any of the platforms does not count towards an SLO.
-                yield _RulePlan(part, self._missing_blobs(txn, pushed, part, blobs), len(blobs))
+            if selected:
+                blobs = list((selected.pulled | selected.attached).items())
+                is_truncated = False
+            else:
+                blobs, is_truncated = txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
 
-    def _all_blobs(self, txn: ReadTxn, pushed: PushedManifest) -> list[tuple[Digest, int]]:
-        blobs = txn.image_blobs(pushed.repository, pushed.digest, MAX_BLOBS)
-        if len(blobs) == MAX_BLOBS and self.on_truncated:
-            self.on_truncated()
-        return blobs
+            if is_truncated and self.on_truncated:
+                self.on_truncated()
+            if selected is None or blobs:  # An index without any of the platforms does not count towards an SLO.
+                yield _RulePlan(part, self._missing_blobs(txn, pushed, part, blobs), len(blobs), is_truncated)
 
     def _missing_blobs(
         self, txn: ReadTxn, pushed: PushedManifest, requirement: RegionRequirement, blobs: Iterable[tuple[Digest, int]]

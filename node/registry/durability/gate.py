@@ -324,14 +324,15 @@ def _referenced_blobs(repository: RepositoryName, facts: ManifestFacts, txn: Rea
     """Return all blobs that the manifest and its child manifests reference.
 
     Raises:
-        InvalidManifest: there are more blobs than a durable push supports.
+        InvalidManifest: there are more blobs or manifests than a durable push supports.
     """
     digests = dict.fromkeys(facts.blobs)
     for child in facts.manifests:
-        digests.update(dict.fromkeys(digest for digest, _ in txn.image_blobs(repository, child, MAX_IMAGE_BLOBS + 1)))
-        if len(digests) > MAX_IMAGE_BLOBS:
+        blobs, is_truncated = txn.image_blobs(repository, child, MAX_IMAGE_BLOBS)
+        digests.update(dict.fromkeys(digest for digest, _ in blobs))
+        if is_truncated or len(digests) > MAX_IMAGE_BLOBS:
             raise InvalidManifest(
-                f"the manifest references more than {MAX_IMAGE_BLOBS} blobs, "
+                f"the manifest references more than {MAX_IMAGE_BLOBS} blobs or manifests, "
                 "the limit for a push that must be stored in several regions"
             )
 

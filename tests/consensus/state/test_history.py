@@ -70,7 +70,7 @@ def visible(state: Timeline, repository: RepositoryName = APP) -> object:
             [each[:4] for each in catalog.tags(txn, repository_id, "", 100)],
             [each[:6] for each in manifests],
             [(txn.manifest(repository, digest) or ())[1:] for digest in digests],
-            [sorted(txn.image_blobs(repository, digest, 100), key=str) for digest in digests],
+            [sorted(txn.image_blobs(repository, digest, 100).blobs, key=str) for digest in digests],
             [txn.referrers(repository, digest, None, None, 100) for digest in digests],
         )
 

@@ -219,12 +219,22 @@ def test_image_blobs_include_all_descendants(node: Node) -> None:
     children = tuple(map(typed_digest, (b"amd", b"arm", b"elsewhere", b"nowhere", b"outer")))
     node.apply(put(APP, b"index", media_type=OCI_INDEX, children=children))
     node.apply(put(APP, b"outer", "t", media_type=OCI_INDEX, children=(typed_digest(b"index"), typed_digest(b"outer"))))
-    found = node.reads.image_blobs(APP, typed_digest(b"outer"), 10)  # This index lists itself as a child.
+    found = node.reads.image_blobs(APP, typed_digest(b"outer"), 10).blobs  # This index lists itself as a child.
     assert sorted(found) == sorted([(config, 6), (base, 4), (layer, 5)])
-    assert len(node.reads.image_blobs(APP, typed_digest(b"outer"), 2)) <= 2
-    assert node.reads.image_blobs(APP, typed_digest(b"arm"), 10) == [(base, 4), (layer, 5)]
-    assert node.reads.image_blobs(OTHER, typed_digest(b"outer"), 10) == []
-    assert node.reads.image_blobs(RepositoryName("no/such"), typed_digest(b"outer"), 10) == []
+    assert len(node.reads.image_blobs(APP, typed_digest(b"outer"), 2).blobs) <= 2
+    assert node.reads.image_blobs(APP, typed_digest(b"arm"), 10).blobs == [(base, 4), (layer, 5)]
+    assert node.reads.image_blobs(OTHER, typed_digest(b"outer"), 10).blobs == []
+    assert node.reads.image_blobs(RepositoryName("no/such"), typed_digest(b"outer"), 10).blobs == []
+
+
+def test_image_blobs_are_truncated_by_too_many_blobs_or_manifests(node: Node) -> None:
+    blobs = (b"1", b"2")
+    node.apply(record(APP, *blobs), put(APP, b"image", blobs=tuple(map(typed_digest, blobs))))
+    node.apply(put(APP, b"index", children=(typed_digest(b"image"),)))
+    node.apply(put(APP, b"outer", children=(typed_digest(b"index"),)))
+    for manifest, sufficient in (b"image", 2), (b"outer", 3):
+        assert not node.reads.image_blobs(APP, typed_digest(manifest), sufficient).is_truncated
+        assert node.reads.image_blobs(APP, typed_digest(manifest), sufficient - 1).is_truncated
 
 
 def test_image_blobs_and_related_manifests_include_referrers(node: Node) -> None:
@@ -234,9 +244,9 @@ def test_image_blobs_and_related_manifests_include_referrers(node: Node) -> None
     node.apply(put(APP, b"amd", blobs=(layer,)), put(APP, b"index", "v1", children=(typed_digest(b"amd"),)))
     node.apply(put(APP, b"signed", "sig", blobs=(signature,), subject=typed_digest(b"index")))
     node.apply(put(APP, b"countersigned", "twice", blobs=(countersignature,), subject=typed_digest(b"signed")))
-    everything = {digest for digest, _ in node.reads.image_blobs(APP, typed_digest(b"index"), 10)}
+    everything = {digest for digest, _ in node.reads.image_blobs(APP, typed_digest(b"index"), 10).blobs}
     assert everything == {layer, signature, sbom, countersignature}
-    assert [digest for digest, _ in node.reads.image_blobs(APP, typed_digest(b"amd"), 10)] == [layer, sbom]
+    assert [digest for digest, _ in node.reads.image_blobs(APP, typed_digest(b"amd"), 10).blobs] == [layer, sbom]
 
     def related_tags(content: bytes) -> list[tuple[str, ...]]:
         return sorted(each.tags for each in node.reads.related_manifests(APP, typed_digest(content), 10))

@@ -82,6 +82,23 @@ async def test_index_push_replicates_blobs_of_child_manifests(cluster: InProcess
 
 
 @on_uvloop
+async def test_index_with_too_many_manifests_is_rejected(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.registry.durability.gate.MAX_IMAGE_BLOBS", 2)
+    async with three_regions(cluster, ReplicationPolicy()) as (eu, us, ap):
+        await push_blobs((eu, us, ap), EMPTY, b"one")
+        child = image(b"one")
+        await push_manifest(eu, child, digest_of(child))
+        for _ in range(3):
+            child = index(child)
+            await push_manifest(eu, child, digest_of(child), IMAGE_INDEX)
+        await set_policy((eu, us, ap), durable())
+        response = await put_manifest(eu, index(child), "all", IMAGE_INDEX)
+        assert (response.status_code, error_code(response)) == (400, "MANIFEST_INVALID")
+
+
+@on_uvloop
 async def test_index_with_too_many_blobs_is_rejected(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

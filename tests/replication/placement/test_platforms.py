@@ -346,3 +346,15 @@ def test_scans_and_eviction_agree_on_any_graph(rules: list[ReplicationRule], dat
             entries = data.draw(st.lists(plain_entries | st.builds(attestation_entry, earlier, earlier), max_size=3))
             manifests.append(registry.index(*entries, **fields) if entries else registry.image(f"{number}", **fields))
         registry.required()
+
+
+def test_push_with_too_many_manifests_causes_a_rescan_and_meets_no_slo(
+    registry: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.placement.scan.MAX_BLOBS", 2)
+    registry.follow(ReplicationRule(name="all", repositories=("**",), regions=("us",)))
+    image = registry.image("layer")
+    inner = registry.index(entry(image))
+    registry.pushes.clear()
+    registry.index(entry(inner), tag="v1")
+    assert (registry.rescans, registry.pushes) == (1, [])

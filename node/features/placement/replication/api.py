@@ -95,8 +95,8 @@ async def get_image(services: Services, query: ImageProgressQuery) -> ImageStatu
 async def locate_images(services: Services, query: LocationsQuery) -> Page[ImageStatus]:
     """Get the replication progress of several images at once. This fetches nothing.
 
-    An image is left out if it does not exist, or once the images have more than 5,000 blobs in total, or once
-    listing their blobs has taken a second.
+    An image is left out if it does not exist, or once the images have more than 5,000 blobs in total, or once one
+    has more than 5,000 manifests, or once listing their blobs has taken a second.
     """
     digests = [Digest.parse(text) for text in dict.fromkeys(query.digests.split(","))]
     images = await ReplicationStatus(services).images(RepositoryName.parse(query.repository), digests)

@@ -110,7 +110,7 @@ class ReplicationStatus:
         A region needs only the platforms that its rules select, unless `all_platforms` is true.
 
         Raises:
-            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs or manifests.
         """
         digest, digests = await self._resolve_image(repository, reference)
         return (await self._progress(repository, {digest: digests}, all_platforms=all_platforms))[0]
@@ -125,9 +125,9 @@ class ReplicationStatus:
             for digest in digests:
                 if txn.resolve(repository, digest) is None:
                     continue
-                blobs = txn.image_blobs(repository, digest, MAX_LOCATED_BLOBS + 1)
+                blobs, is_truncated = txn.image_blobs(repository, digest, MAX_LOCATED_BLOBS)
                 remaining -= len(blobs)
-                if remaining < 0:
+                if is_truncated or remaining < 0:
                     break
                 found[digest] = [blob for blob, _ in blobs]
                 if clock.monotonic() > deadline:
@@ -178,7 +178,7 @@ class ReplicationStatus:
 
         Raises:
             MemberUnknown: one of the names is not a member of the cluster.
-            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs or manifests.
         """
         if members and (unknown := self._cluster.unknown(members)):
             raise MemberUnknown(unknown)
@@ -232,7 +232,7 @@ class ReplicationStatus:
 
         Raises:
             StateUnconfirmed: the state cannot be confirmed and the tag is not known locally.
-            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs.
+            TooLarge: the image references more than MAX_IMAGE_BLOBS blobs or manifests.
         """
         active, confirmed = await self._active_policy()
         if not confirmed and (view := await self._this_member.read(lambda txn: txn.resolve(repository, reference))):
@@ -339,10 +339,13 @@ class ReplicationStatus:
         view = view or await self._read(lambda txn: txn.resolve(repository, reference))
         if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        digests = await self._this_member.image_blobs(repository, view.digest, MAX_IMAGE_BLOBS + 1)
-        if len(digests) > MAX_IMAGE_BLOBS:
-            raise TooLarge(f"the image and its child manifests reference more than {MAX_IMAGE_BLOBS} blobs")
-        return view.digest, digests
+        digest = view.digest
+        blobs, is_truncated = await self._this_member.read(
+            lambda txn: txn.image_blobs(repository, digest, MAX_IMAGE_BLOBS)
+        )
+        if is_truncated:
+            raise TooLarge(f"the image and its referrers have more than {MAX_IMAGE_BLOBS} blobs or manifests")
+        return digest, [blob for blob, _ in blobs]
 
 
 def _needed_parts(

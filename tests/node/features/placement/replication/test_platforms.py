@@ -10,9 +10,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index, digest_of
+from consensus.model.names import RepositoryName, Tag
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule
 from consensus.state.view import ReadTxn
 from node.cluster.candidates import recipients
+from node.errors import TooLarge
 from node.features.placement.replication.status import ReplicationStatus
 from replication.reports import MemberReport
 from tests.support.console.client import Browser, Document
@@ -206,3 +208,19 @@ async def test_image_is_not_complete_under_platforms_that_may_be_outdated(
     local_policy = api.node.state_reader.read(ReadTxn.policy)
     monkeypatch.setattr(ReplicationStatus, "_active_policy", AsyncMock(return_value=(local_policy, False)))
     assert await status(api) == ("incomplete", [], 0, 1)
+
+
+async def test_image_with_more_manifests_than_the_limit_is_never_complete(
+    api: ManagedNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.features.placement.replication.status.MAX_LOCATED_BLOBS", 3)
+    monkeypatch.setattr("node.features.placement.replication.status.MAX_IMAGE_BLOBS", 3)
+    index = INDEX
+    for _ in range(3):  # The manifests that have blobs come last.
+        index = build_index([entry(index) | {"mediaType": IMAGE_INDEX}])
+        await put_manifest(api, index, "v1", IMAGE_INDEX)
+
+    assert (await api.get("/repositories/team/app/locations", digests=digest_of(index)))["items"] == []
+    for method in (ReplicationStatus.image, ReplicationStatus.explain):
+        with pytest.raises(TooLarge):
+            await method(ReplicationStatus(api.services), RepositoryName("team/app"), Tag("v1"))

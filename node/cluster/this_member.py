@@ -20,7 +20,7 @@ from typing import Protocol, TypeVar
 import msgspec
 
 from consensus.errors import LogUnavailable
-from consensus.model.names import Digest, RepositoryName, StoreId
+from consensus.model.names import Digest, StoreId
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.shares import is_limited

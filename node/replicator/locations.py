@@ -12,6 +12,7 @@ from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
 from consensus.state.gc_queries import unlinked_and_unknown_blobs
 from consensus.state.view import ReadTxn, StateReader
+from node.storage.purge_markers import was_purged
 from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied
 from replication.stores import BlobDenied, StoreFailed
@@ -63,12 +64,16 @@ class CombinedCacheIndex:
         return [store for store in (*recorded, *self._cache_index.locations(digest)) if store != self._local_store]
 
 
-def may_be_needed(metadata: BlobLocations, digest: Digest) -> bool:
-    """Return False if a blob has left all repositories. An unknown blob can be a durable push that is in progress."""
+def may_be_needed(metadata: BlobLocations, data_dir: Path, digest: Digest) -> bool:
+    """Return False if a blob has left all repositories, or is unknown and has been purged from this node.
+
+    Any other unknown blob can be a durable push that is in progress.
+    """
     with suppress(ConsensusError, sqlite3.Error):
-        unlinked, _ = metadata.read(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
-        return not unlinked
-    return True
+        unlinked, unknown = metadata.read(lambda txn: unlinked_and_unknown_blobs(txn, [digest]))
+        if not unknown:
+            return not unlinked
+    return not was_purged(data_dir, digest)
 
 
 def check_residency(region: str, metadata: BlobLocations, digest: Digest) -> None:

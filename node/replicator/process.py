@@ -22,7 +22,7 @@ from pathlib import Path
 import msgspec
 import uvloop
 
-from consensus.model.names import StoreId
+from consensus.model.names import Digest, StoreId
 from consensus.system import clock
 from node.cluster.membership import open_member_view
 from node.cluster.peer_client import create_peer_client
@@ -102,8 +102,9 @@ async def run_replicator(
         repairer = Repairer(region, blobs, listing, cache_index)
         evictor = _create_evictor(config, blobs, peers, metadata, placement, listing=listing)
 
+        is_wanted = partial(may_be_needed, locations, spec.config.data)
         fetcher = _create_fetcher(
-            peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer), locations=locations
+            peers, blobs, downloads, cache_index, limiter, work_sources=(placement, repairer), is_wanted=is_wanted
         )
         await stack.enter_async_context(fetcher)
         upload_prefetcher = _create_upload_prefetcher(peers, limiter, uploads, blobs, fetcher)
@@ -162,7 +163,7 @@ def _create_fetcher(
     limiter: BandwidthLimiter,
     *,
     work_sources: Sequence[WorkSource],
-    locations: BlobLocations,
+    is_wanted: Callable[[Digest], bool],
 ) -> Fetcher:
     return Fetcher(
         peers,
@@ -174,7 +175,7 @@ def _create_fetcher(
         limiter=limiter,
         max_stripes=peers.max_stripes,
         batch_source=peers,
-        is_wanted=partial(may_be_needed, locations),
+        is_wanted=is_wanted,
     )
 
 

@@ -60,7 +60,9 @@ def test_snapshot_installs_and_can_be_read(golden: GoldenData, tmp_path: Path) -
             latest = txn.resolve(app, Tag("latest"))
             assert latest is not None
             assert typed_digest((txn.manifest(app, latest.digest) or (None, b""))[1]) == latest.digest
-            assert [len(txn.blob_locations(digest)) for digest, _ in txn.image_blobs(app, latest.digest, 10).blobs] == [1] * 3
+            assert [len(txn.blob_locations(digest)) for digest, _ in txn.image_blobs(app, latest.digest, 10).blobs] == [
+                1
+            ] * 3
             assert [each.annotations for each in txn.referrers(app, latest.digest, None, None, 10)] == [{"by": "zoë"}]
             assert txn.policy().policy.rules[0].regions == ("eu",)
             assert events.read_events(txn, None, 1000).events[-1].type == "resource.deleted"

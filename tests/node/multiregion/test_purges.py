@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,11 +12,14 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import DeleteBlob, PurgeImages
 from node.features.placement.gc.erasure import BlobEraser
 from node.storage import filesystem
+from node.storage.purge_markers import mark_purged, was_purged
 from replication.fetch.sources import BlobRequest
+from replication.stores import StoreFull
 from tests.support.content import typed_digest
-from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
+from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, first_region, two_regions
 from tests.support.gateway.replication import blob_url, management_client, until_peers_known
 from tests.support.http_server import on_uvloop
+from tests.support.waiting import until
 
 SECRET = b"a secret"
 DIGEST = typed_digest(SECRET)
@@ -66,7 +70,7 @@ async def test_durable_copy_waits_until_a_deleted_blob_is_recorded_again(
 
 
 @on_uvloop
-async def test_purge_erases_a_late_prefetch_of_a_push_that_never_reached_the_log(
+async def test_purge_stops_a_late_prefetch_of_a_push_that_never_reached_the_log(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(filesystem, "ERASE_DELAY_SECONDS", 0)
@@ -80,7 +84,7 @@ async def test_purge_erases_a_late_prefetch_of_a_push_that_never_reached_the_log
             if eraser.blobs.store_id == eu.store_id and eu.blobs.contains_now(DIGEST):
                 await us_has_erased.wait()
                 us.fetcher.prefetch([BlobRequest(DIGEST, len(SECRET), (eu.store_id,))])
-                await us.wait_for_blob(str(DIGEST))
+                await until(lambda: not us.fetcher.status.transfers)
             erased = await purge(eraser, digests)
             us_has_erased.set()
             return erased
@@ -90,3 +94,37 @@ async def test_purge_erases_a_late_prefetch_of_a_push_that_never_reached_the_log
             response = await client.post("/api/v1/purges", json={"digest": str(DIGEST)})
         assert response.raise_for_status().json()["pending"] == []
         assert (eu.blobs.contains_now(DIGEST), us.blobs.contains_now(DIGEST)) == (False, False)
+
+
+@on_uvloop
+async def test_member_that_has_erased_a_blob_fetches_it_only_after_a_new_push(cluster: InProcessCluster) -> None:
+    async with two_regions(cluster) as (eu, us):
+        await until_peers_known(eu, us)
+        eu.blobs.path(DIGEST).write_bytes(SECRET)
+        request = BlobRequest(DIGEST, len(SECRET), (eu.store_id,))
+        await BlobEraser.of(us.management).purge([DIGEST])
+        us.fetcher.prefetch([request])
+        await until(lambda: not us.fetcher.status.transfers)
+        assert not us.blobs.contains_now(DIGEST)
+
+        await us.record_blob(SECRET, eu.store_id)
+        us.fetcher.prefetch([request])
+        await us.wait_for_blob(str(DIGEST))
+
+
+@on_uvloop
+async def test_purge_frees_a_disk_that_is_too_full_for_its_markers(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(filesystem, "ERASE_DELAY_SECONDS", 0)
+    async with first_region(cluster) as eu:
+        eu.blobs.path(DIGEST).write_bytes(SECRET)
+
+        def mark_if_there_is_room(data_dir: Path, digests: list[Digest]) -> None:
+            if eu.blobs.contains_now(DIGEST):
+                raise StoreFull("the disk is full")
+            mark_purged(data_dir, digests)
+
+        monkeypatch.setattr("node.features.placement.gc.erasure.mark_purged", mark_if_there_is_room)
+        assert await BlobEraser.of(eu.management).purge([DIGEST]) == 1
+        assert was_purged(eu.config.data, DIGEST)

@@ -140,12 +140,7 @@ async def purge_digest(services: Services, request: PurgeRequest) -> PurgeResult
     blobs = {request.digest, *map(str, earlier)}
     for content in contents:
         blobs.update(content.blobs)
-    _, unknown = await services.read(partial(unlinked_and_unknown_blobs, digests=[digest]))
     replies = await _erase_everywhere(services, sorted(blobs))
-    if unknown and any(reply.erased_blobs for reply in replies):
-        # Members take a blob that the log does not know for a push in progress, so one of them may just have prefetched
-        # it from another that had yet to erase it.
-        replies += await _erase_everywhere(services, [request.digest])
 
     pending = {reply.member: PendingPurge(reply.member, reply.problem) for reply in replies if reply.problem}
     if not (purges or pending or any(reply.erased_blobs for reply in replies)):

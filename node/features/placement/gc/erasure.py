@@ -27,6 +27,7 @@ from node.schemas.base import Schema
 from node.schemas.replication import DigestsRequest
 from node.storage.base import NodeStore
 from node.storage.downloads import discard_partial_copies
+from node.storage.purge_markers import mark_purged
 from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
 ERASE_SECONDS = 900.0  # The time that a member gets, in which it may have to list a large bucket.
@@ -77,6 +78,16 @@ class BlobEraser:
         released = await self.release(digests)
         if not released:
             return 0
+
+        try:
+            await asyncio.to_thread(mark_purged, self.data_dir, released)
+        except StoreError:  # The disk may be full. Erasing makes room for the markers.
+            erased = await self._erase(released)
+            await asyncio.to_thread(mark_purged, self.data_dir, released)
+            return max(erased, await self._erase(released))
+        return await self._erase(released)
+
+    async def _erase(self, released: Sequence[Digest]) -> int:
         sizes = await self.read(partial(recorded_sizes, digests=released))
         erased = await self.blobs.erase(released, partial(self.release, released), sizes)
         await asyncio.to_thread(discard_partial_copies, self.data_dir, released)

@@ -79,14 +79,16 @@ def member_image_status(
 ) -> MemberImageStatus:
     """Return the replication progress of an image at one member, whose region a residency rule may deny.
 
-    If the region needs only a `part` of the image, the other blobs do not count as missing.
+    If the region needs only a `part` of the image, the other blobs do not count as missing. A part without any
+    image is ignored, so that it never counts as complete.
     """
     presence = reply.presence
     present = set(presence.present) if presence else set()
     absent = [blob for blob in blobs if blob.digest not in present]
-    needed = set(map(str, part.blobs)) if part else {blob.digest for blob in absent}
+    needed = set(map(str, part.blobs)) if part and part.pulled else {blob.digest for blob in blobs}
     missing_blobs = [blob for blob in absent if blob.digest in needed]
     skipped = [blob for blob in absent if blob.digest not in needed]
+    extra = [blob for blob in blobs if blob.digest in present and blob.digest not in needed] if skipped else []
 
     missing_digests = {blob.digest for blob in missing_blobs}
     in_flight = [transfer for transfer in presence.in_flight if transfer.digest in missing_digests] if presence else []
@@ -109,6 +111,9 @@ def member_image_status(
         skipped_blobs=len(skipped),
         skipped_bytes=sum(blob.size_bytes for blob in skipped),
         platforms=part.platforms if part and skipped else (),
+        extra_blobs=len(extra),
+        extra_bytes=sum(blob.size_bytes for blob in extra),
+        unmatched_platforms=part.platforms if part and not part.pulled else (),
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

@@ -168,6 +168,7 @@ def _region_placement(
         missing_bytes=image.size_bytes - settled_bytes,
         pull_stats=tuple(stats for reply in regional_replies for stats in reply.pull_stats),
         platforms=part.platforms if part and requirement else (),
+        unmatched_platforms=part.platforms if part and not part.pulled else (),
     )
 
 

@@ -80,6 +80,10 @@ class MemberImageStatus(Schema, frozen=True):
             this is 0.
         skipped_bytes: The size of those blobs.
         platforms: The platforms that the region's rules select, or an empty list if no blob is skipped.
+        extra_blobs: The present blobs that `platforms` do not need. They are included in `present_blobs`.
+        extra_bytes: The size of those blobs.
+        unmatched_platforms: The platforms that the region's rules select, if the index has an image for none of them.
+            The member then needs the whole index to be complete.
     """
 
     member: str
@@ -95,6 +99,9 @@ class MemberImageStatus(Schema, frozen=True):
     skipped_blobs: int = 0
     skipped_bytes: int = 0
     platforms: tuple[str, ...] = ()
+    extra_blobs: int = 0
+    extra_bytes: int = 0
+    unmatched_platforms: tuple[str, ...] = ()
 
 
 class ImageStatus(Schema, frozen=True):
@@ -185,6 +192,8 @@ class RegionPlacement(Schema, frozen=True):
         pull_stats: If the policy enables prefetching, whether images with similar tags are prefetched.
         platforms: The only platforms of the image that `rules` require, or an empty list if they require all. The state
             and the missing blobs cover only these.
+        unmatched_platforms: The platforms that the region's rules select, if the index has an image for none of them.
+            Those rules then do not require it.
     """
 
     region: str
@@ -197,6 +206,7 @@ class RegionPlacement(Schema, frozen=True):
     missing_bytes: int
     pull_stats: tuple[PullStatsReport, ...] = ()
     platforms: tuple[str, ...] = ()
+    unmatched_platforms: tuple[str, ...] = ()
 
 
 class PolicyExplanation(Schema, frozen=True):

@@ -298,7 +298,8 @@ class ReplicationStatus:
 
         def needed_parts(txn: ReadTxn) -> dict[Digest, dict[str, RequiredPart]]:
             platform_filter = PlatformFilter(txn, repository)  # The images share its limit.
-            return {digest: _needed_parts(repository, digest, txn, platform_filter) for digest in images}
+            policy = txn.policy().policy
+            return {digest: required_parts(txn, policy, repository, digest, platform_filter) for digest in images}
 
         policy_version = (await self._this_member.read(ReadTxn.policy)).version
         parts = await self._this_member.read(needed_parts)
@@ -348,11 +349,9 @@ class ReplicationStatus:
         return digest, [blob for blob, _ in blobs]
 
 
-def _needed_parts(
-    repository: RepositoryName, digest: Digest, txn: ReadTxn, platform_filter: PlatformFilter | None = None
-) -> dict[str, RequiredPart]:
+def _needed_parts(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> dict[str, RequiredPart]:
     """Return the regions in which a part of an image counts as complete. An empty part never does."""
-    parts = required_parts(txn, txn.policy().policy, repository, digest, platform_filter)
+    parts = required_parts(txn, txn.policy().policy, repository, digest)
     return {region: part for region, part in parts.items() if part.pulled}
 
 

@@ -232,9 +232,11 @@ def wait(
         show_json(waiter.status)
     elif done:
         for member in waiter.selected:
+            blobs = member.present_blobs - member.extra_blobs
+            size_bytes = member.present_bytes - member.extra_bytes
             click.echo(
                 f"{member_label(member)}: {image} is complete{platforms_suffix(member.platforms)}: "
-                f"{member.present_blobs} blobs, {format_size(member.present_bytes)}"
+                f"{blobs} blobs, {format_size(size_bytes)}"
             )
         for member in waiter.skipped:
             click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")

@@ -10,7 +10,7 @@ from node.client.connection import pass_client
 from node.client.options import parse_image
 from node.client.output import json_option, show_json, show_table, warn
 from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
-from node.features.placement.replication.cli.progress import platforms_suffix
+from node.features.placement.replication.cli.progress import platforms_suffix, unmatched_platforms_line
 from node.features.placement.replication.placement import warning_lines
 from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.schemas.api import ApiRequest
@@ -94,6 +94,8 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
             regions = ", ".join(result.durable_regions) or "none"
             click.echo(f"{_durability_line(result.durability)}; this image is complete in: {regions}")
         for placement in result.regions:
+            if placement.unmatched_platforms:
+                click.echo(unmatched_platforms_line(placement.region, placement.unmatched_platforms))
             for stats in placement.pull_stats:
                 click.echo(f"{placement.region}: {_prefetch_line(stats)}")
         for rule in result.unsatisfiable_rules:

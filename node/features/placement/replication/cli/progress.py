@@ -33,6 +33,11 @@ def platforms_suffix(platforms: Sequence[str]) -> str:
     return f" for {' and '.join(platforms)}" if platforms else ""
 
 
+def unmatched_platforms_line(region: str, platforms: Sequence[str]) -> str:
+    """Return the hint for an index that has none of the platforms that a region's rules select."""
+    return f"{region}: no rule requires this index, because it has no image for {' or '.join(platforms)}"
+
+
 def member_row(status: MemberStatus) -> dict[str, object]:
     """Return a member's row in the replication status table."""
     row: dict[str, object] = {"member": status.member, "region": status.region or None, "state": status.state}

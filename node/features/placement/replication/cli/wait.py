@@ -14,7 +14,7 @@ from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.system import clock
 from node.client.api import REQUEST_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.features.placement.replication.api import FetchImageRequest, ImageProgressQuery, fetch_image, get_image
-from node.features.placement.replication.cli.progress import image_progress, member_label
+from node.features.placement.replication.cli.progress import image_progress, member_label, unmatched_platforms_line
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
 from node.units import format_size
 
@@ -75,6 +75,11 @@ class ImageWaiter:
 
         self._check_names(self.status)
         self.reference = Digest.parse(self.status.digest)  # Pin the digest, because the tag may move while waiting.
+
+        unmatched = {member.region: member.unmatched_platforms for member in self.selected}
+        for region, platforms in unmatched.items():
+            if platforms:
+                click.echo(f"{unmatched_platforms_line(region, platforms)}; waiting for all platforms", err=True)
 
         requested_at = float("-inf")
         labels = {member.member: member_label(member) for member in self.selected}

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
+import click
 import pytest
+from click.testing import CliRunner
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
@@ -15,6 +17,8 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.view import ReadTxn
 from node.cluster.candidates import recipients
 from node.errors import TooLarge
+from node.features.placement.replication.cli.commands import wait
+from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.status import ReplicationStatus
 from replication.reports import MemberReport
 from tests.support.console.client import Browser, Document
@@ -224,3 +228,34 @@ async def test_image_with_more_manifests_than_the_limit_is_never_complete(
     for method in (ReplicationStatus.image, ReplicationStatus.explain):
         with pytest.raises(TooLarge):
             await method(ReplicationStatus(api.services), RepositoryName("team/app"), Tag("v1"))
+
+
+def command_output(command: click.Command, response: object, *arguments: str) -> str:
+    """Run a command against a node that always sends this response."""
+    client = Mock(call=Mock(return_value=response))
+    with patch("node.client.connection.connect", return_value=client):
+        return CliRunner().invoke(command, ["team/app:v1", *arguments], catch_exceptions=False).output
+
+
+async def test_wait_counts_only_the_blobs_of_the_selected_platforms(api: ManagedNode) -> None:
+    await put_blob(api, b"arm64")
+    await put_blob(api, b"arm only")
+    arm = image_of(b"arm64", b"arm only")
+    await put_manifest(api, arm, "", IMAGE_MANIFEST)
+    await put_manifest(api, build_index([entry(AMD, "linux/amd64"), entry(arm, "linux/arm64")]), "v1", IMAGE_INDEX)
+    await api.node.blobs.delete(typed_digest(b"arm64"))
+    await api.apply(rule("linux/amd64"))
+
+    image = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
+    assert "is complete for linux/amd64: 2 blobs, 9 " in command_output(wait, image, "--no-fetch")
+
+
+async def test_commands_point_out_an_index_without_the_platform(api: ManagedNode) -> None:
+    await api.apply(rule("linux/s390x"))
+    service = ReplicationStatus(api.services)
+    image = await service.image(RepositoryName("team/app"), Tag("v1"))
+    explanation = await service.explain(RepositoryName("team/app"), Tag("v1"))
+
+    hint = "eu: no rule requires this index, because it has no image for linux/s390x"
+    assert hint in command_output(wait, image, "--no-fetch", "--timeout", "1ms")
+    assert hint in command_output(explain, explanation)

@@ -237,9 +237,10 @@ class _LineDisplay:
 
     def update(self, members: Sequence[MemberImageStatus]) -> None:
         for member in members:
-            noun = "blob" if member.present_blobs == 1 else "blobs"
+            blobs = member.present_blobs - member.extra_blobs
+            noun = "blob" if blobs == 1 else "blobs"
             state = member.state + platforms_suffix(member.platforms)
-            line = f"{member_label(member)}: {state}, {member.present_blobs} {noun} present"
+            line = f"{member_label(member)}: {state}, {blobs} {noun} present"
             if self._previous.get(member.member) != line:
                 self._previous[member.member] = line
                 click.echo(line, err=True)

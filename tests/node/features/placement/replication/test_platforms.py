@@ -247,7 +247,9 @@ async def test_wait_counts_only_the_blobs_of_the_selected_platforms(api: Managed
     await api.apply(rule("linux/amd64"))
 
     image = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
-    assert "is complete for linux/amd64: 2 blobs, 9 " in command_output(wait, image, "--no-fetch")
+    output = command_output(wait, image, "--no-fetch")
+    assert "complete for linux/amd64, 2 blobs present" in output
+    assert "is complete for linux/amd64: 2 blobs, 9 " in output
 
 
 async def test_commands_point_out_an_index_without_the_platform(api: ManagedNode) -> None:

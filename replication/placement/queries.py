@@ -107,6 +107,30 @@ def blobs_of_manifest(txn: ReadTxn, manifest: LinkedManifest, limit: int) -> lis
     return [(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
 
 
+class References(NamedTuple):
+    """The blobs of one manifest, and its children and referrers. The repository may lack some of the children."""
+
+    blobs: list[Digest]
+    manifests: list[Digest]
+
+
+def direct_references(txn: ReadTxn, repository: RepositoryName, digest: Digest, limit: int) -> References:
+    """Return the blobs, children and referrers of a manifest, up to `limit` in total."""
+    query = (
+        "SELECT 1, b.digest FROM contents c CROSS JOIN manifest_blobs m ON m.content = c.id AND m.repository = ?1"
+        " CROSS JOIN blobs b ON b.id = m.blob WHERE c.digest = ?2"
+        " UNION ALL SELECT 0, k.child FROM contents c"
+        " CROSS JOIN manifest_children k ON k.content = c.id AND k.repository = ?1 WHERE c.digest = ?2"
+        " UNION ALL SELECT 0, f.digest FROM contents c CROSS JOIN subjects s ON s.repository = ?1"
+        " AND s.digest = c.digest CROSS JOIN referrers f ON f.repository = ?1 AND f.subject = s.digest"
+        " WHERE c.digest = ?2 LIMIT ?3"
+    )
+    rows = txn.query(query, txn.repository_id(repository), digest.packed, limit)
+    blobs = [Digest.from_bytes(packed) for is_blob, packed in rows if is_blob]
+    manifests = [Digest.from_bytes(packed) for is_blob, packed in rows if not is_blob]
+    return References(blobs, manifests)
+
+
 def descendants(txn: ReadTxn, repository: RepositoryName, digest: Digest, limit: int) -> list[Digest]:
     """Return up to `limit` manifests below a manifest: its children and referrers, theirs, and so on."""
     query = (

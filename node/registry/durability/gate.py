@@ -45,6 +45,7 @@ from node.schemas.replication import (
 )
 from node.telemetry import metrics
 from replication.durability.quorum import MIN_BACKOFF_SECONDS, UNRESPONSIVE_SECONDS, QuorumCandidate, WriteQuorum
+from replication.placement.queries import direct_references
 from replication.placement.rules import cluster_durability_of, durability_of
 from replication.stores import StoreError
 
@@ -52,6 +53,7 @@ MAX_WAITING = 256  # Waiting pushes per gateway.
 # Their total manifest size. The rest of the manifest buffer is left for pushes that do not wait.
 MAX_WAITING_BYTES = 32 * 1024 * 1024
 MAX_WAITING_BLOBS = 4 * MAX_IMAGE_BLOBS  # Each takes about 1 KB of memory. A small index can reference very many.
+MAX_REFERENCES = 5 * MAX_IMAGE_BLOBS  # Per push. A blob or manifest counts once for each manifest that references it.
 MAX_MEMBER_REQUESTS = 2  # Per push and member, at the same time. More would time out before they had fetched anything.
 WAIT_FRACTION = 0.25  # The longest wait of one request, as a fraction of the push's deadline.
 RESPONSE_MARGIN_SECONDS = 1.0  # Allowed for a response, in addition to the requested wait.
@@ -321,19 +323,26 @@ async def _wait_for_any(tasks: set[asyncio.Task[None]], seconds: float) -> set[a
 
 
 def _referenced_blobs(repository: RepositoryName, facts: ManifestFacts, txn: ReadTxn) -> dict[Digest, BlobRecord]:
-    """Return all blobs that the manifest and its child manifests reference.
+    """Return all blobs that the manifest, its descendants and their referrers reference. Each manifest is read once.
 
     Raises:
-        InvalidManifest: there are more blobs or manifests than a durable push supports.
+        InvalidManifest: there are more blobs, manifests or references than a durable push supports.
     """
     digests = dict.fromkeys(facts.blobs)
-    for child in facts.manifests:
-        blobs, is_truncated = txn.image_blobs(repository, child, MAX_IMAGE_BLOBS)
-        digests.update(dict.fromkeys(digest for digest, _ in blobs))
-        if is_truncated or len(digests) > MAX_IMAGE_BLOBS:
+    unread = list(dict.fromkeys(facts.manifests))
+    manifests = set(unread)
+    remaining = MAX_REFERENCES
+    while unread:
+        references = direct_references(txn, repository, unread.pop(), remaining + 1)
+        remaining -= len(references.blobs) + len(references.manifests)
+        digests.update(dict.fromkeys(references.blobs))
+        unseen = set(references.manifests) - manifests
+        unread += unseen
+        manifests |= unseen
+        if remaining < 0 or max(len(digests), len(manifests)) > MAX_IMAGE_BLOBS:
             raise InvalidManifest(
-                f"the manifest references more than {MAX_IMAGE_BLOBS} blobs or manifests, "
-                "the limit for a push that must be stored in several regions"
+                f"the manifest references more than {MAX_IMAGE_BLOBS} blobs or manifests, or has more than "
+                f"{MAX_REFERENCES} references to them, the limits for a push that must be stored in several regions"
             )
 
     records = {}

@@ -23,12 +23,16 @@ class RegionCopy(NamedTuple):
     region: str
     member: MemberImageStatus
     percent: int
+    uncached_platforms: tuple[str, ...]
 
     @property
     def label(self) -> str:
         """The state in a few words."""
         if self.member.denied:
             return "Forbidden by a residency rule"
+        if self.member.state == "complete" and self.uncached_platforms:
+            selected = f" for {' and '.join(self.member.platforms)}" if self.lacks_other_platforms else ""
+            return f"Stored{selected}, except for {', '.join(self.uncached_platforms)} (not cached)"
         if self.lacks_other_platforms:
             return f"Stored for {' and '.join(self.member.platforms)}"
         if self.member.state != "incomplete":
@@ -63,7 +67,7 @@ def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
     for region, member in sorted(best_by_region.items()):
         needed_bytes = image.size_bytes - member.skipped_bytes
         percent = 100 * (member.present_bytes + member.in_flight_bytes) // max(needed_bytes, 1)
-        copies.append(RegionCopy(region, member, percent))
+        copies.append(RegionCopy(region, member, percent, image.uncached_platforms))
     return copies
 
 

@@ -30,6 +30,8 @@ from replication.placement.queries import LinkedManifest
 
 MAX_INDEX_BYTES = 256 * 1024  # A larger index is not filtered. This is enough for about 1,000 entries.
 MAX_STEPS = 20_000  # The rows that one `PlatformFilter` may read.
+MAX_ABSENT_CHILDREN = 2000  # Per image. If this many are absent, they are not filtered.
+MAX_NAME_LENGTH = 64  # An entry whose platform is longer is named by its digest.
 BYTES_PER_STEP = 256  # Parsing this much of an index counts as one step.
 
 _INDEX_TYPES = (OCI_INDEX, DOCKER_LIST)
@@ -55,6 +57,13 @@ class _Entry(msgspec.Struct, gc=False):
         if self.platform is None or self.platform.architecture in (None, "", "unknown"):
             return None
         return normalize_platform(self.platform.os or "", self.platform.architecture or "", self.platform.variant or "")
+
+    @property
+    def name(self) -> str:
+        """The entry's platform, such as `linux/arm/v6`, or its digest if it has no platform that can be displayed."""
+        platform = "/".join(filter(None, self.known_platform or ()))
+        is_displayable = 0 < len(platform) <= MAX_NAME_LENGTH and platform.isprintable()
+        return platform if is_displayable else self.digest
 
     @property
     def attested_image(self) -> str | None:
@@ -169,6 +178,32 @@ class PlatformFilter:
         with suppress(_LimitReached, ManifestDamaged):
             return self._selected_blobs(digest, platforms)
         return None
+
+    def absent_images(self, digest: Digest, platforms: Sequence[str] = ()) -> dict[Digest, str]:
+        """Return the descendants that a client could pull but that the repository lacks, with their platforms.
+
+        Only a sparse index has any, such as one in a pull-through cache. If `platforms` are given, entries that they
+        exclude are left out. The children of an index that cannot be read are all returned, named by their digests.
+        The caller must have checked that the number of descendants is within its limits.
+        """
+        absent = queries.absent_children(self._txn, self._repository, digest, MAX_ABSENT_CHILDREN)
+        children_by_parent: defaultdict[Digest, list[Digest]] = defaultdict(list)
+        for parent, child in absent:
+            children_by_parent[parent].append(child)
+
+        images: dict[Digest, str] = {}
+        for parent, children in children_by_parent.items():
+            entries = []
+            if len(absent) < MAX_ABSENT_CHILDREN:
+                with suppress(_LimitReached, ManifestDamaged):
+                    entries = self._entries(self._find(parent)[0])
+
+            names = {entry.digest: entry.name for entry in entries if entry.is_runnable}
+            unneeded = {entry.digest for entry in entries} - names.keys()
+            if platforms:
+                unneeded |= excluded_entries(entries, platforms)
+            images |= {child: names.get(str(child), str(child)) for child in children if str(child) not in unneeded}
+        return images
 
     def _related_manifests(self, digest: Digest, platforms: Sequence[str]) -> list[ManifestSelectors]:
         def above(manifest: LinkedManifest) -> list[LinkedManifest]:

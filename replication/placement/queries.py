@@ -131,6 +131,25 @@ def direct_references(txn: ReadTxn, repository: RepositoryName, digest: Digest, 
     return References(blobs, manifests)
 
 
+def absent_children(
+    txn: ReadTxn, repository: RepositoryName, digest: Digest, limit: int
+) -> list[tuple[Digest, Digest]]:
+    """Return up to `limit` descendants of a manifest that the repository lacks, as pairs of parent and child.
+
+    The caller must have checked that the number of descendants is within its limits.
+    """
+    query = (
+        "WITH RECURSIVE tree (content) AS (SELECT id FROM contents WHERE digest = ?2 UNION SELECT c.id FROM tree t"
+        " CROSS JOIN manifest_children k ON k.content = t.content AND k.repository = ?1"
+        " CROSS JOIN contents c ON c.digest = k.child)"
+        " SELECT p.digest, k.child FROM tree t CROSS JOIN manifest_children k ON k.content = t.content"
+        " AND k.repository = ?1 CROSS JOIN contents p ON p.id = t.content WHERE NOT EXISTS (SELECT 1 FROM contents c"
+        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE c.digest = k.child) LIMIT ?3"
+    )
+    rows = txn.query(query, txn.repository_id(repository), digest.packed, limit)
+    return [(Digest.from_bytes(parent), Digest.from_bytes(child)) for parent, child in rows]
+
+
 def descendants(txn: ReadTxn, repository: RepositoryName, digest: Digest, limit: int) -> list[Digest]:
     """Return up to `limit` manifests below a manifest: its children and referrers, theirs, and so on."""
     query = (

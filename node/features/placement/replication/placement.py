@@ -72,6 +72,7 @@ def explain_placement(
         durability=durability_of(active.policy, image.repository),
         durable_regions=tuple(sorted(complete_regions - non_quorum_regions(active.policy, image.repository))),
         confirmed=confirmed,
+        uncached_platforms=image.uncached_platforms,
     )
 
 

@@ -4,7 +4,8 @@ An image is examined when it gets a tag. If it lacks a blob, it waits in memory 
 inventory's list of changes, so an image that is never pulled here costs almost nothing. The inventory and the recorded
 locations together list the blobs in the store. The store itself is asked only to confirm an image that seems complete.
 
-If the rules of the region select only some platforms of an index, the blobs of those platforms are enough.
+If the rules of the region select only some platforms of an index, the blobs of those platforms are enough. An index
+also waits for the images that the repository lacks, such as those that a pull-through cache has not fetched yet.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError
-from consensus.model.names import Digest
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationRule
 from consensus.state.commands import RecordReplicated, TaggedImage
 from consensus.state.view import ReadTxn
@@ -30,8 +31,9 @@ from node.errors import RegistryError
 from node.features.placement.replication.queries import ImageId, blobs_to_pull, unreported_images, unreported_tags
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import EVENTS
+from replication.placement.platforms import PlatformFilter
 from replication.placement.rules import denied_regions
-from replication.placement.scan import required_parts
+from replication.placement.scan import RequiredPart, required_parts
 from replication.stores import StoreError
 
 INTERVAL_SECONDS = 1.0
@@ -40,6 +42,7 @@ RESET_SECONDS = 6 * 3600.0  # The interval at which the controller starts afresh
 MAX_TAGS = 200  # Per command.
 MAX_SCANNED_TAGS = 10_000  # Per round.
 MAX_RECHECKED_BLOBS = 100  # Per round.
+MAX_RECHECKED_MANIFESTS = 100  # Per round.
 MAX_BLOBS = 100_000  # An image with more blobs or manifests than this is never reported.
 
 log = logging.getLogger(__name__)
@@ -65,6 +68,7 @@ class ReplicatedImageTracker:
         self._position = ("", 0, 0)  # The arguments for the next page of the inventory.
         self._due: dict[ImageId, None] = {}  # The images to examine. The last one is first.
         self._waiting: OrderedDict[bytes, list[ImageId]] = OrderedDict()  # Keyed by one blob that the images lack.
+        self._sparse: dict[ImageId, tuple[RepositoryName, Digest]] = {}  # Indexes, each with one child that it lacks.
         self._absent: set[Digest] = set()  # Blobs that are listed, but that the store did not have.
         self._complete: dict[ImageId, _Candidate] = {}  # Not yet confirmed by the store.
         self._ready: dict[TaggedImage, None] = {}
@@ -82,7 +86,7 @@ class ReplicatedImageTracker:
             await self._context.propose(RecordReplicated(batch))
             for reported in batch:
                 del self._ready[reported]
-        return self._scanned != scanned_before or bool(self._due or self._waiting or self._ready)
+        return self._scanned != scanned_before or bool(self._due or self._waiting or self._sparse or self._ready)
 
     async def _confirm_candidates(self) -> None:
         if not self._complete:
@@ -102,6 +106,7 @@ class ReplicatedImageTracker:
     def _examine(self, txn: ReadTxn) -> None:
         with closing(InventoryReader(self._inventory)) as inventory:
             self._notice_blobs(txn, inventory)
+            self._notice_manifests(txn)
             self._notice_rules(txn)
             images, self._scanned = unreported_images(txn, self._region, self._scanned, MAX_SCANNED_TAGS)
             self._due |= dict.fromkeys(images)
@@ -130,11 +135,23 @@ class ReplicatedImageTracker:
         rechecked = [Digest.from_bytes(packed) for packed in oldest]
         self._wake(self._listed(txn, inventory, rechecked))
 
+    def _notice_manifests(self, txn: ReadTxn) -> None:
+        """Check a few of the sparse indexes in turn, and examine those whose absent child has arrived."""
+        for image in list(islice(self._sparse, MAX_RECHECKED_MANIFESTS)):
+            if txn.resolve(*self._sparse[image]):
+                self._due[image] = None
+                del self._sparse[image]
+            else:
+                self._sparse[image] = self._sparse.pop(image)  # Move it to the end.
+
     def _notice_rules(self, txn: ReadTxn) -> None:
-        """Examine the waiting images again if they may no longer need the blob that they wait for."""
+        """Examine the waiting images again if they may no longer need the blob or manifest that they wait for."""
         rules = [rule for rule in txn.policy().policy.rules if self._region in rule.regions]
         if not any(rule.platforms for rule in rules):
             rules = []
+        if rules != self._rules:
+            self._due = dict.fromkeys(self._sparse) | self._due
+            self._sparse.clear()
         if rules and rules != self._rules:
             self._due = dict.fromkeys(chain.from_iterable(self._waiting.values())) | self._due  # New tags stay first.
             self._waiting.clear()
@@ -152,6 +169,9 @@ class ReplicatedImageTracker:
         blobs = list(part.pulled) if part and part.pulled else blobs_to_pull(txn, image, MAX_BLOBS)
         if blobs is None:
             return
+        if child := _absent_child(txn, tags[0], part):
+            self._sparse[image] = tags[0].repository, child
+            return
 
         missing = set(blobs) - self._listed(txn, inventory, blobs)
         if missing:
@@ -162,6 +182,15 @@ class ReplicatedImageTracker:
     def _listed(self, txn: ReadTxn, inventory: InventoryReader, digests: Sequence[Digest]) -> set[Digest]:
         listed = txn.blobs_in_store(self._this_member.store_id, digests) | inventory.advertised(digests)
         return listed - self._absent
+
+
+def _absent_child(txn: ReadTxn, image: TaggedImage, part: RequiredPart | None) -> Digest | None:
+    """Return one descendant of an index that the region needs and that the repository lacks."""
+    platform_filter = PlatformFilter(txn, image.repository)
+    absent = platform_filter.absent_images(image.digest, part.platforms if part else ())
+    if part and not part.pulled and not absent:  # An index without any of the platforms is needed as a whole.
+        absent = platform_filter.absent_images(image.digest)
+    return next(iter(absent), None)
 
 
 async def report_replicated_images(context: ControllerContext) -> None:

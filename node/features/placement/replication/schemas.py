@@ -108,6 +108,11 @@ class ImageStatus(Schema, frozen=True):
     """The replication progress of an image at every member.
 
     The blobs of an image are all blobs that its manifest or any of its child manifests references.
+
+    Attributes:
+        uncached_platforms: Up to 100 platforms of an index whose manifests the repository lacks, for example because
+            a pull-through cache has not fetched them. No member has them, and the members' states do not cover them.
+            An entry without a known platform is named by its digest.
     """
 
     repository: str
@@ -115,6 +120,7 @@ class ImageStatus(Schema, frozen=True):
     blobs: int
     size_bytes: int
     members: tuple[MemberImageStatus, ...]
+    uncached_platforms: tuple[str, ...] = ()
 
 
 class MemberFetchResult(Schema, frozen=True):
@@ -218,6 +224,8 @@ class PolicyExplanation(Schema, frozen=True):
         durability: The durability rule that pushes to the repository wait for, or null if there is none.
         durable_regions: The regions that have all platforms of the image and whose copies count towards durability.
         confirmed: Whether the policy is confirmed to be the latest. If false, a newer version may exist.
+        uncached_platforms: Up to 100 platforms of an index whose manifests the repository lacks. The states of the
+            regions and `durable_regions` do not cover them.
     """
 
     repository: str
@@ -230,3 +238,4 @@ class PolicyExplanation(Schema, frozen=True):
     durability: DurabilityRule | None = None
     durable_regions: tuple[str, ...] = ()
     confirmed: bool = True
+    uncached_platforms: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -59,6 +59,14 @@ from replication.placement.scan import RequiredPart, placement_of, required_part
 
 MAX_LOCATED_BLOBS = 5000
 LOCATE_SECONDS = 1.0  # The time for listing those blobs. Images can have thousands of manifests and few blobs.
+MAX_UNCACHED_PLATFORMS = 100  # Per image in a response.
+
+
+class _Image(NamedTuple):
+    """The blobs of an image and the platforms that the repository lacks, which are read in one transaction."""
+
+    blobs: list[Digest]
+    uncached_platforms: tuple[str, ...]
 
 
 class ReplicationStatus:
@@ -112,14 +120,15 @@ class ReplicationStatus:
         Raises:
             TooLarge: the image references more than MAX_IMAGE_BLOBS blobs or manifests.
         """
-        digest, digests = await self._resolve_image(repository, reference)
-        return (await self._progress(repository, {digest: digests}, all_platforms=all_platforms))[0]
+        digest, image = await self._resolve_image(repository, reference)
+        return (await self._progress(repository, {digest: image}, all_platforms=all_platforms))[0]
 
     async def images(self, repository: RepositoryName, digests: Sequence[Digest]) -> list[ImageStatus]:
         """Return the progress of those images that exist and fit within the limits, in one round trip."""
 
-        def read(txn: ReadTxn) -> dict[Digest, list[Digest]]:
+        def read(txn: ReadTxn) -> dict[Digest, _Image]:
             found = {}
+            platform_filter = PlatformFilter(txn, repository)  # The images share its limit.
             remaining = MAX_LOCATED_BLOBS
             deadline = clock.monotonic() + LOCATE_SECONDS
             for digest in digests:
@@ -129,7 +138,7 @@ class ReplicationStatus:
                 remaining -= len(blobs)
                 if is_truncated or remaining < 0:
                     break
-                found[digest] = [blob for blob, _ in blobs]
+                found[digest] = _Image([blob for blob, _ in blobs], _uncached_platforms(platform_filter, digest))
                 if clock.monotonic() > deadline:
                     break
             return found
@@ -137,17 +146,17 @@ class ReplicationStatus:
         return await self._progress(repository, await self._this_member.read(read))
 
     async def _progress(
-        self, repository: RepositoryName, images: dict[Digest, list[Digest]], *, all_platforms: bool = False
+        self, repository: RepositoryName, images: dict[Digest, _Image], *, all_platforms: bool = False
     ) -> list[ImageStatus]:
-        distinct_blobs = list(dict.fromkeys(chain.from_iterable(images.values())))
+        distinct_blobs = list(dict.fromkeys(chain.from_iterable(image.blobs for image in images.values())))
         recorded = await self._this_member.lookup_blobs(distinct_blobs)
         denied = await self._denied_regions(repository)
         parts = {} if all_platforms else await self._confirmed_parts(repository, list(images))
         replies = await self._cluster.presence(list(recorded))
 
         statuses = []
-        for digest, digests in images.items():
-            blobs = [_blob_details(blob, recorded[blob]) for blob in digests if blob in recorded]
+        for digest, image in images.items():
+            blobs = [_blob_details(blob, recorded[blob]) for blob in image.blobs if blob in recorded]
             members = tuple(
                 member_image_status(
                     reply,
@@ -159,7 +168,9 @@ class ReplicationStatus:
                 for reply in replies
             )
             size_bytes = sum(blob.size_bytes for blob in blobs)
-            statuses.append(ImageStatus(str(repository), str(digest), len(blobs), size_bytes, members))
+            statuses.append(
+                ImageStatus(str(repository), str(digest), len(blobs), size_bytes, members, image.uncached_platforms)
+            )
             await asyncio.sleep(0)
         return statuses
 
@@ -182,7 +193,7 @@ class ReplicationStatus:
         """
         if members and (unknown := self._cluster.unknown(members)):
             raise MemberUnknown(unknown)
-        digest, digests = await self._resolve_image(repository, reference)
+        digest, image = await self._resolve_image(repository, reference)
         everyone = (self._this_member.member, *self._cluster.others)
         selected = [name for name in everyone if members is None or name in members]
 
@@ -194,14 +205,14 @@ class ReplicationStatus:
         if denied or parts:
             for reply in await self._cluster.presence([]):  # This finds the region of each member.
                 if reply.region in denied or not reply.region:
-                    skipped[reply.member] = _skipped_fetch(reply, len(digests))
+                    skipped[reply.member] = _skipped_fetch(reply, len(image.blobs))
                 part_by_member[reply.member] = parts.get(reply.region)
 
         members_by_part: defaultdict[RequiredPart | None, list[str]] = defaultdict(list)
         for name in {*selected} - skipped.keys():
             members_by_part[part_by_member.get(name)].append(name)
         requests = [
-            self._cluster.request_fetch(list(part.blobs) if part else digests, names)
+            self._cluster.request_fetch(list(part.blobs) if part else image.blobs, names)
             for part, names in members_by_part.items()
         ]
         fetches = chain.from_iterable(await asyncio.gather(*requests))
@@ -328,8 +339,8 @@ class ReplicationStatus:
             await asyncio.to_thread(policy_warnings, policy, frozenset(self._cluster.regions))
         )
 
-    async def _resolve_image(self, repository: RepositoryName, reference: Reference) -> tuple[Digest, list[Digest]]:
-        """Resolve a reference, and return the digest of the manifest and the digests of its blobs.
+    async def _resolve_image(self, repository: RepositoryName, reference: Reference) -> tuple[Digest, _Image]:
+        """Resolve a reference, and return the digest of the manifest and the content of the image.
 
         The content of a digest never changes, so a digest that is in the local state needs no confirmation from the
         leader.
@@ -340,13 +351,19 @@ class ReplicationStatus:
         view = view or await self._read(lambda txn: txn.resolve(repository, reference))
         if view is None:
             raise NotFound(f"manifest {reference} not found in repository {repository}")
-        digest = view.digest
-        blobs, is_truncated = await self._this_member.read(
-            lambda txn: txn.image_blobs(repository, digest, MAX_IMAGE_BLOBS)
-        )
-        if is_truncated:
-            raise TooLarge(f"the image and its referrers have more than {MAX_IMAGE_BLOBS} blobs or manifests")
-        return digest, [blob for blob, _ in blobs]
+        return view.digest, await self._this_member.read(partial(_read_image, repository, view.digest))
+
+
+def _read_image(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> _Image:
+    blobs, is_truncated = txn.image_blobs(repository, digest, MAX_IMAGE_BLOBS)
+    if is_truncated:
+        raise TooLarge(f"the image and its referrers have more than {MAX_IMAGE_BLOBS} blobs or manifests")
+    return _Image([blob for blob, _ in blobs], _uncached_platforms(PlatformFilter(txn, repository), digest))
+
+
+def _uncached_platforms(platform_filter: PlatformFilter, digest: Digest) -> tuple[str, ...]:
+    names = set(platform_filter.absent_images(digest).values())
+    return tuple(sorted(names)[:MAX_UNCACHED_PLATFORMS])
 
 
 def _needed_parts(repository: RepositoryName, digest: Digest, txn: ReadTxn) -> dict[str, RequiredPart]:

@@ -27,6 +27,7 @@ from node.features.placement.replication.cli.progress import (
     show_lines,
     store_lines,
     transfer_row,
+    uncached_platforms_line,
 )
 from node.features.placement.replication.cli.wait import ImageWaiter, print_timeout_report
 from node.features.placement.replication.schemas import MemberStatuses
@@ -240,6 +241,8 @@ def wait(
             )
         for member in waiter.skipped:
             click.echo(f"{member_label(member)}: skipped, because a residency rule denies {repository} there")
+        if waiter.status and waiter.status.uncached_platforms:
+            click.echo(uncached_platforms_line(waiter.status.uncached_platforms))
     if not done:
         print_timeout_report(waiter, image, timeout)
         click.get_current_context().exit(NOT_READY)

@@ -10,7 +10,11 @@ from node.client.connection import pass_client
 from node.client.options import parse_image
 from node.client.output import json_option, show_json, show_table, warn
 from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
-from node.features.placement.replication.cli.progress import platforms_suffix, unmatched_platforms_line
+from node.features.placement.replication.cli.progress import (
+    platforms_suffix,
+    uncached_platforms_line,
+    unmatched_platforms_line,
+)
 from node.features.placement.replication.placement import warning_lines
 from node.features.placement.replication.schemas import PolicyExplanation, PolicyStatus, RegionPlacement
 from node.schemas.api import ApiRequest
@@ -98,6 +102,8 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
                 click.echo(unmatched_platforms_line(placement.region, placement.unmatched_platforms))
             for stats in placement.pull_stats:
                 click.echo(f"{placement.region}: {_prefetch_line(stats)}")
+        if result.uncached_platforms:
+            click.echo(uncached_platforms_line(result.uncached_platforms))
         for rule in result.unsatisfiable_rules:
             click.echo(f"rule {rule!r} requires more copies than there are regions that may store the image")
 

@@ -38,6 +38,11 @@ def unmatched_platforms_line(region: str, platforms: Sequence[str]) -> str:
     return f"{region}: no rule requires this index, because it has no image for {' or '.join(platforms)}"
 
 
+def uncached_platforms_line(platforms: Sequence[str]) -> str:
+    """Return the warning for an index that lists platforms whose manifests the repository lacks."""
+    return f"these platforms are not covered, because they are not cached in any region: {', '.join(platforms)}"
+
+
 def member_row(status: MemberStatus) -> dict[str, object]:
     """Return a member's row in the replication status table."""
     row: dict[str, object] = {"member": status.member, "region": status.region or None, "state": status.state}

@@ -40,6 +40,7 @@ from consensus.state.commands import (
 from consensus.state.machine import StateMachine
 from consensus.state.rules.history_usage import HistoryUsage
 from consensus.system import clock, heartbeats
+from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
@@ -84,7 +85,7 @@ class Replica:
         self._checkpoint_due = asyncio.Event()
         self._compact_upto = 0
         self._appending = 0
-        self._queue = ProposalQueue()
+        self._queue = ProposalQueue(OverloadDetector(clock.monotonic()).is_overloaded)
         self._proposals: dict[int, asyncio.Future[CommandResult]] = {}  # Keyed by the log index of the proposal.
         self._unclaimed: dict[int, CommandResult] = {}  # Results of entries applied before their append returned.
         self._index_waiters: dict[asyncio.Future[None], int] = {}  # Maps each waiter to the index that it waits for.

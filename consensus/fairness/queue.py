@@ -23,7 +23,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 
 from consensus.errors import HistoryFull, LogBusy, LogOverloaded
@@ -80,10 +80,11 @@ class _Line:
 
 
 class ProposalQueue:
-    """The queue of one replica. Use it from one event loop."""
+    """The queue of one replica. Use it from one event loop. See `OverloadDetector` for `is_overloaded`."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_overloaded: Callable[[float], bool] = lambda _: False) -> None:
         self.history = HistoryUsage()
+        self._is_overloaded = is_overloaded
         self._proposals = FairQueue(MAX_PROPOSALS)
         self._units = FairQueue(MAX_UNITS)
         self._costly = FairQueue(MAX_COSTLY, share_limit=1)
@@ -133,7 +134,9 @@ class ProposalQueue:
                 self._charge_events(cost, now)
 
     def _adjust_concurrency(self, admitted_at: float, concurrency: int) -> None:
-        self._concurrency.record(admitted_at, clock.monotonic(), max(concurrency, self._in_flight.used))
+        now = clock.monotonic()
+        concurrency = max(concurrency, self._in_flight.used)
+        self._concurrency.record(admitted_at, now, concurrency, is_overloaded=self._is_overloaded(now))
         self._in_flight.resize(self._concurrency.value)
 
     def _refuse_if_overloaded(self, share: str) -> None:

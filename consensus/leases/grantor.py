@@ -30,6 +30,7 @@ _PAUSE_THRESHOLD_SECONDS = 0.75
 # How long the stable index waits for a node that is catching up. A node sends two requests in this time.
 _CATCH_UP_SECONDS = 1.0
 _ACTIVE_SECONDS = 2.0  # A node that has sent no request for longer than this may be down.
+_FAR_BEHIND_DURATIONS = 1.5  # A leader that lags by this many lease durations hands over even to an overloaded voter.
 _MAX_PENDING_PROOFS = 256
 
 
@@ -274,14 +275,19 @@ class Grantor:
         """Return the node that should take over leadership because this one lags (rule 8).
 
         If this node lags so far that all leases will soon expire, the result is the nearest voter that keeps up. Return
-        None if this node keeps up, or if no other node does.
+        None if this node keeps up, or if no other node does. An overloaded voter would probably lag too once it leads,
+        so it is chosen only after a longer time.
         """
         if self._applied >= self._commits.commit_at(now - self._duration / 2):
             return None
+
+        is_far_behind = self._applied < self._commits.commit_at(now - _FAR_BEHIND_DURATIONS * self._duration)
         candidates = [
             (member.round_trip, node)
             for node, member in self._members.items()
-            if node not in learners and self._is_successor_candidate(now, node, member)
+            if node not in learners
+            and self._is_successor_candidate(now, node, member)
+            and (is_far_behind or not member.is_overloaded)
         ]
         return min(candidates)[1] if candidates else None
 
@@ -420,10 +426,18 @@ class Grantor:
         )
 
     def _min_applied(self, now: float, excluding: _MemberState | None = None) -> int:
-        """Return the holders' lowest applied index, capped at the confirmed commit index (rule 6)."""
-        return min(
-            [self._confirmed_commit(), *(member.applied for member in self._holders(now) if member is not excluding)]
-        )
+        """Return the holders' lowest applied index, capped at the confirmed commit index (rule 6).
+
+        An overloaded grantor counts even without a lease. It has the most work of all members, and cannot grant leases
+        while it lags, so writes that did not wait for it would keep every member without a lease (rule 8).
+        """
+        awaited = list(self._holders(now))
+        local_member = self._members.get(self._local_name)
+        if local_member is not None and local_member.is_overloaded:
+            awaited.append(local_member)
+
+        applied_indexes = [member.applied for member in awaited if member is not excluding]
+        return min([self._confirmed_commit(), *applied_indexes])
 
     def _is_roster_settled(self, now: float) -> bool:
         """Return whether the roster accounts for every possible lease holder (rule 7).

@@ -19,12 +19,13 @@ BATCH_SECONDS_PER_PEER = 0.01
 MAX_BATCH_SECONDS = 0.1  # Well below the lag at which a member loses its read lease.
 
 INITIAL_CONCURRENCY = 48
-MIN_CONCURRENCY = 4
+MIN_CONCURRENCY = 2  # The cluster has this many proposals in flight for each of its members.
 FAST_SECONDS = 0.6  # Longer than a write across the world takes.
 SLOW_SECONDS = 1.2
 # Over slow links, an operation is slow only if it takes SLOW_FACTOR times as long as without load, or MAX_SLOW_SECONDS.
 SLOW_FACTOR = 1.5
 MAX_SLOW_SECONDS = 3.0
+FAST_FACTOR = 1.1  # An operation is also fast if it takes less than this multiple of the time without load.
 UNLOADED_SAMPLES = 8
 DECREASE_FACTOR = 0.7
 MIN_DECREASE_FACTOR = 0.25
@@ -83,13 +84,19 @@ class ConcurrencyLimit:
         """The number of operations that may be in progress."""
         return int(self._limit)
 
-    def record(self, started_at: float, now: float, concurrency: int) -> None:
-        """Record an operation that has ended. `concurrency` is the number in progress at its start or its end."""
+    def record(self, started_at: float, now: float, concurrency: int, *, is_overloaded: bool = False) -> None:
+        """Record an operation that has ended. `concurrency` is the number in progress at its start or its end.
+
+        If the process lacks CPU time (`is_overloaded`), even a single operation is delayed by those of other members.
+        Its latency then does not count as that without load.
+        """
         seconds = now - started_at
-        if concurrency <= MIN_CONCURRENCY:
+        if concurrency <= MIN_CONCURRENCY and not is_overloaded:
             self._unloaded_seconds.append(seconds)
 
-        slow_seconds = max(SLOW_SECONDS, min(MAX_SLOW_SECONDS, SLOW_FACTOR * min(self._unloaded_seconds)))
+        unloaded_seconds = min(self._unloaded_seconds)
+        fast_seconds = max(FAST_SECONDS, FAST_FACTOR * unloaded_seconds)
+        slow_seconds = max(SLOW_SECONDS, min(MAX_SLOW_SECONDS, SLOW_FACTOR * unloaded_seconds))
         if seconds > slow_seconds:
             # A few operations can be slow only for another reason, such as a change of the leader.
             if concurrency > MIN_CONCURRENCY and started_at > self._decreased_at:
@@ -97,5 +104,5 @@ class ConcurrencyLimit:
                 factor = max(MIN_DECREASE_FACTOR, min(DECREASE_FACTOR, slow_seconds / seconds))
                 self._limit = max(MIN_CONCURRENCY, factor * min(self._limit, 2 * concurrency))
         elif 3 * concurrency >= self._limit:
-            increase = 1 if seconds < FAST_SECONDS else 1 / self._limit
+            increase = 1 if seconds < fast_seconds else 1 / self._limit
             self._limit = min(self._maximum, self._limit + increase)

@@ -316,6 +316,30 @@ def test_lagging_leader_picks_the_nearest_caught_up_successor(grantor: Grantor) 
     assert grantor.successor(1004.2) is None
 
 
+@pytest.mark.parametrize(("is_overloaded", "stable_index"), [(True, 100), (False, 120)])
+def test_writes_wait_for_an_overloaded_leader_without_a_lease(
+    grantor: Grantor, is_overloaded: bool, stable_index: int
+) -> None:
+    for name in NAMES:
+        grantor.on_request(1000.2, _request(name, wants_lease=False, is_overloaded=is_overloaded))
+    grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=120))
+
+    assert grantor.stable_index(1000.6) == stable_index
+    assert grantor.others_applied(1000.6, "us") == stable_index
+    grantor.on_applied(1000.7, 120, Roster(NAMES, 50, 10.0))
+    assert grantor.stable_index(1000.7) == 120
+
+
+def test_lagging_leader_hands_over_to_an_overloaded_voter_only_when_it_is_far_behind(grantor: Grantor) -> None:
+    _grant_all(grantor)
+    grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=120))
+    grantor.on_request(1000.7, _request("us", 2, 120, is_overloaded=True))
+
+    grantor.on_request(1004.9, _request("us", 3, 120, is_overloaded=True))
+    assert grantor.successor(1004.9) is None
+    assert grantor.successor(1005.1) == "us"
+
+
 def test_distant_node_is_allowed_more_lag(grantor: Grantor) -> None:
     _grant_all(grantor)
     grantor.on_leader_proof(1000.5, Proof(confirmed_at=1000.5, commit=120))

@@ -55,6 +55,15 @@ def test_latency_is_compared_with_that_without_load(
     assert (limit.value < INITIAL_CONCURRENCY) == shrinks
 
 
+def test_latency_under_the_load_of_other_members_does_not_count_as_that_of_a_slow_link() -> None:
+    limit = ConcurrencyLimit(maximum=100)
+    for _ in range(20):
+        limit.record(started_at=0.0, now=2.0, concurrency=1, is_overloaded=True)
+
+    limit.record(started_at=10.0, now=12.0, concurrency=limit.value)
+    assert limit.value < INITIAL_CONCURRENCY
+
+
 @pytest.mark.parametrize("seconds", [0.01, 6.0])
 def test_limit_that_is_not_in_use_does_not_change(seconds: float) -> None:
     limit = ConcurrencyLimit(maximum=100)

@@ -37,7 +37,8 @@ MAX_FULLY_QUERIED_PEERS = 4  # With more, a report asks only about the missing b
 STEP_SECONDS = 0.25  # The pause between two steps of the copier while copies are in progress.
 RETRY_SECONDS = 30.0  # The pause between scans while some blobs cannot be copied.
 SCAN_SECONDS = 3600.0
-PAUSE_FACTOR = 30.0  # Unless the layout changes, a report pauses for this multiple of the time that it took.
+PAUSE_FACTOR = 30.0  # A report pauses for this multiple of the time that it took.
+CHANGED_PAUSE_FACTOR = 10.0  # The same if the layout has changed, as it often does while members are overloaded.
 SMALL_BLOB_BYTES = 256 * 1024  # A scan queues more blobs at a time if their average size is at most this.
 MAX_PENDING = 4096  # Further changed blobs, of the projects that have the most, are left to a scan.
 
@@ -75,7 +76,8 @@ class _Reporter:
         self._context = context
         self._counts = BlobCounts()
         self._layout: Layout | None = None
-        self._due_at = -math.inf
+        self._ended_at = -math.inf
+        self._last_seconds = 0.0
         self._lost_blobs = 0
         self.missing_blobs = 0
         self.peers = 0
@@ -83,7 +85,8 @@ class _Reporter:
     async def report(self) -> None:
         layout = await self._survey() if self._context.config.cluster.members else None
         started_at = clock.monotonic()
-        if layout == self._layout and started_at < self._due_at:
+        pause_factor = PAUSE_FACTOR if layout == self._layout else CHANGED_PAUSE_FACTOR
+        if started_at < self._ended_at + pause_factor * self._last_seconds:
             return
 
         counts = await self._counts.updated(self._context.read)
@@ -94,7 +97,8 @@ class _Reporter:
             await self._set_gauges(layout)
 
         self._layout = layout
-        self._due_at = started_at + PAUSE_FACTOR * (clock.monotonic() - started_at)
+        self._ended_at = clock.monotonic()
+        self._last_seconds = self._ended_at - started_at
 
     async def _survey(self) -> Layout:
         config = self._context.config

@@ -1,8 +1,14 @@
 """The rate at which every member surveys the others."""
 
+import asyncio
+from unittest.mock import AsyncMock, MagicMock
+
 import pytest
 
+from node.features.placement.copies import controller
 from node.features.placement.copies.controller import MAX_REQUESTS_PER_SECOND, URGENT_SECONDS, report_seconds
+from node.features.placement.copies.counts import BlobCounts
+from tests.support.virtual_time import on_virtual_time
 
 
 @pytest.mark.parametrize("peers", [2, 11, 63])
@@ -13,3 +19,22 @@ def test_requests_of_a_member_do_not_grow_with_the_cluster(peers: int, is_urgent
 
 def test_small_cluster_reports_missing_blobs_promptly() -> None:
     assert report_seconds(2, is_urgent=True) == URGENT_SECONDS
+
+
+@on_virtual_time
+async def test_layout_that_keeps_changing_does_not_make_reports_run_back_to_back(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def take_one_second(layout: object) -> None:
+        await asyncio.sleep(1)
+
+    reporter = controller._Reporter(MagicMock())
+    set_gauges = AsyncMock(side_effect=take_one_second)
+    monkeypatch.setattr(BlobCounts, "updated", AsyncMock(return_value=BlobCounts()))
+    monkeypatch.setattr(reporter, "_survey", AsyncMock(side_effect=object))
+    monkeypatch.setattr(reporter, "_set_gauges", set_gauges)
+
+    for _ in range(60):
+        await reporter.report()
+        await asyncio.sleep(1)
+    assert 3 <= set_gauges.await_count <= 60 / controller.CHANGED_PAUSE_FACTOR + 1

@@ -64,7 +64,8 @@ class ImageWaiter:
         """Poll until the image is complete or the deadline passes, and return whether it is complete.
 
         Raises:
-            ClickException: a residency rule denies a region in `names`, or all regions.
+            ClickException: a residency rule denies a region in `names`, or all regions, or a platform that is
+                required is not cached.
         """
         self._poll(deadline)
         while not self.status:
@@ -74,6 +75,7 @@ class ImageWaiter:
             self._poll(deadline)
 
         self._check_names(self.status)
+        self._check_cached(self.status)
         self.reference = Digest.parse(self.status.digest)  # Pin the digest, because the tag may move while waiting.
 
         unmatched = {member.region: member.unmatched_platforms for member in self.selected}
@@ -125,6 +127,19 @@ class ImageWaiter:
             raise click.ClickException(
                 f"a residency rule does not allow {self.repository} in {', '.join(regions)}, so the image cannot be "
                 "pulled there. Wait for other regions with --region, or change the rule."
+            )
+
+    def _check_cached(self, status: ImageStatus) -> None:
+        """Fail at once if no region has a platform that `all_platforms` or the rules of a selected region require."""
+        patterns = {pattern for member in self.selected for pattern in (*member.platforms, *member.unmatched_platforms)}
+        required = [
+            platform
+            for platform in status.uncached_platforms
+            if self.all_platforms or any(f"{platform}/".startswith(f"{pattern}/") for pattern in patterns)
+        ]
+        if required:
+            raise click.ClickException(
+                f"no region has cached {', '.join(required)} of this index. Pull these platforms once, and wait again."
             )
 
     def _check_names(self, status: ImageStatus) -> None:

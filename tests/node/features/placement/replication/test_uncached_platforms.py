@@ -9,6 +9,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
@@ -66,6 +67,28 @@ async def test_commands_and_console_name_the_platforms_that_are_not_cached(api: 
 
     page = Document(await Browser(api, "http://localhost").get("/ui/images/team/app:v1"))
     assert "Stored, except for linux/arm/v6, linux/riscv64" in page.text
+
+
+@pytest.mark.parametrize(
+    ("platforms", "options", "missing"),
+    [
+        ((), ["--all-platforms"], "linux/arm/v6, linux/riscv64"),
+        (("linux/amd64", "linux/arm"), [], "linux/arm/v6"),
+        (("linux/amd64",), [], ""),
+    ],
+)
+async def test_wait_fails_if_a_required_platform_is_not_cached(
+    api: ManagedNode, platforms: tuple[str, ...], options: list[str], missing: str
+) -> None:
+    status = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
+    members = tuple(replace(member, platforms=platforms) for member in status.members)
+    client = Mock(call=Mock(return_value=replace(status, members=members)))
+
+    with patch("node.client.connection.connect", return_value=client):
+        result = CliRunner().invoke(wait, ["team/app:v1", *options], catch_exceptions=False)
+
+    assert result.exit_code == (1 if missing else 0)
+    assert (f"no region has cached {missing} of this index" in result.output) == bool(missing)
 
 
 async def test_locations_name_platforms_until_they_are_cached(api: ManagedNode) -> None:

@@ -114,6 +114,7 @@ def member_image_status(
         extra_blobs=len(extra),
         extra_bytes=sum(blob.size_bytes for blob in extra),
         unmatched_platforms=part.platforms if part and not part.pulled else (),
+        required_platforms=part.platforms if part else (),
     )
     if presence is None:
         status = replace(status, state="unreachable", missing=(), reason=reply.reason)

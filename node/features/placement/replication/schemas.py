@@ -84,6 +84,7 @@ class MemberImageStatus(Schema, frozen=True):
         extra_bytes: The size of those blobs.
         unmatched_platforms: The platforms that the region's rules select, if the index has an image for none of them.
             The member then needs the whole index to be complete.
+        required_platforms: The platforms that the region's rules select, whether or not the repository has them.
     """
 
     member: str
@@ -102,6 +103,7 @@ class MemberImageStatus(Schema, frozen=True):
     extra_blobs: int = 0
     extra_bytes: int = 0
     unmatched_platforms: tuple[str, ...] = ()
+    required_platforms: tuple[str, ...] = ()
 
 
 class ImageStatus(Schema, frozen=True):

@@ -131,7 +131,7 @@ class ImageWaiter:
 
     def _check_cached(self, status: ImageStatus) -> None:
         """Fail at once if no region has a platform that `all_platforms` or the rules of a selected region require."""
-        patterns = {pattern for member in self.selected for pattern in (*member.platforms, *member.unmatched_platforms)}
+        patterns = {pattern for member in self.selected for pattern in member.required_platforms}
         required = [
             platform
             for platform in status.uncached_platforms

@@ -9,7 +9,6 @@ from unittest.mock import Mock, patch
 
 import pytest
 from click.testing import CliRunner
-from msgspec.structs import replace
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
@@ -74,15 +73,18 @@ async def test_commands_and_console_name_the_platforms_that_are_not_cached(api: 
     [
         ((), ["--all-platforms"], "linux/arm/v6, linux/riscv64"),
         (("linux/amd64", "linux/arm"), [], "linux/arm/v6"),
+        (("linux/riscv64",), [], "linux/riscv64"),
         (("linux/amd64",), [], ""),
     ],
 )
 async def test_wait_fails_if_a_required_platform_is_not_cached(
     api: ManagedNode, platforms: tuple[str, ...], options: list[str], missing: str
 ) -> None:
+    if platforms:
+        spec = {"repositories": ["**"], "regions": [api.services.config.node.region], "platforms": list(platforms)}
+        await api.apply(document("ReplicationRule", "rule", spec))
     status = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
-    members = tuple(replace(member, platforms=platforms) for member in status.members)
-    client = Mock(call=Mock(return_value=replace(status, members=members)))
+    client = Mock(call=Mock(return_value=status))
 
     with patch("node.client.connection.connect", return_value=client):
         result = CliRunner().invoke(wait, ["team/app:v1", *options], catch_exceptions=False)

@@ -206,7 +206,7 @@ class Logins:
 
         refresh = ""
         if offline and principal.credential:
-            # Docker stores a refresh token in place of the secret and never renews it, so it must last as the key does.
+            # A client stores a refresh token in place of the secret, so it must last as long as the key does.
             is_key = principal.credential.type == "key"
             refresh = secret if is_key else tokens.encode(key.id, key.pem, tokens.REFRESH, login)
         return IssuedTokens(access, granted, expires_seconds - now_ms // 1000, refresh, access_login)

@@ -22,6 +22,7 @@ from node.auth.authenticator import RbacAuthenticator, parse_basic
 from node.auth.login import IssuedTokens
 from node.auth.principal import Principal
 from node.auth.providers.identity import AuthorizationPending
+from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.state import AccessState
 from node.errors import ContentTooLarge, StateUnconfirmed
 from node.http.errors import BodyTimeout, MalformedRequest
@@ -43,6 +44,7 @@ _GRANT_FIELDS = {
     "authorization_code": ("provider", "code", "code_verifier", "redirect_uri"),
     DEVICE_GRANT: ("provider", "device_code", "code_verifier"),
 }
+_LOGIN_FILE_CLIENTS = frozenset({"docker", "containerd-client"})
 
 _Form = Mapping[str, list[str]]
 
@@ -78,7 +80,7 @@ class TokenIssuer:
         issued = await auth.logins.issue(
             principal,
             [*await _default_upstream_scopes(self._registry, scopes), *scopes],
-            offline=_wants_refresh_token(grant_type, form),
+            offline=_gets_refresh_token(principal, grant_type, form),
             secret=_secret(fields),
         )
         return Response(200, TOKEN_HEADERS, _encode_body(issued))
@@ -102,7 +104,8 @@ class TokenIssuer:
             principal = auth.logins.try_with_key(state, fields.get("username"), secret, address)
         if principal is None or auth.is_throttled(principal, address):
             return None
-        issued = auth.logins.try_issue(principal, scopes, offline=_wants_refresh_token(grant_type, form), secret=secret)
+        offline = _gets_refresh_token(principal, grant_type, form)
+        issued = auth.logins.try_issue(principal, scopes, offline=offline, secret=secret)
         if issued is None:
             return None
 
@@ -122,9 +125,19 @@ class TokenIssuer:
         return any(map(self._registry.may_use_default_upstream, names))
 
 
-def _wants_refresh_token(grant_type: str, form: _Form) -> bool:
-    is_offline = "true" in form.get("offline_token", ()) or "offline" in form.get("access_type", ())
-    return grant_type != "password" or is_offline
+def _gets_refresh_token(principal: Principal, grant_type: str, form: _Form) -> bool:
+    """Return whether the response has a refresh token.
+
+    Docker and nerdctl save it in place of the secret, in a field that the kubelet ignores. They therefore get one only
+    for a workload, whose own token expires within minutes (decision 39).
+    """
+    if grant_type != "password":
+        return True
+
+    is_workload = principal.account is not None and principal.account.kind == WORKLOAD_IDENTITY.name
+    if _LOGIN_FILE_CLIENTS.intersection(form.get("client_id", ())) and not is_workload:
+        return False
+    return "true" in form.get("offline_token", ()) or "offline" in form.get("access_type", ())
 
 
 def _secret(fields: Mapping[str, str]) -> str:

@@ -45,7 +45,7 @@ def test_create_and_push_manifest_list(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, platform_images: list[str]
 ) -> None:
     name = f"{target}:both"
-    workspace.log_in("docker")  # With authentication, Docker stores a refresh token in place of the password.
+    workspace.log_in("docker")
     workspace.run("docker", "manifest", "create", "--insecure", name, *platform_images)
     workspace.run("docker", "manifest", "annotate", "--variant=v8", name, platform_images[1])
     pushed = workspace.run("docker", "manifest", "push", "--insecure", "--purge", name)

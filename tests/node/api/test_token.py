@@ -13,13 +13,13 @@ from tests.support.access import SecuredNode, advance_wall_clock, headers_of
 CHALLENGE = 'Bearer realm="http://registry/token",service="meridian"'
 
 
-async def test_docker_logs_in_and_then_uses_its_refresh_token(secured: SecuredNode) -> None:
+async def test_a_client_logs_in_and_then_uses_its_refresh_token(secured: SecuredNode) -> None:
     await secured.admin.node.push_image("a", "v1")
     ping = await secured.client.get("/v2/")
     assert (ping.status_code, ping.headers["www-authenticate"]) == (401, CHALLENGE)
     assert not secured.audited
     for credentials in (await secured.user("alice", "reader"), await secured.robot("ci", "reader")):
-        query = {"account": credentials[0], "client_id": "docker", "offline_token": "true", "service": "meridian"}
+        query = {"account": credentials[0], "client_id": "script", "offline_token": "true", "service": "meridian"}
         login = await secured.client.get("/token", params=query, auth=credentials)
         body = login.json()
         assert login.headers["cache-control"] == "no-store"
@@ -34,6 +34,31 @@ async def test_docker_logs_in_and_then_uses_its_refresh_token(secured: SecuredNo
         assert "refresh_token" not in (await secured.client.get("/token", auth=credentials)).json()
 
 
+async def test_login_file_works_as_pull_secret(secured: SecuredNode) -> None:
+    """Docker saves a refresh token in place of the secret, and the kubelet reads only the name and the secret."""
+    await secured.admin.node.push_image("a", "v1")
+    alice = await secured.user("alice", "reader")
+    headers, session = await secured.log_in(alice)
+    personal = (await secured.call(headers, "POST", "/tokens", name="cluster")).raise_for_status().json()
+    logins = (alice, ("alice", session), ("alice", personal["secret"]), await secured.robot("ci", "reader"))
+
+    async with secured.real_server() as server:
+        for name, secret in logins:
+            login = await server.send("/token?client_id=docker&offline_token=true&service=meridian", (name, secret))
+            saved_secret = "" if login.raise_for_status().json().get("refresh_token") else secret
+            assert await secured.pull("a", await secured.bearer((name, saved_secret), "repository:a:pull")) == 200
+
+
+async def test_identity_token_of_an_earlier_docker_login_still_works(secured: SecuredNode) -> None:
+    await secured.admin.node.push_image("a", "v1")
+    _, session = await secured.log_in(await secured.user("alice", "reader"))
+    _, key = await secured.robot("ci", "reader")
+    for saved in (session, key):
+        form = {"grant_type": "refresh_token", "refresh_token": saved, "client_id": "docker"}
+        body = (await secured.client.post("/token", data={**form, "scope": "repository:a:pull"})).json()
+        assert await secured.pull("a", {"authorization": f"Bearer {body['access_token']}"}) == 200
+
+
 async def test_containerd_posts_a_password_after_a_challenge(secured: SecuredNode) -> None:
     name, password = await secured.user("alice", "writer")
     head = await secured.client.head("/v2/a/manifests/v1")
@@ -42,7 +67,7 @@ async def test_containerd_posts_a_password_after_a_challenge(secured: SecuredNod
     scopes = ["repository:a:pull repository:b:pull,push", "repository:a:pull", "repository:a:push"]
     body = (await secured.client.post("/token", data={**form, "scope": scopes, "access_type": "offline"})).json()
     assert body["scope"] == "repository:a:pull repository:b:pull,push repository:a:push"
-    assert (await secured.refresh(body["refresh_token"])).status_code == 200
+    assert "refresh_token" not in body  # nerdctl would save it in place of the password.
     token = {"authorization": f"Bearer {body['access_token']}"}
     assert (await secured.client.post("/v2/a/blobs/uploads/", headers=token)).status_code == 202
     probe = await secured.client.get(f"/v2/a/referrers/sha256:{'0' * 64}", headers=token)

@@ -48,6 +48,8 @@ async def test_logins_last_as_long_as_the_registration(
     (await apply_identity(node, lead, issuer)).raise_for_status()
     job = ("workload+team/ci", issuer.token())
     session, refresh_token = await node.log_in(job)
+    docker_login = await node.client.get("/token?client_id=docker&offline_token=true", auth=job)
+    assert docker_login.json()["refresh_token"]  # The job's own token expires within minutes.
     assert [await node.pull("team/app", sender) for sender in (job, session)] == [200, 200]
     assert {request.authorization for request in issuer.requests} == {"Bearer of-the-admin"}
     assert await node.pull("team/app", ("workload+team/ci", issuer.token(sub="another"))) == 401

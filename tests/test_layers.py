@@ -39,7 +39,7 @@ SUB_LAYERS = {
     "node": (
         "units",
         "access config errors schemas",
-        "health",
+        "health network",
         "outbound pki runtime telemetry",
         "http metadata storage supervisor",
         "cluster",

@@ -25,6 +25,7 @@ from node.config.loader import (
     section_types,
     unreachable_listeners,
 )
+from node.config.outbound import hide_credentials
 from node.config.schema import Config, ConfigSection, ListenConfig
 from node.pki.credentials import check_credentials
 
@@ -56,7 +57,7 @@ def check(path: Path | None, as_json: bool) -> None:
       meridian config check --config meridian.toml
     """
     config_file = find_config(path)
-    traced = load_with_origins(config_file, environment())
+    traced = _load_for_display(config_file)
     if not os.path.exists(traced.config.data / "state"):  # noqa: PTH110 - Path.exists raises if access is denied.
         read_initial_password(traced.config)  # A node that has data starts without the file.
 
@@ -92,7 +93,7 @@ def show(path: Path | None, as_json: bool) -> None:
       meridian config show
       MERIDIAN_NODE_REGION=us meridian config show --json
     """
-    values = load_with_origins(find_config(path), environment()).config
+    values = _load_for_display(find_config(path)).config
     if as_json:
         show_json(msgspec.to_builtins(values))
         return
@@ -102,6 +103,13 @@ def show(path: Path | None, as_json: bool) -> None:
         for key in key_types(section_type):
             click.echo(f"{key} = {format_toml(getattr(section, key))}")
         click.echo()
+
+
+def _load_for_display(path: Path | None) -> ConfigWithOrigins:
+    """Load the configuration, and hide the credentials of the proxy."""
+    loaded = load_with_origins(path, environment())
+    outbound = msgspec.structs.replace(loaded.config.outbound, proxy=hide_credentials(loaded.config.outbound.proxy))
+    return ConfigWithOrigins(msgspec.structs.replace(loaded.config, outbound=outbound), loaded.origins)
 
 
 @config.command("init")

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec
 
 import click
 
+from node import network
 from node.client.api import ApiClient, Password
 from node.client.local_cluster import ADMIN, ClusterDirectory, LocalClusterError, RegionDirectory, find_local_cluster
 from node.client.logins import is_loopback_url, read_logins, server_url
@@ -187,7 +188,9 @@ def load_config(path: Path | None) -> Config:
     If there is no configuration file, use that of the local cluster's first running region, or else its first region.
     A halted region is used only if no other one is running.
     """
-    return load(find_config(path) or _local_config_file(), environment())
+    config = load(find_config(path) or _local_config_file(), environment())
+    network.configure(config.outbound)
+    return config
 
 
 def _local_config_file() -> Path | None:

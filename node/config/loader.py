@@ -22,6 +22,7 @@ from typing import Any, get_type_hints
 import msgspec
 
 from node.config.addresses import is_loopback, split_address
+from node.config.outbound import hide_credentials, parse_proxy
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS, Config, ConfigSection
 from node.config.unit_fields import unit_of
 
@@ -86,6 +87,7 @@ _PATH_KEYS = {
     "cluster": ("ca", "certificate", "key", "ca_key"),
     "etcd": ("ca", "certificate", "key", "password_file"),
     "auth": ("initial_admin_password_file",),
+    "outbound": ("ca_file",),
     "s3": ("credentials", "cloudfront_key"),
 }
 _VARIABLE = re.compile(r"MERIDIAN_([A-Z0-9]+)_([A-Z0-9_]+)")
@@ -205,7 +207,7 @@ def _environment_overrides(environ: Mapping[str, str]) -> Iterator[tuple[str, st
         if match is None or kind is None or _SERVICE_LINK.fullmatch(match[2]):
             continue
         if not is_valid_string(text):
-            raise ConfigError(f"{name}: expected a UTF-8 string, got {text!r}")
+            raise ConfigError(f"{name}: expected a UTF-8 string, got {hide_credentials(text)!r}")
 
         section = match[1].lower()
         key = match[2].lower()
@@ -228,7 +230,8 @@ def _convert(source: str, kind: type[ConfigSection], key: str, value: Any, *, st
     try:
         return msgspec.convert(plain_value, expected, strict=strict)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{source}: expected {describe_accepted_values(key, expected)}, got {value!r}") from error
+        shown = hide_credentials(repr(value)) if key == "proxy" else repr(value)
+        raise ConfigError(f"{source}: expected {describe_accepted_values(key, expected)}, got {shown}") from error
 
 
 def _resolve_paths(config: Config, base: Path) -> Config:
@@ -278,8 +281,7 @@ def check(config: Config) -> None:
         raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")
 
     check_http(config)
-    _check_networks("[outbound] allowed_networks", config.outbound.allowed_networks)
-    _check_networks("[outbound] allowed_networks_for_projects", config.outbound.allowed_networks_for_projects)
+    check_outbound(config)
     check_cluster(config)
     check_etcd(config)
     check_exposure(config)
@@ -312,6 +314,22 @@ def _check_networks(key: str, networks: tuple[str, ...]) -> None:
             ipaddress.ip_network(text)
         except ValueError as error:
             raise ConfigError(f"{key}: expected an IP address or network, but {error}") from error
+
+
+def check_outbound(config: Config) -> None:
+    """Validate `[outbound]`.
+
+    Raises:
+        ConfigError: a network or the proxy is invalid.
+    """
+    outbound = config.outbound
+    _check_networks("[outbound] allowed_networks", outbound.allowed_networks)
+    _check_networks("[outbound] allowed_networks_for_projects", outbound.allowed_networks_for_projects)
+    if outbound.proxy:
+        try:
+            parse_proxy(outbound.proxy)
+        except ValueError as error:
+            raise ConfigError(f"[outbound] proxy: {error}") from None
 
 
 def check_http(config: Config) -> None:

@@ -14,6 +14,7 @@ from msgspec import Meta
 from consensus.model.members import MAX_MEMBERS, JoinRole
 from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
 from node.config.etcd import EtcdConfig
+from node.config.outbound import OutboundConfig as OutboundConfig  # noqa: PLC0414
 from node.config.section import ConfigSection as ConfigSection  # noqa: PLC0414
 
 HostPort = Annotated[str, Meta(pattern=r"^(\[[0-9a-fA-F:]+\]|[0-9A-Za-z.-]+):[0-9]{1,5}\Z")]
@@ -227,20 +228,6 @@ class AuditConfig(ConfigSection, frozen=True):
             "are not sent. Set it on every member."
         ),
     ] = ""
-
-
-_Networks = Annotated[tuple[str, ...], Meta(max_length=256, title="IP addresses or networks, such as 10.0.0.0/8")]
-
-
-class OutboundConfig(ConfigSection, frozen=True):
-    """Connections to the hosts that resources name, such as identity providers. Public addresses are always allowed."""
-
-    allowed_networks: Annotated[
-        _Networks, Meta(description="The loopback, private and link-local addresses that such connections may reach.")
-    ] = ()
-    allowed_networks_for_projects: Annotated[
-        _Networks, Meta(description="The list that applies instead to the webhooks of projects, on all ports.")
-    ] = ()
 
 
 class LimitsConfig(ConfigSection, frozen=True):

@@ -25,6 +25,7 @@ from consensus.proposer import Proposer
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import disk
 from consensus.system.tasks import in_background
+from node import network
 from node.api.activity import ClientActivity
 from node.api.admin import create_admin_app
 from node.api.management.app import ManagementApp, with_management
@@ -309,6 +310,7 @@ def _limits(config: Config) -> LimitsConfig:
 def main(launch: ProcessSpec) -> None:
     """Run the gateway process. Exit with status 1 if it cannot start."""
     configure_logging(launch.name, launch.config.telemetry)
+    network.configure(launch.config.outbound)
     try:
         uvloop.run(serve(launch))
     except (TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite3.Error) as error:

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 import uvloop
 
 from consensus.system.tasks import task_group
+from node import network
 from node.cluster.client import ClusterClient
 from node.cluster.inventory_db import inventory_file
 from node.cluster.membership import MemberView, open_member_view
@@ -184,6 +185,7 @@ def main(launch: ProcessSpec) -> None:
     """Run the maintenance process."""
     os.nice(NICENESS)
     configure_logging(launch.name, launch.config.telemetry)
+    network.configure(launch.config.outbound)
     try:
         uvloop.run(serve(launch))
     except (StoreError, IdentityError, OSError) as error:

@@ -24,6 +24,7 @@ import uvloop
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
+from node import network
 from node.cluster.membership import open_member_view
 from node.cluster.peer_client import create_peer_client
 from node.cluster.store_listing import StoreListing
@@ -316,6 +317,7 @@ async def _wait_for_store(spec: ProcessSpec, blobs: NodeStore) -> None:
 def main(spec: ProcessSpec) -> None:
     """Run the replicator process, and exit with status 1 if it cannot start."""
     configure_logging(spec.name, spec.config.telemetry)
+    network.configure(spec.config.outbound)
     try:
         uvloop.run(serve(spec))
     except (StoreError, IdentityError, OSError) as error:

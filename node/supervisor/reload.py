@@ -55,7 +55,15 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "initial_admin_password_file": NO_EXTRA,
     },
     "audit": {"enabled": NO_EXTRA, "max_bytes": NO_EXTRA, "max_age_seconds": NO_EXTRA, "otlp_endpoint": NO_EXTRA},
-    "outbound": {"allowed_networks": NO_EXTRA, "allowed_networks_for_projects": NO_EXTRA},
+    "outbound": {
+        "allowed_networks": NO_EXTRA,
+        "allowed_networks_for_projects": NO_EXTRA,
+        "allowed_hosts": NO_EXTRA,
+        "allowed_hosts_for_projects": NO_EXTRA,
+        "proxy": REPLICATOR,
+        "no_proxy": REPLICATOR,
+        "ca_file": REPLICATOR,
+    },
     "limits": {
         "manifest_bytes": NO_EXTRA,
         "blob_bytes": NO_EXTRA,

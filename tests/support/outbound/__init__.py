@@ -1,0 +1,1 @@
+"""Support for tests of the outbound proxy and of private CAs."""

@@ -388,17 +388,20 @@ class ResourceService:
         old = msgspec.json.decode(stored.spec) if stored else {}
         sealed = {name: value for name, value in spec.items() if name not in kind.secret_fields}
 
+        omitted = []
         for name in kind.secret_fields:
             purpose = kind.secret_purpose(Key.of(entry.document).name, name)
-            if name in old and name not in entry.document.spec:
-                moved = [scope for scope in kind.secret_scope if old.get(scope) != spec.get(scope)]
-                if moved:
-                    raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{name}"))
+            if name in old and name not in spec and name not in entry.document.spec:
                 sealed[name] = old[name]
+                omitted.append(name)
             elif name in old and name in spec and await self._is_same_secret(old[name], spec[name], purpose):
                 sealed[name] = old[name]
             elif name in spec:
                 sealed[name] = "" if dry_run else await self._keyring.encrypt(spec[name], purpose)
+
+        moved = [scope for scope in kind.secret_scope if old.get(scope) != sealed.get(scope)]
+        if moved and omitted:
+            raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{omitted[0]}"))
 
         if HIDDEN_FIELD in old:
             sealed[HIDDEN_FIELD] = old[HIDDEN_FIELD]

@@ -19,6 +19,7 @@ class ReceivedRequest(NamedTuple):
     body: bytes
     port: int
     status: int
+    path: str
 
     @property
     def event(self) -> dict[str, Any]:
@@ -57,7 +58,7 @@ class _Handler(BaseHTTPRequestHandler):
         body, status = self.rfile.read(int(self.headers["content-length"])), self.server.status
         headers = {name.lower(): value for name, value in self.headers.items()}
         self.server.observe(json.loads(body))
-        self.server.requests.append(ReceivedRequest(headers, body, self.client_address[1], status))
+        self.server.requests.append(ReceivedRequest(headers, body, self.client_address[1], status, self.path))
         self.server.gate.wait()
         self.send_response(status)
         self.send_header("location", self.server.location)

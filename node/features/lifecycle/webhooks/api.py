@@ -24,7 +24,7 @@ from node.features.content.history.events import LATEST
 from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint, public_spec
 from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
-from node.features.lifecycle.webhooks.payload import build_body
+from node.features.lifecycle.webhooks.payload import build_notification
 from node.management.operation import operation
 from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
@@ -148,8 +148,11 @@ async def send_webhook_test(services: Services, request: WebhookRequest) -> Webh
     event = _test_event(services, stored.name)
     endpoint = WebhookEndpoint(services.config, services.keyring, stored)
     try:
-        body = await build_body(services.read, services.this_member, services.requester(Purpose.WEBHOOK), event)
-        attempt = await endpoint.send(event, body)
+        requester = services.requester(Purpose.WEBHOOK)
+        notification = await build_notification(
+            services.read, services.this_member, requester, event, endpoint.registry
+        )
+        attempt = await endpoint.send(notification)
     finally:
         await endpoint.close()
 

@@ -36,7 +36,7 @@ from node.features.lifecycle.webhooks import queries
 from node.features.lifecycle.webhooks.endpoint import WebhookEndpoint
 from node.features.lifecycle.webhooks.kinds import WEBHOOK
 from node.features.lifecycle.webhooks.metrics import WEBHOOK_ATTEMPTS, WEBHOOK_FAILING, WEBHOOK_LAG
-from node.features.lifecycle.webhooks.payload import as_seen_by, build_body, wait_for_parent
+from node.features.lifecycle.webhooks.payload import as_seen_by, build_notification, wait_for_parent
 from node.management.controllers import Controller, ControllerContext
 from node.management.events import NewEvents
 from node.registry.purposes import Purpose
@@ -206,10 +206,11 @@ class _Sender:
             await self._has_saved.wait()
 
         requester = self._context.requester(Purpose.WEBHOOK)
-        body = await build_body(
-            self._context.read, self._context.cluster.this_member, requester, event, is_brief=is_brief
+        this_member = self._context.cluster.this_member
+        notification = await build_notification(
+            self._context.read, this_member, requester, event, endpoint.registry, is_brief=is_brief
         )
-        attempt = await endpoint.send(event, body)
+        attempt = await endpoint.send(notification)
 
         self._unsaved_attempts.append(attempt)
         self._has_progress.set()

@@ -6,13 +6,13 @@ import msgspec
 
 from consensus.model.projects import split_name
 from consensus.state.commands import DeliveryAttempt
-from consensus.state.events import Event
 from consensus.state.resources import StoredResource
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.config.schema import Config
 from node.errors import SecretUnavailable
 from node.features.lifecycle.webhooks import payload
+from node.features.lifecycle.webhooks.formats import FORMATS, Notification
 from node.features.lifecycle.webhooks.kinds import WEBHOOK, Webhook
 from node.outbound import Outbound, OutboundError
 from node.resources.keys import Keyring
@@ -28,6 +28,8 @@ class WebhookEndpoint:
 
     def __init__(self, config: Config, keyring: Keyring, stored: StoredResource) -> None:
         self.spec = public_spec(stored)
+        self.registry = payload.registry_host(config)
+        self._format = FORMATS[self.spec.format]
         self._member = config.node.name
         self._keyring = keyring
         self._stored = stored
@@ -39,15 +41,18 @@ class WebhookEndpoint:
         """Close the connection. The next attempt opens another."""
         await self._session.close()
 
-    async def send(self, event: Event, body: bytes) -> DeliveryAttempt:
-        """Post an event's body once, and return the outcome. Only a 2xx status is a success."""
+    async def send(self, notification: Notification) -> DeliveryAttempt:
+        """Post an event once, and return the outcome. Only a 2xx status is a success."""
+        event = notification.event
+        body = msgspec.json.encode(self._format.body(notification))
         time_ms = clock.cluster_ms()
         started = clock.monotonic()
         status = 0
         error = ""
         try:
-            headers = await self._headers(payload.message_id(event), body)
-            status = await self._session.post(self.spec.url, headers, body, seconds=self.spec.timeout_seconds)
+            spec = await self._spec_with_secrets()
+            headers = self._headers(spec, payload.message_id(event), body)
+            status = await self._session.post(spec.url + spec.secret_path, headers, body, seconds=spec.timeout_seconds)
             if 300 <= status < 400:
                 error = f"the receiver returned {status}, and redirects are not followed"
             elif not 200 <= status < 300:
@@ -68,17 +73,21 @@ class WebhookEndpoint:
             member=self._member,
         )
 
-    async def _headers(self, message_id: str, body: bytes) -> dict[str, str]:
+    async def _spec_with_secrets(self) -> Webhook:
         if self._decrypted is None:
             self._decrypted = await self._keyring.decrypt_spec(WEBHOOK, self._stored.name, self._stored.spec)
+        return self._decrypted
 
+    def _headers(self, spec: Webhook, message_id: str, body: bytes) -> dict[str, str]:
         now_seconds = clock.cluster_ms() // 1000
         headers = {
-            "Content-Type": payload.CONTENT_TYPE,
+            "Content-Type": self._format.content_type,
             "User-Agent": f"meridian/{RELEASE}",
-            "Authorization": self._decrypted.authorization,
+            "Authorization": spec.authorization,
             "webhook-id": message_id,
             "webhook-timestamp": str(now_seconds),
-            "webhook-signature": self._decrypted.signature(message_id, now_seconds, body),
+            "webhook-signature": spec.signature(message_id, now_seconds, body),
         }
+        if spec.secret:
+            headers |= self._format.secret_headers(spec.secret, body)
         return {name: value for name, value in headers.items() if value}

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import base64
 import hmac
+import re
 import ssl
 from contextlib import suppress
 from typing import Annotated
+from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import force_setattr
 
 from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
-from consensus.model.projects import repositories_of
-from consensus.model.spec import ResourceSpec
-from consensus.state.events import EventType
+from consensus.model.projects import PROJECTS_VERSION, repositories_of
+from consensus.model.spec import ResourceSpec, since
 from consensus.state.notifications.webhooks import WEBHOOK_KIND
+from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
 from node.outbound import client_context, is_valid_url
 from node.resources.kinds import ResourceKind, Review, Secret
 
@@ -25,7 +28,7 @@ MIN_DECODED_KEY_BYTES = 6
 
 
 class Webhook(ResourceSpec, frozen=True):
-    """A URL that receives events as signed CloudEvents, in order and at least once.
+    """A URL that receives events, in order and at least once. By default they are signed CloudEvents.
 
     A project's webhook gets the events of the project's repositories. If it selects all of them, it also gets those of
     the project's resources.
@@ -34,8 +37,21 @@ class Webhook(ResourceSpec, frozen=True):
     url: Annotated[
         str,
         Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://ci.example.com/hook"]),
-        Meta(description="The URL to which each event is posted. Anyone who can read the resource can read it."),
+        Meta(
+            description="The URL to which each event is posted. Anyone who can read the resource can read it. With the "
+            "formats `slack`, `teams` and `flux`, its path and query are therefore moved to `secret_path`."
+        ),
     ]
+    format: Annotated[
+        FormatName,
+        since(PROJECTS_VERSION),
+        Meta(description="The kind of receiver, which determines the body and the headers of the requests."),
+    ] = "cloudevents"
+    secret_path: Annotated[
+        Secret,
+        since(PROJECTS_VERSION),
+        Meta(description="The end of the URL, from a `/` or `?` on, if it is a credential. It is appended to `url`."),
+    ] = ""
     events: Annotated[
         tuple[Glob, ...], Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all.")
     ] = ()
@@ -58,6 +74,10 @@ class Webhook(ResourceSpec, frozen=True):
     def __post_init__(self) -> None:
         if not is_valid_url(self.url):
             raise ValueError("url must have a valid host and port, and no user name or password (use authorization)")
+        if self.secret_path and not re.fullmatch(r"[/?][!-~]*", self.secret_path):
+            raise ValueError("secret_path must start with / or ?, and have only the characters of a URL")
+        if self.format == "argo" and not (self.secret.isascii() and self.secret.isprintable()):
+            raise ValueError("secret must be one line of ASCII text, because the format argo sends it in a header")
         if self.secret.startswith(SECRET_PREFIX) and not _decoded_key(self.secret):
             raise ValueError(f"secret must continue with base64 after {SECRET_PREFIX}")
         if not (self.authorization.isascii() and self.authorization.isprintable()):
@@ -68,11 +88,24 @@ class Webhook(ResourceSpec, frozen=True):
             except (ssl.SSLError, TypeError, ValueError):
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 
+        if FORMATS[self.format].has_secret_url:
+            self._move_path_to_secret()
+
+    def _move_path_to_secret(self) -> None:
+        parts = urlsplit(self.url)
+        origin = f"{parts.scheme}://{parts.netloc}"
+        path, _, _ = self.url.removeprefix(origin).partition("#")
+        force_setattr(self, "url", origin)
+        force_setattr(self, "secret_path", path + self.secret_path)
+
     def selects(self, event_type: str, repository: str, tag: str, project: str = "") -> bool:
         """Return whether an event passes all filters. An event without a repository or tag fails a filter on it.
 
         With `project`, the event must be one of that project, and selecting the whole project is no filter.
         """
+        if event_type not in FORMATS[self.format].event_types:
+            return False
+
         selects_whole_project = bool(project) and repositories_of(project) in self.repositories
         repositories = () if selects_whole_project else self.repositories
         filters = ((self.events, event_type), (repositories, repository), (self.tags, tag))
@@ -104,15 +137,16 @@ def _decoded_key(secret: str) -> bytes:
 
 
 async def review_webhooks(review: Review) -> None:
-    """Warn about each new or changed webhook that has no secret, or a pattern that matches no event type."""
+    """Warn about each new or changed webhook that has no credential, or a pattern that matches no event type."""
     for _, name, stored in sorted(set(review.after) - set(review.before)):
         spec = msgspec.json.decode(stored)
+        event_types = FORMATS[spec.get("format", "cloudevents")].event_types
         review.warnings.extend(
-            f"Webhook/{name}: {pattern} matches no event type. The types are {', '.join(EventType)}"
+            f"Webhook/{name}: {pattern} matches no event type. The types are {', '.join(event_types)}"
             for pattern in spec.get("events", ())
-            if not any(globs.matches((pattern,), event_type) for event_type in EventType)
+            if not any(globs.matches((pattern,), event_type) for event_type in event_types)
         )
-        if "secret" not in spec:
+        if spec.keys().isdisjoint(WEBHOOK.secret_fields):
             review.warnings.append(f"Webhook/{name} has no secret, so its receiver cannot verify the sender")
 
 
@@ -121,7 +155,7 @@ WEBHOOK = ResourceKind(
     Webhook,
     max_count=100,
     max_per_project=10,
-    secret_scope=("url", "ca_certificate"),
+    secret_scope=("url", "secret_path", "format", "ca_certificate"),
     review=review_webhooks,
     related=(WEBHOOK_KIND,),
 )

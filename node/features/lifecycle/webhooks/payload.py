@@ -1,15 +1,14 @@
-"""The body of a delivery: an event in the structured JSON format of CloudEvents 1.0, with details of its image."""
+"""The content of a delivery: an event in the structured JSON format of CloudEvents 1.0, with details of its image."""
 
 from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
-
-import msgspec
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
@@ -17,10 +16,14 @@ from consensus.model.projects import project_of
 from consensus.state.events import Event, EventType, visible_detail
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from node.auth.kinds import PROJECT
 from node.cluster.this_member import ThisMember
+from node.config.addresses import split_address
+from node.config.schema import Config
 from node.errors import BlobUnknown, RegionDenied
 from node.features.content.catalog.images import MAX_DOCUMENT_BYTES
 from node.features.lifecycle.webhooks import queries
+from node.features.lifecycle.webhooks.formats import Notification
 from node.management.controllers import ControllerContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.watch import EVENTS
@@ -31,7 +34,6 @@ from node.registry.purposes import Exemption, Requester
 from node.telemetry.logs import timestamp
 from replication.stores import StoreError
 
-CONTENT_TYPE = "application/cloudevents+json"
 PARENT_WAIT_SECONDS = 2.0  # Clients push an index after its children.
 MAX_PARENTS = 10
 MAX_CHILDREN = 64  # This keeps a body below 32 KiB.
@@ -84,10 +86,25 @@ def as_seen_by(project: str, event: Event) -> Event:
     return event._replace(detail=visible_detail(event.detail, lambda repository: project_of(repository) == project))
 
 
-async def build_body(
-    read: BackgroundReader, this_member: ThisMember, requester: Requester, event: Event, *, is_brief: bool = False
-) -> bytes:
-    """Return the body for an event. If it `is_brief`, it has no `image`, and its `detail` is empty."""
+def registry_host(config: Config) -> str:
+    """Return the host by which clients reach the registry. Without `http.external_url`, that is this node's."""
+    if config.http.external_url:
+        return config.http.external_url.rstrip("/").partition("://")[2]
+    host, port = split_address(config.listen.address)
+    listens_everywhere = host in ("0.0.0.0", "::")  # noqa: S104
+    return f"{socket.gethostname()}:{port}" if listens_everywhere else config.listen.address
+
+
+async def build_notification(
+    read: BackgroundReader,
+    this_member: ThisMember,
+    requester: Requester,
+    event: Event,
+    registry: str,
+    *,
+    is_brief: bool = False,
+) -> Notification:
+    """Describe an event of the registry at the host `registry`. If it `is_brief`, it has no `image` and no `detail`."""
     data: dict[str, Any] = {"cursor": str(event.cursor)}
     data |= {name: getattr(event, name) for name in _FIELDS}
     if is_brief:
@@ -119,7 +136,9 @@ async def build_body(
         "datacontenttype": "application/json",
         "data": data,
     }
-    return msgspec.json.encode({name: value for name, value in attributes.items() if value})
+    cloud_event = {name: value for name, value in attributes.items() if value}
+    project = await read(lambda txn: PROJECT.get(txn, project_of(event.repository)))
+    return Notification(event, cloud_event, registry, is_public=project is not None and project.public)
 
 
 def _describe(event: Event, txn: ReadTxn) -> _Image | None:

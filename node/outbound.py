@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import re
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +29,7 @@ from node.config.schema import Config
 
 if TYPE_CHECKING:
     import aiohttp
+    from yarl import URL
 
 # The effort that keeping a connection open is worth.
 MAX_DISCARDED_BYTES = 64 * 1024
@@ -141,7 +143,7 @@ class Outbound:
                 async with (
                     self._open_client("", 2 * max_bytes) as client,
                     asyncio.timeout_at(deadline),
-                    client.get(url, headers=headers, allow_redirects=False, timeout=timeout) as response,
+                    client.get(_verbatim(url), headers=headers, allow_redirects=False, timeout=timeout) as response,
                 ):
                     if response.status in (301, 302, 303, 307, 308):
                         url = urljoin(url, response.headers.get("Location", ""))
@@ -204,7 +206,7 @@ class OutboundSession:
         with translated_errors():
             self._client = self._client or self._open_client()
             async with asyncio.timeout(seconds):
-                response = await self._client.post(url, headers=headers, data=body, allow_redirects=False)
+                response = await self._client.post(_verbatim(url), headers=headers, data=body, allow_redirects=False)
 
         with suppress(OutboundError, OSError), translated_errors():
             async with response, asyncio.timeout(MAX_DISCARD_SECONDS):  # An unfinished response closes the connection.
@@ -299,6 +301,17 @@ def translated_errors() -> Iterator[None]:
         raise OutboundError("the connection was closed before the response was complete") from None
     except (aiohttp.ClientError, aiohttp.http.HttpProcessingError, ValueError) as error:
         raise OutboundError(f"the request failed with {type(error).__name__}") from None
+
+
+def _verbatim(url: str) -> URL:
+    """Parse a URL without changing the escapes in its path and query, which a signature may cover."""
+    from yarl import URL
+
+    parsed = URL(url)
+    _, _, path, query, _ = urlsplit(url)
+    if not re.fullmatch(r"[!-~]*", path + query):
+        return parsed
+    return URL.build(scheme=parsed.scheme, authority=parsed.raw_authority, path=path, query_string=query, encoded=True)
 
 
 def _unwrap(address: IPv4Address | IPv6Address) -> IPv4Address | IPv6Address:

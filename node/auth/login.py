@@ -104,6 +104,8 @@ class Logins:
                 name = username.removeprefix(_WORKLOAD_PREFIX)
                 login, subject = await self.external.with_workload_token(state, name, secret)
                 return login, f"workload token of {subject}"
+            if is_docker_hub_token(secret):  # It must neither count as a guess nor reach an LDAP directory.
+                raise InvalidCredentials("this is an access token of Docker Hub, which is not valid here")
             verify = partial(self._check_password, state, username, secret)
             return await self.passwords.check(username, secret, address, verify), "password"
 
@@ -315,6 +317,22 @@ def _login_of_key(state: AccessState, secret: str, username: str | None) -> Logi
     if username not in (None, account.login_name, name_at_provider):
         raise InvalidCredentials(f"the user name for this key is {account.login_name}")
     return Login(account.name, key_id)
+
+
+def is_docker_hub_token(secret: str) -> bool:
+    """Return whether a secret is a personal or organization access token of Docker Hub."""
+    return secret.startswith(("dckr_pat_", "dckr_oat_"))
+
+
+def is_own_secret(state: AccessState, username: str, secret: str) -> bool:
+    """Return whether credentials are evidently meant for this registry. That cannot be said of a user's password."""
+    if KEY_FORMAT.fullmatch(secret) or username.startswith(("robot+", _WORKLOAD_PREFIX)):
+        return True
+    try:
+        tokens.decode(state, secret.encode(), tokens.REFRESH)
+    except InvalidCredentials:
+        return False
+    return True
 
 
 def _is_own_token(secret: str, username: str) -> bool:

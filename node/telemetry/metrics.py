@@ -142,7 +142,7 @@ class Metrics:
         self.bytes_out: Counter = Counter("meridian_http_sent_bytes_total", "Bytes sent in response bodies.")
         self.in_flight: Gauge = _gauge("meridian_http_in_flight", "HTTP requests currently being served.", summed=True)
         self.logins: Counter = Counter(
-            "meridian_logins_total", "Logins, by outcome (succeeded, failed or throttled).", ["outcome"]
+            "meridian_logins_total", "Logins, by outcome (succeeded, failed, throttled or ignored).", ["outcome"]
         )
         self.uploads: Gauge = _gauge("meridian_uploads_open", "Blob uploads started but not finished.", summed=True)
         self.commands: Counter = Counter(

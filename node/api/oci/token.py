@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
 from urllib.parse import parse_qs
 
 import msgspec
@@ -20,16 +19,18 @@ from node.api.oci.context import TOKEN_HEADERS
 from node.auth import tokens
 from node.auth.authenticator import RbacAuthenticator, parse_basic
 from node.auth.login import IssuedTokens
+from node.auth.mirror_clients import MirrorRequest
 from node.auth.principal import Principal
 from node.auth.providers.identity import AuthorizationPending
 from node.auth.providers.kinds import WORKLOAD_IDENTITY
 from node.auth.state import AccessState
-from node.errors import ContentTooLarge, StateUnconfirmed
+from node.errors import ContentTooLarge
 from node.http.errors import BodyTimeout, MalformedRequest
 from node.http.request import Request
 from node.http.response import Response
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
+from node.telemetry import metrics
 from node.telemetry.logs import timestamp
 
 MAX_BODY_BYTES = 64 * 1024
@@ -44,6 +45,7 @@ _GRANT_FIELDS = {
     "authorization_code": ("provider", "code", "code_verifier", "redirect_uri"),
     DEVICE_GRANT: ("provider", "device_code", "code_verifier"),
 }
+_SECRET_GRANTS = ("password", "refresh_token")
 _LOGIN_FILE_CLIENTS = frozenset({"docker", "containerd-client"})
 
 _Form = Mapping[str, list[str]]
@@ -67,19 +69,30 @@ class TokenIssuer:
         grant_type, fields = _grant(request.method, request.headers.get(b"authorization"), form)
 
         state = await auth.state()
+        mirror = await MirrorRequest.resolve(self._registry, scopes, address)
+        is_foreign = grant_type in _SECRET_GRANTS and mirror.has_foreign_secret(
+            auth.anonymous(state), fields.get("username", ""), _secret(fields)
+        )
+        if is_foreign:
+            grant_type = ""
+            metrics.metrics().logins.labels("ignored").inc()
+
         try:
             principal = await _log_in(auth, state, address, grant_type, fields)
         except AuthorizationPending as pending:
             return Response(400, TOKEN_HEADERS, msgspec.json.encode({"error": pending.code}))
         except InvalidCredentials:
+            mirror.warn_if_refused(auth.anonymous(state))
             auth.count(auth.anonymous(state), address)
             raise
+        if principal.account is None:
+            mirror.warn_if_refused(principal)
         request.caller = principal
         auth.count(principal, address)
 
         issued = await auth.logins.issue(
             principal,
-            [*await _default_upstream_scopes(self._registry, scopes), *scopes],
+            [*mirror.cache_scopes, *scopes],
             offline=_gets_refresh_token(principal, grant_type, form),
             secret=_secret(fields),
         )
@@ -156,18 +169,6 @@ def _encode_body(issued: IssuedTokens) -> bytes:
     if issued.refresh:
         body["refresh_token"] = issued.refresh
     return msgspec.json.encode(body)
-
-
-async def _default_upstream_scopes(registry: Registry, scopes: list[tokens.AccessEntry]) -> list[tokens.AccessEntry]:
-    """Return the scopes that pulls from the default upstream need. Docker asks only for the name that it pulls."""
-    added = []
-    for scope in scopes:
-        with suppress(InvalidName, StateUnconfirmed):
-            if scope.type == "repository" and "pull" in scope.actions:
-                name = await registry.default_repository(RepositoryName.parse(scope.name))
-                if name.value != scope.name:
-                    added.append(tokens.AccessEntry(scope.type, name.value, ("pull",)))
-    return added
 
 
 def _grant(method: str, header: bytes | None, form: _Form) -> tuple[str, dict[str, str]]:

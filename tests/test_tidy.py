@@ -18,7 +18,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
-from node.supervisor.supervisor import MEMBER_MODULES, MODULES, S3_MODULES
+from node.supervisor.supervisor import BUCKET_MODULES, MEMBER_MODULES, MODULES
 from tests.support.project.sources import (
     PRODUCT,
     ROOT,
@@ -342,7 +342,7 @@ def test_supervisor_and_config_do_not_load_grpc() -> None:
 
 
 def test_gateway_maintenance_and_replicator_do_not_load_grpc() -> None:
-    modules = (*MODULES, *MEMBER_MODULES, *S3_MODULES)
+    modules = (*MODULES, *MEMBER_MODULES, *BUCKET_MODULES)
     own = [name for name in modules if not name.startswith(("node.metadata.", "consensus."))]
     assert {"node.gateway.process", "node.maintenance.process", "node.replicator.process"} <= {*own}
     assert "grpc" not in _packages_loaded_by(*own)

@@ -156,7 +156,7 @@ def _node_controllers(launch: ProcessSpec, clocks: ClockSkewCheck) -> list[Contr
     if config.cluster.members:
         time_file = MajorityTimeFile(Path(launch.runtime))
         controllers.append(always("clock-comparison", lambda _: clocks.publish_majority_time(time_file)))
-    if config.s3.bucket:
+    if config.bucket:
         controllers.append(Controller("bucket-cleanup", clean_up_bucket, on_every_member=True))
     return controllers
 

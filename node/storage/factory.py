@@ -1,4 +1,4 @@
-"""Opens the configured blob store for one process: a local directory or an S3 bucket.
+"""Opens the configured blob store for one process: a local directory or a bucket.
 
 A node must keep the kind of store that it started with. After a switch, the blobs pushed so far would be invisible and
 reads would report them as lost.
@@ -20,6 +20,7 @@ import msgspec
 from consensus.db import files
 from consensus.model.names import Digest, StoreId
 from consensus.state.view import StateReader
+from node.config.buckets import BucketConfig
 from node.config.schema import Config
 from node.runtime import threads
 from node.runtime.disk_space import fit_to_volume
@@ -27,9 +28,9 @@ from node.runtime.faults import FaultFile
 from node.runtime.identity import NodeIdentity
 from node.runtime.launch import ProcessSpec
 from node.storage.base import NodeStore
+from node.storage.bucket import MAX_OBJECT_PARTS
 from node.storage.downloads import DOWNLOADS_DIRECTORY
 from node.storage.filesystem import FilesystemStore
-from node.storage.s3 import MAX_OBJECT_PARTS
 from node.storage.uploads import FilesystemUploads
 from replication.stores import InvalidStore, StoreFailed, StoreUnavailable, UploadStore
 
@@ -57,8 +58,8 @@ async def open_store(
         StoreError: the store cannot be opened.
     """
     config = await asyncio.to_thread(fit_to_volume, config)  # Commands also open the store.
-    if config.s3.bucket:
-        return await _open_bucket(config, identity, stack, faults)
+    if config.bucket:
+        return await _open_bucket(config, config.bucket, identity, stack, faults)
 
     _require_no_bucket(config)
     blobs = FilesystemStore(
@@ -88,27 +89,27 @@ def open_uploads(launch: ProcessSpec, blobs: NodeStore) -> UploadStore:
     staged = FilesystemUploads.open(launch.config.data / "uploads", blobs, incarnation=launch.incarnation)
     if isinstance(blobs, FilesystemStore):
         return staged
-    from node.storage.s3.store import S3Store
-    from node.storage.s3.uploads import S3Uploads
+    from node.storage.bucket.store import BucketStore
+    from node.storage.bucket.uploads import BucketUploads
 
-    assert isinstance(blobs, S3Store)
-    return S3Uploads(blobs, staged)
+    assert isinstance(blobs, BucketStore)
+    return BucketUploads(blobs, staged)
 
 
 def url_presigner(config: Config, blobs: NodeStore) -> Callable[[Digest], Awaitable[str]] | None:
     """Return a function that creates presigned blob URLs, or None if redirects are not configured."""
-    if not (config.s3.bucket and config.s3.redirects):
+    if not (config.bucket and config.bucket.redirects):
         return None
-    from node.storage.s3.store import S3Store
+    from node.storage.bucket.store import BucketStore
 
-    assert isinstance(blobs, S3Store)
+    assert isinstance(blobs, BucketStore)
     # A member can stream from another region, so it never sends a client to a bucket that has just stopped responding.
     return partial(blobs.presign_url, check_object=bool(config.cluster.members))
 
 
 def is_initialized(config: Config) -> bool:
     """Return whether a gateway of this node has opened the store before. Blocks."""
-    if config.s3.bucket:
+    if config.bucket:
         return (config.data / BUCKET_RECORD_FILE).exists()
     return FilesystemStore.is_initialized(config.data / "blobs")
 
@@ -131,44 +132,45 @@ async def wait_until_initialized(config: Config, stopping: asyncio.Event) -> boo
 def apply_store_limits(config: Config) -> Config:
     """Return `config` with the blob size limit lowered to what the store supports.
 
-    S3 limits the number of parts of an object, and therefore its size.
+    The service limits the number of parts of an object, and therefore its size.
     """
-    if not config.s3.bucket:
+    if not config.bucket:
         return config
-    blob_bytes = min(config.limits.blob_bytes, MAX_OBJECT_PARTS * config.s3.part_bytes)
+    blob_bytes = min(config.limits.blob_bytes, MAX_OBJECT_PARTS * config.bucket.part_bytes)
     return msgspec.structs.replace(config, limits=msgspec.structs.replace(config.limits, blob_bytes=blob_bytes))
 
 
 async def _open_bucket(
-    config: Config, identity: NodeIdentity, stack: AsyncExitStack, faults: FaultFile | None
+    config: Config, settings: BucketConfig, identity: NodeIdentity, stack: AsyncExitStack, faults: FaultFile | None
 ) -> NodeStore:
     if FilesystemStore.is_initialized(config.data / "blobs"):
         raise InvalidStore(
-            f"this node stores its blobs in {config.data / 'blobs'}, and setting s3.bucket would hide them: remove "
-            f"the setting, or give the node an empty data directory"
+            f"this node stores its blobs in {config.data / 'blobs'}, and setting {settings.bucket_key} would hide "
+            f"them: remove the setting, or give the node an empty data directory"
         )
 
-    # The S3 client takes half a second to import, so only nodes that use it import it.
-    from node.storage.s3.client import S3Connection
-    from node.storage.s3.identity import resolve_store_id
-    from node.storage.s3.store import S3Store
+    from node.storage.bucket.identity import resolve_store_id
+    from node.storage.bucket.services import connect
+    from node.storage.bucket.store import BucketStore
 
-    s3 = await asyncio.to_thread(S3Connection.open, config.s3)
+    client = await asyncio.to_thread(connect, settings)
     try:
         record_file = config.data / BUCKET_RECORD_FILE
-        store_id = await asyncio.to_thread(resolve_store_id, s3, record_file, identity.cluster_id, config.node.region)
+        store_id = await asyncio.to_thread(
+            resolve_store_id, client, record_file, identity.cluster_id, config.node.region
+        )
     except BaseException:
-        s3.close()
+        client.close()
         raise
 
-    blobs = S3Store(
-        config.data, s3, store_id=store_id, node_id=identity.node_id, min_free_bytes=config.storage.min_free_bytes
+    blobs = BucketStore(
+        config.data, client, store_id=store_id, node_id=identity.node_id, min_free_bytes=config.storage.min_free_bytes
     )
     stack.callback(blobs.close)
     # Runs first. Otherwise closing the store would wait for threads that wait for the service.
-    stack.callback(s3.close)
+    stack.callback(client.close)
     if faults:
-        s3.injected_outage = faults.store_outage
+        client.injected_outage = faults.store_outage
         blobs.is_full_in_drill = partial(faults.has, "disk-full")
     return blobs
 

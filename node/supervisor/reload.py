@@ -148,8 +148,8 @@ def plan_reload(current: Config, new: Config) -> ReloadPlan:
     """Compare the running configuration with a newly loaded one, and return what the reload must do."""
     needs_node_restart = []
     restarts = {"maintenance"}
-    if current.s3.bucket:
-        restarts |= REPLICATOR  # It reads the S3 credentials only at start-up, and their file may have changed.
+    if current.bucket:
+        restarts |= REPLICATOR  # It reads the bucket's credentials only at start-up, and their file may have changed.
     for section, keys in RESTARTS.items():
         for key, affected in keys.items():
             value = getattr(getattr(current, section), key)

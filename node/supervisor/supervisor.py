@@ -79,10 +79,11 @@ MEMBER_MODULES = (
     "node.replicator.process",
 )
 AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")
-S3_MODULES = (
-    "node.storage.s3.cleanup",
-    "node.storage.s3.identity",
-    "node.storage.s3.uploads",
+BUCKET_MODULES = (
+    "node.storage.bucket.cleanup",
+    "node.storage.bucket.identity",
+    "node.storage.bucket.s3",
+    "node.storage.bucket.uploads",
     "node.features.operations.backup.bucket",
 )
 
@@ -136,8 +137,8 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
     modules = list[str](MODULES)
     if config.cluster.members:
         modules += MEMBER_MODULES
-    if config.s3.bucket or any(destination.startswith("s3://") for destination in config.storage.backup_destinations):
-        modules += S3_MODULES
+    if config.bucket or any(destination.startswith("s3://") for destination in config.storage.backup_destinations):
+        modules += BUCKET_MODULES
     if config.auth.mode != "none":
         modules += AUTH_MODULES
     return tuple(modules)

@@ -16,8 +16,8 @@ from node.http.response import Header
 from node.registry.remote.failover import FailoverReader
 from node.registry.remote.reader import DownloadReader
 from node.registry.remote.unverified import UnverifiedReader
+from node.storage.bucket.reader import BucketReader
 from node.storage.reader import FileReader
-from node.storage.s3.reader import BucketReader
 from replication.fetch.passthrough import Passthrough
 from replication.stores import BlobReader, StoreFailed
 

@@ -60,7 +60,7 @@ class IdentityResponse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
             member=config.node.name,
             region=config.node.region,
             store_id=store_id,
-            shares_store=bool(config.s3.bucket),
+            shares_store=bool(config.bucket),
         )
 
 

@@ -14,9 +14,9 @@ from consensus.system import clock
 from node.registry.remote.progress import ProgressFanout
 from node.replicator.rpc import CONNECT_TIMEOUT_SECONDS, DownloadStarted, RangeComplete, RangeProgress, RangeReadable
 from node.storage.base import NodeStore
+from node.storage.bucket.reader import BucketReader
 from node.storage.downloads import FilesystemDownloads
 from node.storage.reader import FileReader
-from node.storage.s3.reader import BucketReader
 from replication.fetch.sources import BlobRequest, ReplicatorUnavailable, TransferAborted, TransferError
 from replication.stores import BlobNotFound, BlobReader, StoreError
 

@@ -15,7 +15,6 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from consensus.system import entropy
 from node.config.schema import S3Config
-from node.storage.s3.links import delete_objects
 from tests.support.nodes import replication_status, running_cluster
 from tests.support.oci_client import push_blob, push_blob_to, push_image, stream_blob
 from tests.support.storage.buckets import PART_BYTES, connected, node_settings, settings
@@ -94,7 +93,7 @@ def test_blobs_lost_from_a_bucket_are_refetched(tmp_path: Path, buckets: Buckets
         eventually(lambda: digest in digests_in(buckets["us"]))
         cluster["eu"].kill()
         with connected(buckets["eu"]) as s3:
-            s3.wait(delete_objects(s3, [entry["Key"] for entry in s3.wait(s3.call("list_objects_v2"))["Contents"]]))
+            s3.wait(s3.delete([entry["Key"] for entry in s3.wait(s3.call("list_objects_v2"))["Contents"]]))
             result = s3.wait(s3.call("list_objects_v2"))
             assert "Contents" not in result
             marker = {"format": 1, "store_id": (tmp_path / "eu/data/bucket").read_text().split()[0], "region": "eu"}

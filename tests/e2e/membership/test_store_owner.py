@@ -15,7 +15,6 @@ from bench.harness.s3_server import SeaweedServer
 from chaos.harness.cluster import loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from node.pki.ca import encode_key, generate_key
-from node.storage.s3.links import delete_objects
 from tests.support.cli import meridian
 from tests.support.membership.checks import readiness, wait_for_voters
 from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
@@ -94,7 +93,7 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         volume = node.data_dir.rename(tmp_path / "volume")
 
         for missing_records in ([], ["OWNER"]):  # Release 0.10 does not record the owner.
-            bucket.s3.wait(delete_objects(bucket.s3, missing_records))
+            bucket.s3.wait(bucket.s3.delete(missing_records))
             objects = bucket.objects()
             start_and_expect_refusal(node)
             assert "mount the original volumes" in run(node, "doctor", code=1)

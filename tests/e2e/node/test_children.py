@@ -178,6 +178,6 @@ asyncio.run(main())
 def test_fork_server_is_single_threaded_after_preloading() -> None:
     """Other threads would not exist in a forked child, so the locks that they hold would never be released."""
     count = "import os, node.supervisor.supervisor as s, importlib\n"
-    count += "for each in s.MODULES + s.MEMBER_MODULES + s.S3_MODULES: importlib.import_module(each)\n"
+    count += "for each in s.MODULES + s.MEMBER_MODULES + s.BUCKET_MODULES: importlib.import_module(each)\n"
     count += "print(len(os.listdir('/proc/self/task')))"
     assert subprocess.check_output([sys.executable, "-c", count]) == b"1\n"

@@ -109,7 +109,7 @@ BELOW_THE_CHECKS = ("storage/", "replicator/", "features/registries/distribution
 
 _ADDING_COMMANDS = "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
 _CONTENT_CALL = re.compile(
-    rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|S3Store)"
+    rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|BucketStore)"
     r"|.*(blobs|store)\.(open|path|adopt)|.*uploads\.(begin|push|append|finish)|.*(txn|registry)\.manifest"
     r"|.*_access\.open\w*"
 )

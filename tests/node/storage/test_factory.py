@@ -17,8 +17,8 @@ from node.config.schema import ClusterConfig, Config, LimitsConfig, NodeConfig, 
 from node.runtime.faults import Fault, FaultFile
 from node.runtime.identity import NodeIdentity
 from node.storage.base import StoreRecord
+from node.storage.bucket import MAX_OBJECT_PARTS
 from node.storage.factory import apply_store_limits, is_initialized, open_store
-from node.storage.s3 import MAX_OBJECT_PARTS
 from replication.stores import BlobNotFound, InvalidStore, StoreUnavailable
 from tests.support.content import typed_digest
 from tests.support.gateway.node import STORE_ID, in_process_node

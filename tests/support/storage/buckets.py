@@ -13,9 +13,9 @@ from bench.harness.s3_server import SeaweedServer, seaweed_server
 from chaos.harness.node import Settings
 from consensus.system import entropy
 from node.config.schema import S3Config
-from node.storage.s3.client import S3Connection
-from node.storage.s3.store import S3Store
-from node.storage.s3.uploads import S3Uploads
+from node.storage.bucket.s3 import S3Client
+from node.storage.bucket.store import BucketStore
+from node.storage.bucket.uploads import BucketUploads
 from node.storage.uploads import FilesystemUploads
 from tests.support.storage.suite import STORE_ID, Stores
 
@@ -48,8 +48,8 @@ def with_bucket(directory: Path) -> Iterator[SeaweedServer]:
 
 
 @contextmanager
-def connected(config: S3Config) -> Iterator[S3Connection]:
-    s3 = S3Connection.open(config)
+def connected(config: S3Config) -> Iterator[S3Client]:
+    s3 = S3Client(config).open()
     try:
         yield s3
     finally:
@@ -85,9 +85,9 @@ class BucketStores:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def store(self, *, min_free_bytes: int = 0) -> S3Store:
+    def store(self, *, min_free_bytes: int = 0) -> BucketStore:
         self.data.mkdir(exist_ok=True)
-        store = S3Store(
+        store = BucketStore(
             self.data,
             self.s3,
             store_id=STORE_ID,
@@ -109,10 +109,10 @@ class BucketStores:
         entries = self.s3.wait(self.s3.call("list_multipart_uploads", Prefix=self.config.prefix)).get("Uploads", ())
         return [entry["UploadId"] for entry in entries]
 
-    def uploads(self, *, incarnation: str = "first start") -> S3Uploads:
+    def uploads(self, *, incarnation: str = "first start") -> BucketUploads:
         store = self.store()
         staged = FilesystemUploads.open(self.data / "uploads", store, incarnation=incarnation)
-        return S3Uploads(store, staged)
+        return BucketUploads(store, staged)
 
     def stores(self) -> Stores:
         return Stores(self.store(), self.uploads(), self.uploads())

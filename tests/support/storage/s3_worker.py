@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.names import Digest
-from node.storage.s3.reader import BucketReader
+from node.storage.bucket.reader import BucketReader
 from tests.support.content import MIB
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.worker import peak_bytes

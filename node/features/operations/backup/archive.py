@@ -258,11 +258,11 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
         destination: Destination = DirectoryDestination(Path(location))
         if location.startswith("s3://"):
             from node.features.operations.backup.bucket import BucketDestination, bucket_settings
-            from node.storage.s3.client import S3Connection
+            from node.storage.bucket.services import connect
 
-            s3 = await asyncio.to_thread(S3Connection.open, bucket_settings(location))
-            stack.callback(s3.close)
-            destination = BucketDestination(s3)
+            client = await asyncio.to_thread(connect, bucket_settings(location))
+            stack.callback(client.close)
+            destination = BucketDestination(client)
         elif "://" in location:
             raise BackupError(f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX")
 

@@ -1,10 +1,7 @@
-"""The destination for backups in an S3 bucket. It is imported on demand, because the S3 client is slow to load."""
+"""The destination for backups in a bucket. It is imported on demand."""
 
 from __future__ import annotations
 
-import asyncio
-import base64
-import hashlib
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -17,9 +14,8 @@ from node.config.unit_fields import convert_with_units
 from node.features.operations.backup.destination import ListedFile
 from node.features.operations.backup.streams import BackupError, Chunks, DamagedContent, regroup
 from node.runtime import threads
-from node.storage.s3 import MAX_OBJECT_PARTS
-from node.storage.s3.client import CONFLICT_STATUSES, TRANSFER_SECONDS, S3Connection, S3ErrorResponse
-from node.storage.s3.links import delete_objects, list_pages
+from node.storage.bucket import MAX_OBJECT_PARTS
+from node.storage.bucket.client import BucketClient, BucketErrorResponse, PartTag
 from replication.stores import StoreError
 
 T = TypeVar("T")
@@ -41,52 +37,47 @@ def bucket_settings(location: str) -> S3Config:
 class BucketDestination:
     """A `Destination` below a prefix of a bucket."""
 
-    def __init__(self, s3: S3Connection) -> None:
-        self._s3 = s3
-        self._prefix = s3.settings.prefix
-        self._part_bytes = s3.settings.part_bytes
+    def __init__(self, client: BucketClient) -> None:
+        client.is_for_backups = True
+        self._client = client
+        self._part_bytes = client.settings.part_bytes
 
     async def read(self, name: str) -> Chunks:
         """See `Destination.read`."""
         try:
-            head = await self._call("head_object", name)
-            size_bytes = head["ContentLength"]
-            for start in range(0, size_bytes, self._part_bytes):
-                end = min(size_bytes, start + self._part_bytes)
-                yield await self._run(self._s3.read(self._prefix + name, start, end))
-        except S3ErrorResponse as error:
+            stored = await self._run(self._client.head(name))
+            for start in range(0, stored.size_bytes, self._part_bytes):
+                end = min(stored.size_bytes, start + self._part_bytes)
+                yield await self._run(self._client.read(name, start, end))
+        except BucketErrorResponse as error:
             if error.status == 404:
                 raise DamagedContent("missing") from error
             raise
 
     async def write(self, name: str, chunks: Chunks, size_bytes: int = 0, *, replace: bool = True) -> None:
-        """See `Destination.write`. `replace` may be false only for a file of one part."""
+        """See `Destination.write`."""
         part_bytes = max(self._part_bytes, size_bytes // (MAX_OBJECT_PARTS - 1))
         upload_id: str | None = None
-        parts: list[dict[str, Any]] = []
+        tags: list[PartTag] = []
         try:
             async for part, is_last in regroup(chunks, part_bytes):
-                md5 = await asyncio.to_thread(hashlib.md5, part, usedforsecurity=False)
-                body = {"Body": part, "ContentMD5": base64.b64encode(md5.digest()).decode()}
-                if is_last and not parts:
-                    condition = {} if replace else {"IfNoneMatch": "*"}
-                    await self._call("put_object", name, **body, **condition)
+                if is_last and not tags:
+                    await self._run(self._client.put(name, part, replace=replace, is_data=True))
                     return
 
                 if upload_id is None:
-                    upload = await self._call("create_multipart_upload", name)
-                    upload_id = upload["UploadId"]
-                part_number = len(parts) + 1
-                response = await self._call("upload_part", name, PartNumber=part_number, UploadId=upload_id, **body)
-                parts.append({"PartNumber": part_number, "ETag": response["ETag"]})
+                    upload_id = await self._run(self._client.begin_multipart(name))
+                tag = await self._run(self._client.put_part(name, upload_id, len(tags) + 1, part))
+                tags.append(tag)
 
-            await self._call("complete_multipart_upload", name, MultipartUpload={"Parts": parts}, UploadId=upload_id)
+            assert upload_id
+            await self._run(self._client.complete_multipart(name, upload_id, tags, replace=replace))
         except BaseException as error:
             if upload_id is not None:
                 with suppress(StoreError):
-                    await self._call("abort_multipart_upload", name, UploadId=upload_id)
+                    await self._run(self._client.abort_multipart(name, upload_id))
 
-            already_exists = isinstance(error, S3ErrorResponse) and error.status in CONFLICT_STATUSES
+            already_exists = isinstance(error, BucketErrorResponse) and error.is_conflict
             if replace or not already_exists:
                 raise
 
@@ -94,21 +85,14 @@ class BucketDestination:
         """See `Destination.files`."""
 
         async def list_all() -> dict[str, ListedFile]:
-            files = {}
-            async for page in list_pages(self._s3, prefix):
-                for s3_object in page.get("Contents", ()):
-                    name = s3_object["Key"].removeprefix(self._prefix)
-                    files[name] = ListedFile(s3_object["Size"], s3_object["LastModified"].timestamp())
-            return files
+            objects = self._client.objects(prefix)
+            return {listed.key: ListedFile(listed.size_bytes, listed.written_at) async for listed in objects}
 
         return await self._run(list_all())
 
     async def delete(self, names: Iterable[str]) -> None:
         """See `Destination.delete`."""
-        await self._run(delete_objects(self._s3, list(names)))
-
-    async def _call(self, operation: str, name: str, **fields: Any) -> dict[str, Any]:
-        return await self._run(self._s3.call(operation, seconds=TRANSFER_SECONDS, Key=self._prefix + name, **fields))
+        await self._run(self._client.delete(list(names)))
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return await threads.wait_for_result(self._s3.submit(work))
+        return await threads.wait_for_result(self._client.submit(work))

@@ -96,7 +96,7 @@ class BackupSource:
                         yield chunk
             elif size_bytes:
                 with closing(await self.store.open(digest)) as reader:
-                    step = CHUNK_BYTES if self.store.stores_locally else self.config.s3.part_bytes
+                    step = self.config.bucket.part_bytes if self.config.bucket else CHUNK_BYTES
                     for offset in range(0, size_bytes, step):
                         yield await reader.read(offset, step)
         except (StoreError, PeerError) as error:

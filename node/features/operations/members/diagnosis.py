@@ -85,7 +85,7 @@ def check_settings(config: Config) -> Iterator[Finding]:
         problem = f"any client that can reach {listen.address} can push and delete images"
         fix = 'Set auth.mode = "rbac", and create an administrator with `meridian user create NAME --role admin`.'
         yield Finding("warning", "settings", problem, fix)
-    if not config.storage.scrub_bytes_per_second and not config.s3.bucket:
+    if not config.storage.scrub_bytes_per_second and not config.bucket:
         problem = "scrubbing is off, so corrupt blobs are not found and repaired in the background"
         yield Finding("warning", "settings", problem, "Remove storage.scrub_bytes_per_second = 0.")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from consensus.system import clock
-from node.storage.s3.client import CONFLICT_STATUSES, S3Connection, S3ErrorResponse, response_time
+from node.storage.bucket.client import BucketClient, BucketErrorResponse
 
 LEASE_KEY = "MAINTENANCE_LEASE"
 RENEW_SECONDS = 60.0
@@ -21,8 +21,8 @@ log = logging.getLogger(__name__)
 class MaintenanceLease:
     """The maintenance lease, as seen by one process of the node `node_id`."""
 
-    def __init__(self, s3: S3Connection, node_id: str, *, ttl_seconds: float = TTL_SECONDS) -> None:
-        self._s3 = s3
+    def __init__(self, client: BucketClient, node_id: str, *, ttl_seconds: float = TTL_SECONDS) -> None:
+        self._client = client
         self._node_id = node_id
         self._ttl_seconds = ttl_seconds
         self._is_held = False
@@ -45,28 +45,20 @@ class MaintenanceLease:
         return self._is_held
 
     async def _acquire_or_renew(self) -> bool:
-        key = self._s3.settings.prefix + LEASE_KEY
-        response = await self._s3.call("list_objects_v2", Prefix=key, MaxKeys=1)
-        for entry in response.get("Contents", ()):
-            if entry["Key"] != key:
-                continue
-            if await self._read_holder(key, entry["Size"]) == self._node_id:
-                await self._s3.call("put_object", Key=key, Body=self._node_id.encode())
+        lease = await self._client.find(LEASE_KEY)
+        if lease:
+            holder = await self._client.read(LEASE_KEY, 0, min(lease.size_bytes, 64))
+            if holder == self._node_id.encode():
+                await self._client.put(LEASE_KEY, holder)
                 return True
-            if response_time(response) - entry["LastModified"].timestamp() < self._ttl_seconds:
+            if lease.age_seconds < self._ttl_seconds:
                 return False
-            await self._s3.call("delete_object", Key=key)
+            await self._client.delete([LEASE_KEY])
 
         try:
-            await self._s3.call("put_object", Key=key, Body=self._node_id.encode(), IfNoneMatch="*")
-        except S3ErrorResponse as error:
-            if error.status not in CONFLICT_STATUSES:
+            await self._client.put(LEASE_KEY, self._node_id.encode(), replace=False)
+        except BucketErrorResponse as error:
+            if not error.is_conflict:
                 raise
             return False
         return True
-
-    async def _read_holder(self, key: str, size_bytes: int) -> str:
-        if not size_bytes:
-            return ""
-        content = await self._s3.read(key, 0, min(size_bytes, 64))
-        return content.decode("ascii", "replace")

@@ -15,13 +15,12 @@ import pytest
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.system import clock
-from node.storage.s3 import cleanup, client, uploads
-from node.storage.s3.cleanup import BucketCleanup, CleanupResult
-from node.storage.s3.identity import resolve_store_id
-from node.storage.s3.lease import MaintenanceLease
-from node.storage.s3.links import delete_objects
-from node.storage.s3.multipart import MAX_IN_FLIGHT_BYTES
-from node.storage.s3.reader import READ_AHEAD_BYTES
+from node.storage.bucket import cleanup, client, s3, uploads
+from node.storage.bucket.cleanup import BucketCleanup, CleanupResult
+from node.storage.bucket.identity import resolve_store_id
+from node.storage.bucket.lease import MaintenanceLease
+from node.storage.bucket.multipart import MAX_IN_FLIGHT_BYTES
+from node.storage.bucket.reader import READ_AHEAD_BYTES
 from replication.stores import BlobNotFound, DigestMismatch, StoreFailed, UploadNotFound
 from tests.support.content import MIB, noise, typed_digest
 from tests.support.storage.buckets import PART_BYTES, BucketStores
@@ -65,7 +64,7 @@ def attempts() -> int:
 def proxied_buckets(
     s3_server: SeaweedServer, tmp_path: Path, proxy: FaultyS3Proxy, attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[BucketStores]:
-    monkeypatch.setattr(client, "ATTEMPTS", attempts)
+    monkeypatch.setattr(s3, "ATTEMPTS", attempts)
     with BucketStores(s3_server, tmp_path / "node", endpoint=proxy.endpoint) as buckets:
         yield buckets
 
@@ -169,7 +168,7 @@ async def test_outage_fails_requests_but_loses_no_uploaded_bytes(
 async def test_adopted_file_respects_the_maximum_part_count(
     buckets: BucketStores, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.storage.s3.multipart.MAX_OBJECT_PARTS", 2)
+    monkeypatch.setattr("node.storage.bucket.multipart.MAX_OBJECT_PARTS", 2)
     store, content = buckets.store(), noise(2 * PART_BYTES + 99)
     file = buckets.data / "data"
     file.write_bytes(content)
@@ -217,7 +216,7 @@ async def test_disk_write_error_before_sending_creates_no_blob(
     upload = await stores.uploads.begin()
     await upload.write(content)
     with monkeypatch.context() as patched:
-        patched.setattr("node.storage.s3.store.check_write_back", fail_write_back)
+        patched.setattr("node.storage.bucket.store.check_write_back", fail_write_back)
         with pytest.raises(StoreFailed):
             await upload.commit(typed_digest(content))
     assert buckets.objects("blobs/") == []
@@ -314,9 +313,9 @@ class TestRemoval:
             digest = await push(buckets.stores(), b"content")
             earlier_links = buckets.objects("blobs/")
             assert buckets.store().confirm(digest, len(b"content"))
-            buckets.s3.wait(delete_objects(buckets.s3, earlier_links))
+            buckets.s3.wait(buckets.s3.delete(earlier_links))
             assert await pull(buckets.store(), digest) == b"content"
-            buckets.s3.wait(delete_objects(buckets.s3, buckets.objects("bytes/")))
+            buckets.s3.wait(buckets.s3.delete(buckets.objects("bytes/")))
             assert not buckets.store().confirm(digest, len(b"content"))
 
     async def test_unreferenced_objects_are_removed_in_two_rounds(

@@ -19,7 +19,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.names import StoreId
 from consensus.system import atomic_file, clock, entropy
 from node.storage.base import disk_errors
-from node.storage.s3.client import CONFLICT_STATUSES, S3Connection, S3ErrorResponse, response_time
+from node.storage.bucket.client import BucketClient, BucketErrorResponse
 from replication.stores import InvalidStore, StoreFailed, StoreUnavailable
 
 MARKER_KEY = "STORE"
@@ -29,17 +29,6 @@ _MAX_MARKER_BYTES = 4096
 
 _Id = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
-_ERROR_HINTS = {
-    "NoSuchBucket": "the bucket does not exist: create it, or correct s3.bucket and s3.endpoint",
-    "InvalidBucketName": "the bucket name is invalid: correct s3.bucket",
-    "InvalidAccessKeyId": "the service does not recognize the access key: check s3.credentials",
-    "SignatureDoesNotMatch": "the secret key does not match the access key: check s3.credentials",
-    "ExpiredToken": "the credentials have expired: check s3.credentials",
-    "AccessDenied": "access is denied: the credentials need permission to list, read, write and delete objects",
-    "RequestTimeTooSkewed": "the clock of this machine differs from the service's clock: correct it",
-    "AuthorizationHeaderMalformed": "the bucket is in another region: correct s3.region",
-    "PermanentRedirect": "the bucket is at another endpoint: correct s3.endpoint and s3.region",
-}
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +40,7 @@ class _StoreMarker(msgspec.Struct, frozen=True):
     region: str
 
 
-def resolve_store_id(s3: S3Connection, record_file: Path, cluster_id: str, region: str) -> StoreId:
+def resolve_store_id(client: BucketClient, record_file: Path, cluster_id: str, region: str) -> StoreId:
     """Return the id of the store in the bucket, creating the store if the bucket has none. Blocks.
 
     `record_file` is the local file that remembers the id, so that it is also known while the service is unavailable.
@@ -60,29 +49,30 @@ def resolve_store_id(s3: S3Connection, record_file: Path, cluster_id: str, regio
         InvalidStore: the bucket cannot be used.
         StoreUnavailable: the service does not respond, and no id is recorded for this bucket.
     """
-    bucket = f"{s3.settings.bucket}/{s3.settings.prefix}"
-    location = f"bucket {bucket} at {s3.settings.endpoint or 'AWS'}"
+    settings = client.settings
+    bucket = settings.location
+    location = f"bucket {bucket} at {settings.endpoint or settings.provider}"
     recorded_id, recorded_bucket = _read_record(record_file)
     try:
-        marker = _read_marker(s3, location)
+        marker = _read_marker(client, location)
         if marker is None and not recorded_id:
-            marker = _create_marker(s3, location, cluster_id, region)
+            marker = _create_marker(client, location, cluster_id, region)
         if marker and not recorded_id:
-            _require_conditional_writes(s3, location, marker)
+            _require_conditional_writes(client, location, marker)
     except StoreUnavailable as error:
-        is_unavailable = not isinstance(error, S3ErrorResponse) or error.status >= 500
+        is_unavailable = not isinstance(error, BucketErrorResponse) or error.status >= 500
         if is_unavailable and recorded_id and recorded_bucket == bucket:
             log.warning("bucket_unreachable", extra={"bucket": bucket, "reason": str(error)})
             return StoreId(recorded_id)
-        if not isinstance(error, S3ErrorResponse):
+        if not isinstance(error, BucketErrorResponse):
             raise
-        hint = _ERROR_HINTS.get(error.code, "the bucket cannot be used")
+        hint = client.error_hints.get(error.code, "the bucket cannot be used")
         raise InvalidStore(f"{location}: {hint} ({error})") from error
 
     if marker and marker.cluster_id != cluster_id:
         raise InvalidStore(
             f"{location} holds the blobs of cluster {marker.cluster_id}, not of {cluster_id}, and each cluster would "
-            "delete the other's blobs: give this cluster another s3.bucket or s3.prefix"
+            f"delete the other's blobs: give this cluster another {settings.bucket_key} or {settings.section}.prefix"
         )
     if marker and marker.region != region:
         raise InvalidStore(
@@ -112,27 +102,25 @@ def _read_record(record_file: Path) -> tuple[str, str]:
     return "", ""
 
 
-def _read_marker(s3: S3Connection, location: str) -> _StoreMarker | None:
+def _read_marker(client: BucketClient, location: str) -> _StoreMarker | None:
     """Read the marker object, or return None if it does not exist.
 
     Raises:
-        S3ErrorResponse: the service responded with an error.
+        BucketErrorResponse: the service responded with an error.
         InvalidStore: the marker is invalid, or the clocks differ too much.
         StoreFailed: the request failed.
     """
-    key = s3.settings.prefix + MARKER_KEY
-    response = s3.wait(s3.call("list_objects_v2", Prefix=key, MaxKeys=1))
-    skew = response_time(response) - clock.wall_ms() / 1000
+    skew = client.wait(client.now()) - clock.wall_ms() / 1000
     if abs(skew) > MAX_CLOCK_SKEW_SECONDS:
         raise InvalidStore(
             f"{location}: the clock of this machine differs from the service's clock by {skew:+.0f} s: correct it"
         )
 
-    sizes = [entry["Size"] for entry in response.get("Contents", ()) if entry["Key"] == key]
-    if not sizes:
+    stored = client.wait(client.find(MARKER_KEY))
+    if stored is None:
         return None
 
-    content = s3.wait(s3.read(key, 0, min(sizes[0], _MAX_MARKER_BYTES)))
+    content = client.wait(client.read(MARKER_KEY, 0, min(stored.size_bytes, _MAX_MARKER_BYTES)))
     try:
         marker = msgspec.json.decode(content, type=_StoreMarker)
     except DECODE_ERRORS as error:
@@ -146,39 +134,37 @@ def _read_marker(s3: S3Connection, location: str) -> _StoreMarker | None:
     return marker
 
 
-def _create_marker(s3: S3Connection, location: str, cluster_id: str, region: str) -> _StoreMarker | None:
+def _create_marker(client: BucketClient, location: str, cluster_id: str, region: str) -> _StoreMarker | None:
     """Create the marker object unless another node does so first, and return the stored marker."""
     marker = _StoreMarker(_FORMAT, entropy.token_bytes(16).hex(), cluster_id, region)
-    key = s3.settings.prefix + MARKER_KEY
     content = msgspec.json.encode(marker)
     try:
-        s3.wait(s3.call("put_object", Key=key, Body=content, IfNoneMatch="*"))
-    except S3ErrorResponse as error:
-        if error.status not in CONFLICT_STATUSES:
+        client.wait(client.put(MARKER_KEY, content, replace=False))
+    except BucketErrorResponse as error:
+        if not error.is_conflict:
             raise
-    stored = _read_marker(s3, location)
+    stored = _read_marker(client, location)
     if stored is None:
         raise StoreFailed(f"{location}: the object {MARKER_KEY} is missing right after it was written")
     return stored
 
 
-def _require_conditional_writes(s3: S3Connection, location: str, marker: _StoreMarker) -> None:
+def _require_conditional_writes(client: BucketClient, location: str, marker: _StoreMarker) -> None:
     """Check that the service supports conditional writes (If-None-Match).
 
     Without them, two nodes that start at the same time would each create their own store id. The probe writes the
     marker's existing content, so it is harmless if the service overwrites the object.
 
     Raises:
-        S3ErrorResponse: the service responded with an unexpected error.
+        BucketErrorResponse: the service responded with an unexpected error.
         InvalidStore: the service ignored the condition.
         StoreUnavailable: the service did not respond.
     """
-    key = s3.settings.prefix + MARKER_KEY
     content = msgspec.json.encode(marker)
     try:
-        s3.wait(s3.call("put_object", Key=key, Body=content, IfNoneMatch="*"))
-    except S3ErrorResponse as error:
-        if error.status not in CONFLICT_STATUSES:
+        client.wait(client.put(MARKER_KEY, content, replace=False))
+    except BucketErrorResponse as error:
+        if not error.is_conflict:
             raise
         return
     raise InvalidStore(

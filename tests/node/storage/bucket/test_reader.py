@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.storage.s3.reader import FIRST_PIECE_BYTES, MAX_PIECE_BYTES, MAX_PIECES, BucketReader, ReadAheadBudget
+from node.storage.bucket.reader import FIRST_PIECE_BYTES, MAX_PIECE_BYTES, MAX_PIECES, BucketReader, ReadAheadBudget
 from tests.support.content import MIB, noise
 
 CONTENT = noise(20 * MIB + 5)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from node.storage.s3.multipart import MAX_IN_FLIGHT_BYTES, PartMemoryBudget
+from node.storage.bucket.multipart import MAX_IN_FLIGHT_BYTES, PartMemoryBudget
 from tests.support.content import MIB
 from tests.support.virtual_time import on_virtual_time
 

@@ -11,17 +11,13 @@ blob whose link is old also creates a new link to the same data object, with `-<
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from node.storage.s3.client import S3Connection, response_time
-from replication.stores import StoreFailed
-
-PAGE_SIZE = 1000  # The most objects that S3 lists or deletes in one request.
+from node.storage.bucket.client import BucketClient, ListingPage
 
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
 _LINK_KEY = re.compile(r"blobs/([a-z0-9]+)/([0-9a-f]+)/([0-9a-f-]{36})-([0-9]{1,18})(-[0-9a-f]{8})?", re.ASCII)
@@ -58,70 +54,37 @@ def newest_first(link: Link) -> tuple[float, str]:
     return -link.created_at, link.key
 
 
-async def links_of(s3: S3Connection, digest: Digest) -> list[Link]:
+async def links_of(client: BucketClient, digest: Digest) -> list[Link]:
     """Return the links of a blob, newest first. The list is empty if the blob does not exist.
 
     Raises:
         StoreFailed: a request to the service failed.
     """
-    prefix = f"{s3.settings.prefix}blobs/{digest.algorithm}/{digest.hex}/"
-    response = await s3.call("list_objects_v2", Prefix=prefix, MaxKeys=PAGE_SIZE)
-    return sorted(_parse_links(s3, response), key=newest_first)
+    prefix = f"blobs/{digest.algorithm}/{digest.hex}/"
+    links = [link async for page in client.pages(prefix) for link in _parse_links(page)]
+    return sorted(links, key=newest_first)
 
 
-async def all_links(s3: S3Connection) -> AsyncIterator[list[Link]]:
+async def all_links(client: BucketClient) -> AsyncIterator[list[Link]]:
     """Yield all links, one page at a time. The links of one blob are consecutive.
 
     Raises:
         StoreFailed: a request to the service failed.
     """
-    async for response in list_pages(s3, "blobs/"):
-        yield _parse_links(s3, response)
+    async for page in client.pages("blobs/"):
+        yield _parse_links(page)
 
 
-async def list_pages(s3: S3Connection, prefix: str) -> AsyncIterator[dict[str, Any]]:
-    """Yield each page of the listing of the keys that start with `prefix`.
-
-    Raises:
-        StoreFailed: a request to the service failed.
-    """
-    parameters: dict[str, Any] = {"Prefix": s3.settings.prefix + prefix, "MaxKeys": PAGE_SIZE}
-    more = True
-    while more:
-        response = await s3.call("list_objects_v2", **parameters)
-        yield response
-        more = bool(response.get("IsTruncated"))
-        parameters["ContinuationToken"] = response.get("NextContinuationToken")
-
-
-async def delete_objects(s3: S3Connection, keys: Iterable[str]) -> None:
-    """Delete objects. The keys do not include the configured prefix.
-
-    Raises:
-        StoreFailed: an object could not be deleted.
-    """
-    objects = [{"Key": s3.settings.prefix + key} for key in keys]
-    for start in range(0, len(objects), PAGE_SIZE):
-        batch = {"Objects": objects[start : start + PAGE_SIZE], "Quiet": True}
-        response = await s3.call("delete_objects", Delete=batch)
-        if errors := response.get("Errors"):
-            error = errors[0]
-            raise StoreFailed(f"removing {error.get('Key')}: {error.get('Code')}: {error.get('Message')}")
-
-
-def _parse_links(s3: S3Connection, response: dict[str, Any]) -> list[Link]:
+def _parse_links(page: ListingPage) -> list[Link]:
     """Parse the links in a page of a listing, skipping objects that are not links."""
-    now = response_time(response)
     links = []
-    for entry in response.get("Contents", ()):
-        key = entry["Key"].removeprefix(s3.settings.prefix)
-        created_at = entry["LastModified"].timestamp()
-        match = _LINK_KEY.fullmatch(key)
+    for listed in page.objects:
+        match = _LINK_KEY.fullmatch(listed.key)
         if match is None:
             continue
 
         algorithm, hex_digits, name, size_bytes, _ = match.groups()
         with suppress(InvalidName):
             digest = Digest.parse(f"{algorithm}:{hex_digits}")
-            links.append(Link(digest, name, int(size_bytes), key, created_at, now - created_at))
+            links.append(Link(digest, name, int(size_bytes), listed.key, listed.written_at, listed.age_seconds))
     return links

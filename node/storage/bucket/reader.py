@@ -45,7 +45,7 @@ class _Piece:
 
 
 class BucketReader:
-    """A BlobReader on an S3 object. It supports one read at a time.
+    """A BlobReader on an object in a bucket. It supports one read at a time.
 
     `fetch(start, stop)` requests the byte range `[start, stop)`. If the caller sets `read_ahead_stop`, the bytes before
     that offset are fetched ahead of the reads.

@@ -14,8 +14,8 @@ from consensus.model.names import Digest
 from consensus.state.commands import BlobDescriptor
 from consensus.system.coalesce import result_of
 from node.runtime import threads
-from node.storage.s3.multipart import MAX_CONCURRENT_PARTS
-from node.storage.s3.store import S3Store
+from node.storage.bucket.multipart import MAX_CONCURRENT_PARTS
+from node.storage.bucket.store import BucketStore
 from node.storage.uploads import FilesystemUpload, FilesystemUploads
 from replication.stores import NO_OWNER, DigestMismatch, ReceivedBody
 
@@ -29,13 +29,13 @@ COMMIT_SECONDS = 120.0
 T = TypeVar("T")
 
 
-class S3Upload:
+class BucketUpload:
     """An Upload to a bucket.
 
     `suspend`, `commit` and `abort` run to completion even if the caller is cancelled.
     """
 
-    def __init__(self, store: S3Store, staged: FilesystemUpload, *, is_new: bool) -> None:
+    def __init__(self, store: BucketStore, staged: FilesystemUpload, *, is_new: bool) -> None:
         self._store = store
         self._staged = staged
         self._has_lock = True
@@ -43,11 +43,11 @@ class S3Upload:
         self.read = staged.read
         self.has_digest = staged.has_digest
         self._multipart = store.new_multipart_upload(staged.directory)
-        self._max_lag_bytes = max(MAX_LAG_BYTES, (MAX_CONCURRENT_PARTS + 1) * store.s3.settings.part_bytes)
+        self._max_lag_bytes = max(MAX_LAG_BYTES, (MAX_CONCURRENT_PARTS + 1) * store.client.settings.part_bytes)
         self._stalled_at_bytes = -1  # The number of bytes that had been sent when a wait last timed out.
         store.multipart_uploads[staged.directory] = self._multipart
         if not is_new:
-            store.s3.call_soon(self._multipart.load_progress, staged.offset)
+            store.client.call_soon(self._multipart.load_progress, staged.offset)
 
     @property
     def upload_id(self) -> str:
@@ -109,11 +109,11 @@ class S3Upload:
             await self._run(self._multipart.drain(COMMIT_SECONDS))  # Wait here, where it occupies no thread.
             fact = await self._staged.commit(digest)
         except DigestMismatch:
-            self._store.s3.submit(self._multipart.abort())
+            self._store.client.submit(self._multipart.abort())
             raise
         finally:
             self._unregister()
-        self._store.s3.submit(self._multipart.abort())  # Discards the parts if the blob already existed.
+        self._store.client.submit(self._multipart.abort())  # Discards the parts if the blob already existed.
         return fact
 
     async def _abort(self) -> None:
@@ -134,23 +134,23 @@ class S3Upload:
             del self._store.multipart_uploads[self._staged.directory]
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return await threads.wait_for_result(self._store.s3.submit(work))
+        return await threads.wait_for_result(self._store.client.submit(work))
 
 
-class S3Uploads:
+class BucketUploads:
     """An UploadStore whose uploads are staged locally in `staged` and committed to `store`."""
 
-    def __init__(self, store: S3Store, staged: FilesystemUploads) -> None:
+    def __init__(self, store: BucketStore, staged: FilesystemUploads) -> None:
         self._store = store
         self._staged = staged
 
-    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> S3Upload:
+    async def begin(self, algorithm: str = "sha256", owner: str = NO_OWNER) -> BucketUpload:
         """Create a new, empty upload."""
-        return S3Upload(self._store, await self._staged.begin(algorithm, owner), is_new=True)
+        return BucketUpload(self._store, await self._staged.begin(algorithm, owner), is_new=True)
 
-    async def resume(self, upload_id: str) -> S3Upload:
+    async def resume(self, upload_id: str) -> BucketUpload:
         """Lock and reopen an upload, including its saved multipart progress."""
-        return S3Upload(self._store, await self._staged.resume(upload_id), is_new=False)
+        return BucketUpload(self._store, await self._staged.resume(upload_id), is_new=False)
 
     async def remove_expired(self, idle_seconds: float, owner: str = "") -> int:
         """Delete idle uploads and return their number. The bucket cleanup removes their parts later."""

@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from node.storage.s3.client import S3Connection, S3ErrorResponse, response_time
-from node.storage.s3.key_set import KeySet
-from node.storage.s3.links import UUID, Link, all_links, data_key, delete_objects, list_pages
+from node.storage.bucket.client import BucketClient, BucketErrorResponse
+from node.storage.bucket.key_set import KeySet
+from node.storage.bucket.links import UUID, Link, all_links, data_key
 
 MAX_CONCURRENT_WRITES = 16
 DELETION_SECONDS = 60.0  # How long after a deletion marker was written a push does not rely on its data object.
@@ -35,91 +35,88 @@ def marker_key(name: str) -> str:
     return f"deleted/{name}"
 
 
-async def list_objects(s3: S3Connection, prefix: str) -> AsyncIterator[ListedObject]:
+async def list_objects(client: BucketClient, prefix: str) -> AsyncIterator[ListedObject]:
     """Yield the objects whose key is `prefix` followed by a UUID."""
-    async for response in list_pages(s3, prefix):
-        now = response_time(response)
-        for entry in response.get("Contents", ()):
-            name = entry["Key"].removeprefix(s3.settings.prefix + prefix)
-            if UUID.fullmatch(name):
-                yield ListedObject(name, entry["Size"], now - entry["LastModified"].timestamp())
+    async for listed in client.objects(prefix):
+        name = listed.key.removeprefix(prefix)
+        if UUID.fullmatch(name):
+            yield ListedObject(name, listed.size_bytes, listed.age_seconds)
 
 
-async def create_empty_objects(s3: S3Connection, keys: Iterable[str]) -> None:
+async def create_empty_objects(client: BucketClient, keys: Iterable[str]) -> None:
     """Create links or markers. The keys do not include the configured prefix."""
     slots = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
 
     async def create(key: str) -> None:
         async with slots:
-            await s3.call("put_object", Key=s3.settings.prefix + key, Body=b"")
+            await client.put(key, b"")
 
     await asyncio.gather(*map(create, keys))
 
 
-async def unlink(s3: S3Connection, links: Collection[Link]) -> None:
+async def unlink(client: BucketClient, links: Collection[Link]) -> None:
     """Mark the data objects of these links for deletion, and delete the links."""
-    await create_empty_objects(s3, {marker_key(link.name) for link in links})
-    await delete_objects(s3, [link.key for link in links])
+    await create_empty_objects(client, {marker_key(link.name) for link in links})
+    await client.delete([link.key for link in links])
 
 
-async def delete_data(s3: S3Connection, names: Collection[str]) -> None:
+async def delete_data(client: BucketClient, names: Collection[str]) -> None:
     """Delete data objects, and then their markers."""
-    await delete_objects(s3, map(data_key, names))
-    await delete_objects(s3, map(marker_key, names))
+    await client.delete(map(data_key, names))
+    await client.delete(map(marker_key, names))
 
 
-async def is_being_deleted(s3: S3Connection, link: Link) -> bool:
+async def is_being_deleted(client: BucketClient, link: Link) -> bool:
     """Return whether the data object of a link has a recent deletion marker."""
     try:
-        response = await s3.call("head_object", Key=s3.settings.prefix + marker_key(link.name))
-    except S3ErrorResponse as error:
+        marker = await client.head(marker_key(link.name))
+    except BucketErrorResponse as error:
         if error.status != 404:
             raise
         return False
-    return bool(response_time(response) - response["LastModified"].timestamp() < DELETION_SECONDS)
+    return marker.age_seconds < DELETION_SECONDS
 
 
-async def has_data(s3: S3Connection, link: Link) -> bool:
+async def has_data(client: BucketClient, link: Link) -> bool:
     """Return whether the data object of a link exists, and has the size that the link states."""
     try:
-        response = await s3.call("head_object", Key=s3.settings.prefix + data_key(link.name))
-    except S3ErrorResponse as error:
+        stored = await client.head(data_key(link.name))
+    except BucketErrorResponse as error:
         if error.status != 404:
             raise
         return False
-    return bool(response["ContentLength"] == link.size_bytes)
+    return stored.size_bytes == link.size_bytes
 
 
-async def unknown_objects(s3: S3Connection, min_age_seconds: float, limit: int) -> dict[str, int]:
+async def unknown_objects(client: BucketClient, min_age_seconds: float, limit: int) -> dict[str, int]:
     """Return the sizes in bytes of up to `limit` old data objects that have no link and no marker, by name."""
-    started_at = response_time(await s3.call("list_objects_v2", Prefix=s3.settings.prefix, MaxKeys=1))
-    known = await _linked_names(s3)
-    async for marker in list_objects(s3, marker_key("")):
+    started_at = await client.now()
+    known = await _linked_names(client)
+    async for marker in list_objects(client, marker_key("")):
         known.add(marker.name)
     known.freeze()
 
     sizes: dict[str, int] = {}
-    async for response in list_pages(s3, data_key("")):
-        for entry in response.get("Contents", ()):
-            name = entry["Key"].removeprefix(s3.settings.prefix + data_key(""))
-            # The age counts from before the listing of the links, which lacks those that were created meanwhile.
-            is_old = started_at - entry["LastModified"].timestamp() >= min_age_seconds
-            if is_old and UUID.fullmatch(name) and name not in known and len(sizes) < limit:
-                sizes[name] = entry["Size"]
+    async for listed in client.objects(data_key("")):
+        name = listed.key.removeprefix(data_key(""))
+        # The age counts from before the listing of the links, which lacks those that were created meanwhile.
+        is_old = started_at - listed.written_at >= min_age_seconds
+        if is_old and UUID.fullmatch(name) and name not in known and len(sizes) < limit:
+            sizes[name] = listed.size_bytes
     return sizes
 
 
-async def unlinked_copies(s3: S3Connection, sizes: Mapping[Digest, int]) -> dict[str, Digest]:
+async def unlinked_copies(client: BucketClient, sizes: Mapping[Digest, int]) -> dict[str, Digest]:
     """Return the data objects without a link whose content is one of these blobs, by name.
 
     Concurrent pushes, interrupted pushes and earlier deletions leave such copies. This lists the bucket, and reads
     the unlinked objects that have the size of one of the blobs.
     """
     wanted_sizes = {*sizes.values()}
-    candidates = [listed async for listed in list_objects(s3, data_key("")) if listed.size_bytes in wanted_sizes]
+    candidates = [listed async for listed in list_objects(client, data_key("")) if listed.size_bytes in wanted_sizes]
     if not candidates:
         return {}
-    linked = await _linked_names(s3)
+    linked = await _linked_names(client)
     linked.freeze()
 
     copies = {}
@@ -127,29 +124,29 @@ async def unlinked_copies(s3: S3Connection, sizes: Mapping[Digest, int]) -> dict
         if candidate.name in linked:
             continue
         for algorithm in {digest.algorithm for digest in sizes}:
-            digest = await _hash(s3, candidate, algorithm)
+            digest = await _hash(client, candidate, algorithm)
             if digest is not None and digest in sizes:
                 copies[candidate.name] = digest
     return copies
 
 
-async def _linked_names(s3: S3Connection) -> KeySet:
+async def _linked_names(client: BucketClient) -> KeySet:
     names = KeySet()
-    async for links in all_links(s3):
+    async for links in all_links(client):
         for link in links:
             names.add(link.name)
     return names
 
 
-async def _hash(s3: S3Connection, listed: ListedObject, algorithm: str) -> Digest | None:
+async def _hash(client: BucketClient, listed: ListedObject, algorithm: str) -> Digest | None:
     """Return the digest of a data object, or None if it has been deleted."""
     hasher = hashlib.new(algorithm)
-    key = s3.settings.prefix + data_key(listed.name)
+    key = data_key(listed.name)
     try:
         for start in range(0, listed.size_bytes, READ_BYTES):
-            chunk = await s3.read(key, start, min(start + READ_BYTES, listed.size_bytes))
+            chunk = await client.read(key, start, min(start + READ_BYTES, listed.size_bytes))
             await asyncio.to_thread(hasher.update, chunk)
-    except S3ErrorResponse as error:
+    except BucketErrorResponse as error:
         if error.status != 404:
             raise
         return None

@@ -6,7 +6,7 @@ import pytest
 
 from node.config.schema import S3Config
 from node.pki.ca import encode_key, generate_key
-from node.storage.s3.cloudfront import CloudFront
+from node.storage.bucket.cloudfront import CloudFront
 from replication.stores import InvalidStore
 
 

@@ -12,10 +12,10 @@ import pytest
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.names import Digest
 from consensus.system import clock, entropy
+from node.storage.bucket import store as store_module
+from node.storage.bucket.cleanup import BucketCleanup
+from node.storage.bucket.links import link_key
 from node.storage.protection import log_replaced_ms, protect_blobs
-from node.storage.s3 import store as store_module
-from node.storage.s3.cleanup import BucketCleanup
-from node.storage.s3.links import delete_objects, link_key
 from replication.stores import StoreFailed
 from tests.support.storage.buckets import BucketStores
 from tests.support.storage.suite import pull, push
@@ -44,7 +44,7 @@ async def test_object_with_an_unreadable_link_is_kept_until_the_command(bucket: 
     await push(bucket.stores(), b"only copy")
     (link,) = bucket.objects("blobs/")
     put(bucket, f"{link}.renamed")
-    bucket.s3.wait(delete_objects(bucket.s3, [link]))
+    bucket.s3.wait(bucket.s3.delete([link]))
     linked = await push(bucket.stores(), b"linked")
     clean_up(bucket)
     assert len(bucket.objects("bytes/")) == 2
@@ -114,7 +114,7 @@ async def test_push_during_an_erasure_survives_a_crash(bucket: BucketStores, mon
 
 async def test_push_does_not_rely_on_a_new_link_without_data(bucket: BucketStores) -> None:
     digest = await push(bucket.stores(), b"content")
-    bucket.s3.wait(delete_objects(bucket.s3, bucket.objects("bytes/")))
+    bucket.s3.wait(bucket.s3.delete(bucket.objects("bytes/")))
     assert not bucket.store().confirm(digest, len(b"content"))
 
 

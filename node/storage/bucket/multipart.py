@@ -8,10 +8,8 @@ process can resume the upload.
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
 import os
-import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
@@ -21,9 +19,9 @@ import msgpack
 
 from consensus.system import clock, entropy
 from node.storage.base import disk_errors
-from node.storage.s3 import MAX_OBJECT_PARTS
-from node.storage.s3.client import TRANSFER_SECONDS, S3Connection, S3ErrorResponse
-from node.storage.s3.links import data_key
+from node.storage.bucket import MAX_OBJECT_PARTS
+from node.storage.bucket.client import BucketClient, BucketErrorResponse, PartTag
+from node.storage.bucket.links import data_key
 from replication.stores import StoreError, StoreFailed, StoreUnavailable
 
 # HTTP statuses which mean that the service lost the parts, or that they were cleaned up.
@@ -32,7 +30,6 @@ MAX_CONCURRENT_PARTS = 4  # Concurrent part uploads per file.
 MAX_IN_FLIGHT_BYTES = 64 * 1024 * 1024  # Total size of the parts in memory, over all files of a process.
 BACKOFF_SECONDS = 10.0
 SMALL_FILE_BYTES = 1024 * 1024  # A file up to this size does not wait for the parts of other files.
-CONTENT_TYPE = "application/octet-stream"
 
 log = logging.getLogger(__name__)
 
@@ -71,18 +68,18 @@ class MultipartUpload:
     All methods except `advance` run in the connection's thread.
     """
 
-    def __init__(self, s3: S3Connection, directory: Path, budget: PartMemoryBudget) -> None:
+    def __init__(self, client: BucketClient, directory: Path, budget: PartMemoryBudget) -> None:
         """Prepare the upload. `budget` is shared with the uploads of all other files."""
         self.sent_bytes = 0  # The length of the contiguous prefix that has been sent.
-        self._s3 = s3
+        self._client = client
         self._directory = directory
         self._budget = budget
         self._part_slots = asyncio.Semaphore(MAX_CONCURRENT_PARTS)
-        self._part_bytes = s3.settings.part_bytes
+        self._part_bytes = client.settings.part_bytes
         self._scheduled_bytes = 0  # The offset up to which parts have been scheduled.
         self._name = entropy.new_uuid()
         self._upload_id = ""
-        self._tags: dict[int, dict[str, Any]] = {}  # ETag and checksum by part number.
+        self._tags: dict[int, PartTag] = {}  # By part number.
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._create_lock = asyncio.Lock()
         self._backoff_until = 0.0  # After a failed part, sending pauses until this time or until `finish`.
@@ -91,7 +88,7 @@ class MultipartUpload:
         """Report that the file is final up to offset `stop`, and send any complete parts. Thread-safe."""
         if stop - self._scheduled_bytes >= self._part_bytes:
             self._scheduled_bytes = stop // self._part_bytes * self._part_bytes
-            self._s3.call_soon(self._send_complete_parts, self._scheduled_bytes)
+            self._client.call_soon(self._send_complete_parts, self._scheduled_bytes)
 
     async def wait_for_lag(self, stop: int, max_lag_bytes: int) -> None:
         """Wait until at most `max_lag_bytes` before offset `stop` are unsent, or until sending fails."""
@@ -129,7 +126,7 @@ class MultipartUpload:
         """
         try:
             await self._finish(size_bytes)
-        except S3ErrorResponse as error:
+        except BucketErrorResponse as error:
             # If the object exists, only the response to an earlier attempt was lost.
             if not await self._object_exists(size_bytes):
                 if error.status not in _PARTS_LOST_STATUSES or not self._upload_id:
@@ -155,7 +152,7 @@ class MultipartUpload:
         self._update_sent_bytes()
         if upload_id:
             with suppress(StoreError):
-                await self._s3.call("abort_multipart_upload", Key=key, UploadId=upload_id)
+                await self._client.abort_multipart(key, upload_id)
 
     @property
     def _is_backing_off(self) -> bool:
@@ -163,13 +160,13 @@ class MultipartUpload:
 
     @property
     def _key(self) -> str:
-        return self._s3.settings.prefix + data_key(self._name)
+        return data_key(self._name)
 
     async def _object_exists(self, size_bytes: int) -> bool:
         """Return whether the complete data object already exists."""
-        with suppress(S3ErrorResponse):
-            response = await self._s3.call("head_object", Key=self._key)
-            return bool(response["ContentLength"] == size_bytes)
+        with suppress(BucketErrorResponse):
+            stored = await self._client.head(self._key)
+            return stored.size_bytes == size_bytes
         return False
 
     def _send_complete_parts(self, stop: int) -> None:
@@ -195,16 +192,8 @@ class MultipartUpload:
             self._part_bytes = max(self._part_bytes, -(-size_bytes // MAX_OBJECT_PARTS))
         if size_bytes <= self._part_bytes and not self._upload_id:
             async with self._budget.reserve(size_bytes) if size_bytes > SMALL_FILE_BYTES else nullcontext():
-                content, checksum = await asyncio.to_thread(self._read, 0, size_bytes)
-                await self._s3.call(
-                    "put_object",
-                    seconds=TRANSFER_SECONDS,
-                    Key=self._key,
-                    Body=content,
-                    ContentType=CONTENT_TYPE,
-                    IfNoneMatch="*",
-                    ChecksumCRC32=checksum,
-                )
+                content = await asyncio.to_thread(self._read, 0, size_bytes)
+                await self._client.put(self._key, content, replace=False, is_data=True)
             return
 
         self._backoff_until = 0.0
@@ -214,15 +203,8 @@ class MultipartUpload:
         await self._wait_for_parts()
 
         self._save_progress()  # If the response is lost, the next attempt uses the saved name to find the object.
-        parts = [{"PartNumber": number, **self._tags[number]} for number in range(1, len(starts) + 1)]
-        await self._s3.call(
-            "complete_multipart_upload",
-            seconds=TRANSFER_SECONDS,
-            Key=self._key,
-            UploadId=self._upload_id,
-            MultipartUpload={"Parts": parts},
-            IfNoneMatch="*",
-        )
+        tags = [self._tags[number] for number in range(1, len(starts) + 1)]
+        await self._client.complete_multipart(self._key, self._upload_id, tags, replace=False)
 
     async def _wait_for_parts(self) -> None:
         """Wait for all parts. If one fails, cancel the others, save the progress and raise its error."""
@@ -239,26 +221,14 @@ class MultipartUpload:
             if self._is_backing_off:
                 raise StoreUnavailable("multipart upload paused because another part failed to upload")
             upload_id = await self._ensure_created()
-            content, checksum = await asyncio.to_thread(self._read, start, stop)
-            response = await self._s3.call(
-                "upload_part",
-                seconds=TRANSFER_SECONDS,
-                Key=self._key,
-                UploadId=upload_id,
-                PartNumber=number,
-                Body=content,
-                ChecksumCRC32=checksum,
-            )
-            self._tags[number] = {"ETag": response["ETag"], "ChecksumCRC32": checksum}
+            content = await asyncio.to_thread(self._read, start, stop)
+            self._tags[number] = await self._client.put_part(self._key, upload_id, number, content)
             self._update_sent_bytes()
 
     async def _ensure_created(self) -> str:
         async with self._create_lock:
             if not self._upload_id:
-                response = await self._s3.call(
-                    "create_multipart_upload", Key=self._key, ContentType=CONTENT_TYPE, ChecksumAlgorithm="CRC32"
-                )
-                self._upload_id = response["UploadId"]
+                self._upload_id = await self._client.begin_multipart(self._key)
             return self._upload_id
 
     def _save_progress(self) -> None:
@@ -273,13 +243,12 @@ class MultipartUpload:
             parts += 1
         self.sent_bytes = parts * self._part_bytes
 
-    def _read(self, start: int, stop: int) -> tuple[bytes, str]:
-        """Read a range of the file, and return it with its CRC-32 in the encoding that S3 verifies."""
+    def _read(self, start: int, stop: int) -> bytes:
         with disk_errors("reading an upload"), (self._directory / "data").open("rb", buffering=0) as file:
             content = os.pread(file.fileno(), stop - start, start)
         if len(content) != stop - start:
             raise StoreFailed("an upload's data file was truncated while it was being read")
-        return content, base64.b64encode(zlib.crc32(content).to_bytes(4, "big")).decode()
+        return content
 
 
 async def _cancel_and_wait(tasks: Any) -> None:

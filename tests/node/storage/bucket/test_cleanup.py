@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from node.config.schema import S3Config
-from node.storage.s3 import cleanup
-from node.storage.s3.cleanup import BucketCleanup, run_cleanup_loop
-from node.storage.s3.client import S3Connection
-from node.storage.s3.lease import MaintenanceLease
+from node.storage.bucket import cleanup
+from node.storage.bucket.cleanup import BucketCleanup, run_cleanup_loop
+from node.storage.bucket.lease import MaintenanceLease
+from node.storage.bucket.s3 import S3Client
 
 OLD_SECONDS = 1000.0
 
 
-class FakeS3Service(S3Connection):
+class FakeS3Service(S3Client):
     """A fake service that holds only multipart uploads, keyed by upload id.
 
     It lists one upload per page, without dates and with only one of the two markers, as SeaweedFS did. Like MinIO, it
@@ -28,13 +28,13 @@ class FakeS3Service(S3Connection):
     def __init__(self, **keys: str) -> None:
         self.settings = S3Config(prefix="eu/")
         self.keys = keys
-        self.now = 1e9
+        self.time = 1e9
 
     async def call(self, operation: str, *, seconds: float = 0.0, **parameters: Any) -> dict[str, Any]:
         assert None not in parameters.values()  # The real client rejects None.
         if operation == "abort_multipart_upload":
             assert self.keys.pop(parameters["UploadId"]) == parameters["Key"]
-        response: dict[str, Any] = {"ResponseMetadata": {"HTTPHeaders": {"date": formatdate(self.now, usegmt=True)}}}
+        response: dict[str, Any] = {"ResponseMetadata": {"HTTPHeaders": {"date": formatdate(self.time, usegmt=True)}}}
         if operation == "list_multipart_uploads":
             prefix, after = parameters.get("Prefix"), parameters.get("UploadIdMarker", "")
             remaining = sorted(name for name, key in self.keys.items() if name > after and prefix in (None, key))
@@ -49,10 +49,10 @@ async def test_undated_uploads_age_from_when_they_were_first_listed() -> None:
     service = FakeS3Service(a="eu/bytes/1", b="us/bytes/2", c="eu/bytes/3")
     bucket_cleanup = BucketCleanup(service, OLD_SECONDS)
     assert (await bucket_cleanup.run_round()).multipart_uploads == 0
-    service.now += OLD_SECONDS
+    service.time += OLD_SECONDS
     service.keys["d"] = "eu/bytes/4"
     assert (await bucket_cleanup.run_round()).multipart_uploads == 0
-    service.now += 1
+    service.time += 1
     assert (await bucket_cleanup.run_round()).multipart_uploads == 2
     assert service.keys == {"b": "us/bytes/2", "d": "eu/bytes/4"}
 

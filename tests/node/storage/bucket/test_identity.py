@@ -13,9 +13,8 @@ import pytest
 from bench.harness.s3_server import SeaweedServer
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
 from node.cluster.this_member import ThisMember
-from node.storage.s3 import client
-from node.storage.s3.identity import MAX_CLOCK_SKEW_SECONDS, resolve_store_id
-from node.storage.s3.lease import MaintenanceLease
+from node.storage.bucket.identity import MAX_CLOCK_SKEW_SECONDS, resolve_store_id
+from node.storage.bucket.lease import MaintenanceLease
 from replication.stores import InvalidStore, StoreUnavailable
 from tests.support.content import typed_digest
 from tests.support.gateway.node import in_process_node
@@ -48,7 +47,7 @@ def test_concurrent_starts_agree_on_one_store_id(buckets: BucketStores, tmp_path
 def test_unreachable_bucket_resolves_to_the_recorded_store_id(
     s3_server: SeaweedServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "ATTEMPTS", 1)  # Skip the backoff between retries.
+    monkeypatch.setattr("node.storage.bucket.s3.ATTEMPTS", 1)  # Skip the backoff between retries.
     with (
         faulty_s3_proxy(s3_server.endpoint) as proxy,
         BucketStores(s3_server, tmp_path / "node", endpoint=proxy.endpoint) as buckets,

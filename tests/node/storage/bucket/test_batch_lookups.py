@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 from consensus.model.names import Digest, StoreId
+from node.storage.bucket import store as s3_store
 from node.storage.downloads import FilesystemDownloads
-from node.storage.s3 import store as s3_store
 from tests.support.content import typed_digest
 
 
@@ -32,7 +32,7 @@ async def test_batch_does_not_wait_for_one_lookup_after_another(
 
     monkeypatch.setattr(s3_store, "links_of", links_of)
     s3 = Mock(wait=asyncio.run, settings=Mock(prefix="", part_bytes=5 * 1024 * 1024))
-    store = s3_store.S3Store(tmp_path, s3, store_id=StoreId("a" * 32), node_id="eu-1", min_free_bytes=0)
+    store = s3_store.BucketStore(tmp_path, s3, store_id=StoreId("a" * 32), node_id="eu-1", min_free_bytes=0)
     with closing(store):
         downloads = FilesystemDownloads.open(tmp_path / "downloads", store, incarnation="1")
         async with downloads.open_batch(dict.fromkeys((present, other_size, *absent), 1)) as batch:

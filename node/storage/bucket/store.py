@@ -1,4 +1,4 @@
-"""The S3 blob store. Several nodes may use the same bucket at once, and then share one store.
+"""The blob store in a bucket. Several nodes may use the same bucket at once, and then share one store.
 
 Uploads from clients and downloads from other regions are staged in local files and sent to the bucket while they are
 being received (see `multipart`). Once the content is complete and verified, a link object makes it a blob (see
@@ -34,14 +34,14 @@ from node.storage.base import (
     StoreRecord,
     disk_errors,
 )
-from node.storage.s3 import objects
-from node.storage.s3.client import S3Connection, S3ErrorResponse, describe_timeout
-from node.storage.s3.identity import MARKER_KEY
-from node.storage.s3.key_set import KeySet
-from node.storage.s3.lease import MaintenanceLease
-from node.storage.s3.links import Link, all_links, data_key, delete_objects, link_key, links_of
-from node.storage.s3.multipart import MultipartUpload, PartMemoryBudget
-from node.storage.s3.reader import BucketReader, ReadAheadBudget
+from node.storage.bucket import objects
+from node.storage.bucket.client import BucketClient, BucketErrorResponse, describe_timeout
+from node.storage.bucket.identity import MARKER_KEY
+from node.storage.bucket.key_set import KeySet
+from node.storage.bucket.lease import MaintenanceLease
+from node.storage.bucket.links import Link, all_links, data_key, link_key, links_of
+from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
+from node.storage.bucket.reader import BucketReader, ReadAheadBudget
 from node.storage.syscalls import check_write_back
 from replication.stores import BlobNotFound, BlobReader, StoreFailed, StoreUnavailable
 
@@ -56,8 +56,8 @@ THREADS = 40  # More than for a disk, because some threads wait for the service.
 T = TypeVar("T")
 
 
-class S3Store(NodeStore):
-    """A BlobStore in an S3 bucket. `directory` holds the local staging files."""
+class BucketStore(NodeStore):
+    """A BlobStore in a bucket. `directory` holds the local staging files."""
 
     stores_locally = False
     scan_interval_factor = 20.0
@@ -65,7 +65,7 @@ class S3Store(NodeStore):
     def __init__(
         self,
         directory: Path,
-        s3: S3Connection,
+        client: BucketClient,
         *,
         store_id: StoreId,
         node_id: str,
@@ -76,13 +76,13 @@ class S3Store(NodeStore):
         self.committers = ThreadPoolExecutor(THREADS, thread_name_prefix="blob-commit")
         # By directory, for the uploads that this process has locked.
         self.multipart_uploads: dict[Path, MultipartUpload] = {}
-        self.s3 = s3
-        self.lease = MaintenanceLease(s3, node_id)
+        self.client = client
+        self.lease = MaintenanceLease(client, node_id)
         self._store_id = store_id
-        self._gc_checkpoint_key = f"{s3.settings.prefix}gc-checkpoints/{node_id}"
-        self._probe_key = f"{s3.settings.prefix}probes/{node_id}"
+        self._gc_checkpoint_key = f"gc-checkpoints/{node_id}"
+        self._probe_key = f"probes/{node_id}"
         self.age_margin_seconds = age_margin_seconds
-        self._part_budget = PartMemoryBudget(s3.settings.part_bytes)
+        self._part_budget = PartMemoryBudget(client.settings.part_bytes)
         self._read_ahead_budget = ReadAheadBudget()
         self._listing: KeySet | None = None  # The digests in the last full listing.
         self._listing_started_at = float("-inf")
@@ -99,8 +99,7 @@ class S3Store(NodeStore):
     @property
     def location(self) -> str:
         """The store as an operator knows it."""
-        settings = self.s3.settings
-        return f"the bucket {settings.bucket}/{settings.prefix}".removesuffix("/")
+        return f"the bucket {self.client.settings.location}".removesuffix("/")
 
     async def probe_read(self, seconds: float) -> None:
         """List and read the marker object, because a pull needs both kinds of request."""
@@ -117,10 +116,10 @@ class S3Store(NodeStore):
     async def open(self, digest: Digest) -> BlobReader:
         """Open a blob for reading. If it is deleted, it stays readable for at least an hour."""
         link = await self._cached_link(digest)
-        key = self.s3.settings.prefix + data_key(link.name)
+        key = data_key(link.name)
 
         def fetch(start: int, stop: int) -> Future[bytes]:
-            return self.s3.submit(self.s3.read(key, start, stop))
+            return self.client.submit(self.client.read(key, start, stop))
 
         return BucketReader(fetch, link.size_bytes, self._read_ahead_budget)
 
@@ -134,7 +133,7 @@ class S3Store(NodeStore):
 
     async def digests(self) -> AsyncIterator[Digest]:
         """Yield the digest of every blob. A complete iteration also updates the cached listing."""
-        link_pages = all_links(self.s3)
+        link_pages = all_links(self.client)
         last = None
         listing = KeySet()
         started = clock.monotonic()
@@ -176,22 +175,18 @@ class S3Store(NodeStore):
 
     async def is_empty(self) -> bool:
         """Return whether the bucket has no data object."""
-        prefix = self.s3.settings.prefix + data_key("")
-        response = await self._run(self.s3.call("list_objects_v2", Prefix=prefix, MaxKeys=1))
-        return not response.get("Contents") and not response.get("IsTruncated")
+        return await self._run(self.client.first(data_key(""))) is None
 
     async def read_record(self, record: StoreRecord) -> bytes:
         """Return the content of a record's object, or no bytes if it does not exist."""
-        key = self.s3.settings.prefix + record
-        response = await self._run(self.s3.call("list_objects_v2", Prefix=key, MaxKeys=1))
-        for entry in response.get("Contents", ()):
-            if entry["Key"] == key and entry["Size"]:
-                return await self._run(self.s3.read(key, 0, min(entry["Size"], MAX_RECORD_BYTES)))
-        return b""
+        stored = await self._run(self.client.find(record))
+        if stored is None:
+            return b""
+        return await self._run(self.client.read(record, 0, min(stored.size_bytes, MAX_RECORD_BYTES)))
 
     async def write_record(self, record: StoreRecord, content: bytes) -> None:
         """Replace a record's object."""
-        await self._run(self.s3.call("put_object", Key=self.s3.settings.prefix + record, Body=content))
+        await self._run(self.client.put(record, content))
 
     async def erase(
         self, digests: Collection[Digest], still_unused: StillUnused, sizes: Mapping[Digest, int]
@@ -205,42 +200,34 @@ class S3Store(NodeStore):
         links = [link for blob_links in links_by_blob for link in blob_links]
         copies = {link.name: link.digest for link in links}
         if sizes:
-            copies |= await self._run(objects.unlinked_copies(self.s3, sizes))
+            copies |= await self._run(objects.unlinked_copies(self.client, sizes))
         if not copies:
             return set()
 
-        await self._run(objects.create_empty_objects(self.s3, map(objects.marker_key, copies)))
+        await self._run(objects.create_empty_objects(self.client, map(objects.marker_key, copies)))
         await asyncio.sleep(ERASE_DELAY_SECONDS)
         candidates = {*await still_unused()}
         links = [link for link in links if link.digest in candidates]
 
         unused: set[Digest] = set()
         try:
-            await self._run(delete_objects(self.s3, [link.key for link in links]))
+            await self._run(self.client.delete([link.key for link in links]))
             await asyncio.sleep(LINK_CACHE_SECONDS)
             unused = candidates.intersection(await still_unused())
         finally:
             await self._run(self._restore_links([link for link in links if link.digest not in unused]))
             self._record_changed(*digests)
 
-        await self._run(objects.delete_data(self.s3, [name for name, digest in copies.items() if digest in unused]))
+        await self._run(objects.delete_data(self.client, [name for name, digest in copies.items() if digest in unused]))
         return unused.intersection(copies.values())
 
     async def retained_copies(self) -> str:
-        """Describe the object versions that the bucket may keep, or return "" if it has never had versioning."""
-        bucket = self.s3.settings.bucket
-        try:
-            response = await self._run(self.s3.call("get_bucket_versioning"))
-        except S3ErrorResponse as error:
-            return f"the bucket {bucket} keeps the bytes if it has versioning, which could not be checked ({error})"
-        if not response.get("Status"):
-            return ""
-        prefix = self.s3.settings.prefix + data_key("")
-        return f"the bucket {bucket} has versioning, and keeps the bytes: delete the noncurrent versions under {prefix}"
+        """Describe the copies of deleted objects that the service may keep, or return "" if it keeps none."""
+        return await self._run(self.client.retained_copies(data_key("")))
 
     async def unknown_objects(self, min_age_seconds: float) -> dict[str, int]:
         """Return the sizes of the old data objects that have neither a link nor a deletion marker, by name."""
-        return await self._run(objects.unknown_objects(self.s3, min_age_seconds, MAX_UNKNOWN_OBJECTS))
+        return await self._run(objects.unknown_objects(self.client, min_age_seconds, MAX_UNKNOWN_OBJECTS))
 
     async def delete_unknown_objects(self, names: Collection[str]) -> int:
         """Delete the data objects that a second scan still finds to be unknown.
@@ -249,14 +236,14 @@ class S3Store(NodeStore):
         """
         await asyncio.sleep(2 * LINK_CACHE_SECONDS)
         unknown = [name for name in await self.unknown_objects(float("-inf")) if name in names]
-        await self._run(objects.delete_data(self.s3, unknown))
+        await self._run(objects.delete_data(self.client, unknown))
         return len(unknown)
 
     async def read_gc_checkpoint(self) -> str:
         """Return this node's garbage collection checkpoint, or "" if there is none."""
         try:
-            content = await self._run(self.s3.read(self._gc_checkpoint_key, 0, GC_CHECKPOINT_BYTES))
-        except S3ErrorResponse as error:
+            content = await self._run(self.client.read(self._gc_checkpoint_key, 0, GC_CHECKPOINT_BYTES))
+        except BucketErrorResponse as error:
             if error.status != 404:
                 raise
             return ""
@@ -265,7 +252,7 @@ class S3Store(NodeStore):
     async def write_gc_checkpoint(self, text: str) -> None:
         """Save this node's garbage collection checkpoint in the bucket."""
         content = text.ljust(GC_CHECKPOINT_BYTES).encode("ascii")
-        await self._run(self.s3.call("put_object", Key=self._gc_checkpoint_key, Body=content))
+        await self._run(self.client.put(self._gc_checkpoint_key, content))
 
     async def presign_url(self, digest: Digest, *, check_object: bool = False) -> str:
         """Return a presigned URL that allows reading the blob without credentials for a limited time.
@@ -277,10 +264,10 @@ class S3Store(NodeStore):
             StoreFailed: the service failed.
         """
         link = await self._cached_link(digest)
-        key = self.s3.settings.prefix + data_key(link.name)
+        key = data_key(link.name)
         if check_object:
-            await self._run(self.s3.call("head_object", Key=key))
-        return await self._run(self.s3.presign_url(key, PRESIGNED_URL_SECONDS))
+            await self._run(self.client.head(key))
+        return await self._run(self.client.presign_url(key, PRESIGNED_URL_SECONDS))
 
     def contains(self, digest: Digest) -> bool:
         """Return whether the blob is present, trusting a recent listing if the blob is in it.
@@ -296,16 +283,16 @@ class S3Store(NodeStore):
 
     def size_of(self, digest: Digest) -> int:
         """Return the size of a blob in bytes, bypassing the link cache. Blocks."""
-        return self.s3.wait(self._newest_link(digest)).size_bytes
+        return self.client.wait(self._newest_link(digest)).size_bytes
 
     def sizes_of(self, digests: Collection[Digest]) -> dict[Digest, int]:
         """Return the sizes in bytes of those blobs that are present, with concurrent requests. Blocks."""
-        links_by_blob = self.s3.wait(self._links_of_each(digests))
+        links_by_blob = self.client.wait(self._links_of_each(digests))
         return {digest: links[0].size_bytes for digest, links in zip(digests, links_by_blob, strict=True) if links}
 
     def confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Return whether the blob is stored with this size. If its link is old, create a new one. Blocks."""
-        return self.s3.wait(self._confirm(digest, size_bytes))
+        return self.client.wait(self._confirm(digest, size_bytes))
 
     def adopt(self, source: Path, digest: Digest, size_bytes: int) -> None:
         """Finish uploading `source`, create the blob's link, and delete the file. Blocks.
@@ -313,7 +300,7 @@ class S3Store(NodeStore):
         The uploaded bytes were read back from the disk, so the file is checked for writeback errors before it is
         linked.
         """
-        name = self.s3.wait(self._send(source.parent, size_bytes))
+        name = self.client.wait(self._send(source.parent, size_bytes))
         with disk_errors("checking a staged file for write errors"), source.open("rb") as file:
             try:
                 check_write_back(file.fileno())
@@ -321,8 +308,8 @@ class S3Store(NodeStore):
                 source.unlink()
                 raise
 
-        key = self.s3.settings.prefix + link_key(digest, name, size_bytes)
-        self.s3.wait(self.s3.call("put_object", Key=key, Body=b""))
+        key = link_key(digest, name, size_bytes)
+        self.client.wait(self.client.put(key, b""))
         self._record_changed(digest)
         with disk_errors("removing a staged file after its upload to the bucket"):
             source.unlink()
@@ -330,16 +317,16 @@ class S3Store(NodeStore):
     def older_than(self, digests: Iterable[Digest], cutoff: float) -> list[Digest]:
         """Return the digests whose newest link predates `cutoff` by more than the age margin."""
         age_seconds = self.age_margin_seconds + clock.wall_ms() / 1000 - cutoff
-        links_by_blob = self.s3.wait(self._links_of_each(digests))
+        links_by_blob = self.client.wait(self._links_of_each(digests))
         return [links[0].digest for links in links_by_blob if links and links[0].age_seconds > age_seconds]
 
     def remove_older_than(self, digests: Iterable[Digest], cutoff: float) -> int:
         """Delete the links of the blobs that `older_than` would return, and return their total size."""
         age_seconds = self.age_margin_seconds + clock.wall_ms() / 1000 - cutoff
-        links_by_blob = self.s3.wait(self._links_of_each(digests))
+        links_by_blob = self.client.wait(self._links_of_each(digests))
         old = [links for links in links_by_blob if links and links[0].age_seconds > age_seconds]
         try:
-            self.s3.wait(objects.unlink(self.s3, [link for links in old for link in links]))
+            self.client.wait(objects.unlink(self.client, [link for links in old for link in links]))
         finally:
             self._record_changed(*(links[0].digest for links in old))
         return sum(links[0].size_bytes for links in old)
@@ -356,7 +343,7 @@ class S3Store(NodeStore):
 
         async def scan() -> float:
             latest = 0.0
-            async for links in all_links(self.s3):
+            async for links in all_links(self.client):
                 for link in links:
                     latest = max(latest, link.created_at)
             return latest
@@ -365,7 +352,7 @@ class S3Store(NodeStore):
 
     def new_multipart_upload(self, directory: Path) -> MultipartUpload:
         """Return a new multipart upload for the file `data` in `directory`, with nothing sent yet."""
-        return MultipartUpload(self.s3, directory, self._part_budget)
+        return MultipartUpload(self.client, directory, self._part_budget)
 
     @property
     def _has_recent_listing(self) -> bool:
@@ -386,20 +373,20 @@ class S3Store(NodeStore):
             self._changed.update(dict.fromkeys(digests, clock.monotonic()))
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
-        return await threads.wait_for_result(self.s3.submit(work))
+        return await threads.wait_for_result(self.client.submit(work))
 
     async def _check_marker(self) -> None:
-        key = self.s3.settings.prefix + MARKER_KEY
-        response = await self.s3.call("list_objects_v2", Prefix=key, MaxKeys=1)
-        sizes = [entry["Size"] for entry in response.get("Contents", ()) if entry["Key"] == key]
-        if not any(sizes):
-            raise StoreUnavailable(f"the object {key} is missing")
-        if self._store_id.encode() not in await self.s3.read(key, 0, min(sizes[0], MAX_RECORD_BYTES)):
-            raise StoreUnavailable(f"the object {key} names another store")
+        marker = await self.client.find(MARKER_KEY)
+        name = self.client.settings.prefix + MARKER_KEY
+        if marker is None or not marker.size_bytes:
+            raise StoreUnavailable(f"the object {name} is missing")
+        content = await self.client.read(MARKER_KEY, 0, min(marker.size_bytes, MAX_RECORD_BYTES))
+        if self._store_id.encode() not in content:
+            raise StoreUnavailable(f"the object {name} names another store")
 
     async def _write_probe_object(self) -> None:
-        await self.s3.call("put_object", Key=self._probe_key, Body=PROBE_CONTENT)
-        if await self.s3.read(self._probe_key, 0, len(PROBE_CONTENT)) != PROBE_CONTENT:
+        await self.client.put(self._probe_key, PROBE_CONTENT)
+        if await self.client.read(self._probe_key, 0, len(PROBE_CONTENT)) != PROBE_CONTENT:
             raise StoreFailed(f"the object {self._probe_key} does not contain the bytes that were just written")
 
     async def _cached_link(self, digest: Digest) -> Link:
@@ -412,7 +399,7 @@ class S3Store(NodeStore):
         return link
 
     async def _newest_link(self, digest: Digest) -> Link:
-        links = await links_of(self.s3, digest)
+        links = await links_of(self.client, digest)
         if not links:
             raise BlobNotFound(str(digest))
         return links[0]
@@ -422,34 +409,34 @@ class S3Store(NodeStore):
 
         async def look_up(digest: Digest) -> list[Link]:
             async with slots:
-                return await links_of(self.s3, digest)
+                return await links_of(self.client, digest)
 
         return await asyncio.gather(*map(look_up, digests))
 
     async def _delete(self, digest: Digest) -> None:
-        await objects.unlink(self.s3, await links_of(self.s3, digest))
+        await objects.unlink(self.client, await links_of(self.client, digest))
 
     async def _restore_links(self, links: Iterable[Link]) -> None:
         """Create deleted links again, unless the blob has a new copy or another process has erased the data object."""
-        needed = [link for link in links if not await links_of(self.s3, link.digest)]
-        keys = [link.key for link in needed if await objects.has_data(self.s3, link)]
-        await objects.create_empty_objects(self.s3, keys)
+        needed = [link for link in links if not await links_of(self.client, link.digest)]
+        keys = [link.key for link in needed if await objects.has_data(self.client, link)]
+        await objects.create_empty_objects(self.client, keys)
 
     async def _confirm(self, digest: Digest, size_bytes: int) -> bool:
         """Confirm a blob. Objects cannot be touched, so a blob that may soon be removed gets a new link."""
-        links = await links_of(self.s3, digest)
+        links = await links_of(self.client, digest)
         if not links or links[0].size_bytes != size_bytes:
             return False
         newest = links[0]
 
         # The marker is checked first, because it is deleted after the data object.
-        if await objects.is_being_deleted(self.s3, newest) or not await objects.has_data(self.s3, newest):
+        if await objects.is_being_deleted(self.client, newest) or not await objects.has_data(self.client, newest):
             return False
         if newest.age_seconds < self.age_margin_seconds:
             return True
 
         key = f"{link_key(digest, newest.name, size_bytes)}-{entropy.token_bytes(4).hex()}"
-        await objects.create_empty_objects(self.s3, [key])
+        await objects.create_empty_objects(self.client, [key])
         return True
 
     async def _send(self, directory: Path, size_bytes: int) -> str:

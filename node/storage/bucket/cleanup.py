@@ -12,14 +12,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from dataclasses import dataclass
-from typing import Any
 
 from consensus.system import clock
-from node.storage.s3 import objects
-from node.storage.s3.client import S3Connection, S3ErrorResponse, response_time
-from node.storage.s3.key_set import KeySet
-from node.storage.s3.lease import MaintenanceLease
-from node.storage.s3.links import Link, all_links, data_key, delete_objects, newest_first
+from node.storage.bucket import objects
+from node.storage.bucket.client import BucketClient, BucketErrorResponse
+from node.storage.bucket.key_set import KeySet
+from node.storage.bucket.lease import MaintenanceLease
+from node.storage.bucket.links import Link, all_links, data_key, newest_first
 from replication.stores import StoreError
 
 ROUND_SECONDS = 7200.0
@@ -28,7 +27,6 @@ RETRY_SECONDS = 600.0
 INITIAL_DELAY_SECONDS = 60.0  # Initial delay, because a node that has just started has other work to do.
 SLEEP_RATIO = 2.0  # The cleanup sleeps this many times as long as it works.
 MAX_TRACKED = 100_000  # The most multipart uploads, and the most unlinked objects, tracked between rounds.
-MARKERS = ("KeyMarker", "UploadIdMarker")  # Pagination markers. Some services return only one of them.
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +46,8 @@ class BucketCleanup:
     Several cleanups may safely run at the same time. `min_age_seconds` is the longest time that an upload may take.
     """
 
-    def __init__(self, s3: S3Connection, min_age_seconds: float = MIN_AGE_SECONDS) -> None:
-        self._s3 = s3
+    def __init__(self, client: BucketClient, min_age_seconds: float = MIN_AGE_SECONDS) -> None:
+        self._client = client
         self._min_age_seconds = min_age_seconds
         self._upload_start_times: dict[str, float] = {}  # Start times of multipart uploads, by upload id.
         self._unlinked: set[str] = set()  # Data objects that had no link in the previous round.
@@ -69,40 +67,24 @@ class BucketCleanup:
         """Abort multipart uploads that started too long ago, and return their number.
 
         Some services do not report the start time, in which case the time at which the upload was first listed is used.
-        The whole bucket is listed, because MinIO treats a prefix as a complete key.
         """
-        prefix = self._s3.settings.prefix + data_key("")
         aborted = 0
         start_times = dict[str, float]()
-        markers: dict[str, Any] = {}
-        more = True
-        while more:
-            response = await self._s3.call("list_multipart_uploads", **markers)
-            now = response_time(response)
-            for upload in response.get("Uploads", ()):
-                key = upload["Key"]
-                upload_id = upload["UploadId"]
-                if not key.startswith(prefix):
-                    continue
-                if "Initiated" in upload:
-                    started_at = upload["Initiated"].timestamp()
-                else:
-                    started_at = self._upload_start_times.get(upload_id, now)
-                if now - started_at > self._min_age_seconds:
-                    aborted += await self._abort_one(key, upload_id)
-                elif len(start_times) < MAX_TRACKED:
-                    start_times[upload_id] = started_at
+        async for upload in self._client.unfinished_uploads(data_key("")):
+            started_at = upload.started_at or self._upload_start_times.get(upload.upload_id, upload.listed_at)
+            if upload.listed_at - started_at > self._min_age_seconds:
+                aborted += await self._abort_one(upload.key, upload.upload_id)
+            elif len(start_times) < MAX_TRACKED:
+                start_times[upload.upload_id] = started_at
 
-            markers = {name: response[f"Next{name}"] for name in MARKERS if response.get(f"Next{name}")}
-            more = bool(response.get("IsTruncated") and markers)
         self._upload_start_times = start_times
         return aborted
 
     async def _abort_one(self, key: str, upload_id: str) -> bool:
         """Abort one multipart upload. Return False if it has already ended."""
         try:
-            await self._s3.call("abort_multipart_upload", Key=key, UploadId=upload_id)
-        except S3ErrorResponse as error:
+            await self._client.abort_multipart(key, upload_id)
+        except BucketErrorResponse as error:
             if error.status != 404:
                 raise
             return False
@@ -116,7 +98,7 @@ class BucketCleanup:
         removed = 0
         blob_links: list[Link] = []
         started = clock.monotonic()
-        async for links in all_links(self._s3):
+        async for links in all_links(self._client):
             for link in links:
                 if blob_links and blob_links[0].digest != link.digest:
                     removed += await self._keep_newest(blob_links, names)
@@ -132,34 +114,34 @@ class BucketCleanup:
         """Remove the older links of one blob, unless they may lead to its only intact copy. Return their number."""
         newest, *older = sorted(links, key=newest_first)
         names.add(newest.name)
-        if not older or not await objects.has_data(self._s3, newest):
+        if not older or not await objects.has_data(self._client, newest):
             for link in older:
                 names.add(link.name)
             return 0
 
-        await objects.unlink(self._s3, [link for link in older if link.name != newest.name])
-        await delete_objects(self._s3, [link.key for link in older if link.name == newest.name])
+        await objects.unlink(self._client, [link for link in older if link.name != newest.name])
+        await self._client.delete([link.key for link in older if link.name == newest.name])
         return len(older)
 
     async def _remove_unlinked_objects(self, names: KeySet) -> int:
         """Remove marked data objects that are unlinked for the second round in a row, and return their number."""
         unlinked: set[str] = set()
         obsolete_markers: list[str] = []
-        async for marker in objects.list_objects(self._s3, objects.marker_key("")):
+        async for marker in objects.list_objects(self._client, objects.marker_key("")):
             if marker.name not in names:
                 unlinked.add(marker.name)
             elif marker.age_seconds > self._min_age_seconds:  # A push has linked the object again.
                 obsolete_markers.append(objects.marker_key(marker.name))
             if len(unlinked) + len(obsolete_markers) >= MAX_TRACKED:
                 break
-        await delete_objects(self._s3, obsolete_markers)
+        await self._client.delete(obsolete_markers)
 
         due = unlinked & self._unlinked
         if due:
-            async for listed in objects.list_objects(self._s3, data_key("")):
+            async for listed in objects.list_objects(self._client, data_key("")):
                 if listed.age_seconds < self._min_age_seconds:
                     due.discard(listed.name)
-        await objects.delete_data(self._s3, due)
+        await objects.delete_data(self._client, due)
         self._unlinked = unlinked - due
         return len(due)
 

@@ -186,7 +186,7 @@ def _browser_origin(config: Config, record: http.Request) -> str:
     """Return the browser's scheme and host. The request has another scheme if an untrusted proxy terminates TLS."""
     external_url = config.http.external_url.rstrip("/")
     is_same_host = external_url.partition("://")[2] == record.base_url.partition("://")[2]
-    return external_url if external_url and is_same_host else record.base_url
+    return http.public_url(external_url, record.base_url) if is_same_host else record.base_url
 
 
 async def _send(view: View, record: http.Request, response: Response) -> None:

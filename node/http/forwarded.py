@@ -67,6 +67,16 @@ class TrustedProxies:
         return result
 
 
+def reports_https(headers: Headers) -> bool:
+    """Return whether any hop claims that the client uses TLS.
+
+    The sender need not be trusted, because a false claim only turns the URLs in its own response into `https://` ones.
+    """
+    if not any(name in (b"x-forwarded-proto", b"forwarded") for name, _ in headers):
+        return False
+    return any(hop.scheme == "https" for hop in (*_parse_x_forwarded(headers), *_parse_forwarded(headers)))
+
+
 def _parse_forwarded(headers: Headers) -> list[Forwarded]:
     """Return the hops in the Forwarded header (RFC 7239), starting with the nearest."""
     return [_hop(_parameters(element)) for element in _values(headers, b"forwarded")]

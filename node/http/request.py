@@ -12,7 +12,7 @@ from consensus.system import entropy, tracing
 from node.access import UNRESTRICTED, Caller
 from node.config.addresses import client_key
 from node.http.errors import ClientClosedRequest, MalformedRequest, TooManyParameters
-from node.http.forwarded import Forwarded
+from node.http.forwarded import Forwarded, Headers, reports_https
 from node.telemetry.records import RequestRecord
 
 if TYPE_CHECKING:
@@ -193,7 +193,7 @@ class Request:
     @property
     def base_url(self) -> str:
         """The scheme and host that the client requested, such as `https://example.com`, or "" without a valid host."""
-        return get_base_url(self.scope.get("scheme", "http"), self.headers, self.scope.get(FORWARDED))
+        return get_base_url(self.scope.get("scheme", "http"), self.scope["headers"], self.scope.get(FORWARDED))
 
     def should_sendfile(self, size_bytes: int) -> bool:
         """Return whether SEND_FILE is available and worthwhile for this many bytes."""
@@ -256,13 +256,22 @@ class Request:
         )
 
 
-def get_base_url(scheme: str, headers: Mapping[bytes, bytes], forwarded: Forwarded | None) -> str:
+def get_base_url(scheme: str, headers: Headers, forwarded: Forwarded | None) -> str:
     """Return `Request.base_url` for a request that has reached this server with `scheme`."""
-    authority = headers.get(b"host", b"").decode("latin-1")
+    authority = dict(headers).get(b"host", b"").decode("latin-1")
     if forwarded is not None:
         authority = forwarded.authority(authority)
         scheme = forwarded.scheme or scheme
+    if scheme != "https" and reports_https(headers):
+        scheme = "https"
     return f"{scheme}://{authority}" if _AUTHORITY.fullmatch(authority) else ""
+
+
+def public_url(external_url: str, base_url: str) -> str:
+    """Return `http.external_url` if it is set, unless that would move a client of the same host off TLS."""
+    configured = external_url.rstrip("/")
+    is_downgrade = configured.replace("http://", "https://", 1) == base_url
+    return configured if configured and not is_downgrade else base_url
 
 
 def get_request_id(headers: Mapping[bytes, bytes]) -> str:

@@ -60,6 +60,7 @@ from node.errors import (
 from node.http import request as http
 from node.http.errors import ClientClosedRequest, MalformedRequest
 from node.http.loopback import require_local
+from node.http.request import public_url
 from node.management.operation import PREFIX, Operation
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
@@ -171,7 +172,7 @@ class ManagementApp:
             if isinstance(cause, (*REFUSALS, RateLimited)) and not is_recorded(cause):
                 self._audit(AuditType.REQUEST_DENIED, record, str(error))
             if isinstance(error, Unauthenticated):
-                base_url = self._services.config.http.external_url.rstrip("/") or record.base_url
+                base_url = public_url(self._services.config.http.external_url, record.base_url)
                 name, value = challenge(base_url, error=type(error))
                 response.raw_headers.append((name, value + b',scope="registry:api:*"'))
             await response(scope, receive, send)

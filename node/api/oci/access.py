@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from node.access import (
     AccessDenied,
     Action,
@@ -62,16 +64,26 @@ def requester_of(context: Context, request: Request, purpose: Purpose) -> Reques
     return Requester(purpose, request.caller, context.access.audit, request.address, is_signing)
 
 
-def challenge(base_url: str, action: Action | None = None, repository: str = "", error: type | None = None) -> Header:
+def challenge(
+    base_url: str, action: Action | None = None, repository: str = "", error: type | None = None, mount_source: str = ""
+) -> Header:
     """Return the WWW-Authenticate header, which tells a client where to get which token (RFC 6750, section 3)."""
     value = f'Bearer realm="{base_url}{TOKEN_PATH}",service="meridian"'
     if repository and action in _SCOPE_ACTIONS:
-        value += f',scope="repository:{repository}:{_SCOPE_ACTIONS[action]}"'
+        scope = f"repository:{repository}:{_SCOPE_ACTIONS[action]}"
+        if mount_source not in ("", repository):
+            scope += f" repository:{mount_source}:pull"
+        value += f',scope="{scope}"'
     elif action is Action.LIST:
         value += ',scope="registry:catalog:*"'
     if error in _CHALLENGE_ERRORS:
         value += f',error="{_CHALLENGE_ERRORS[error]}"'
     return b"www-authenticate", value.encode()
+
+
+def keeps_first_token(headers: Mapping[bytes, bytes]) -> bool:
+    """Return whether a token request is from the ORAS library for Python, which ignores later challenges."""
+    return headers.get(b"user-agent") == b"oras-py"
 
 
 def audit_refusal(audit: Auditor, request: Request, reference: str, error: Exception, status: int) -> None:

@@ -26,12 +26,12 @@ from node.api.oci.fast_path import PullFastPath
 from node.api.oci.mirrors import authorize_mirror
 from node.api.oci.routes import RouteMatch
 from node.api.oci.upload_proxy import UploadProxy
-from node.api.oci.uploads import with_absolute_location
+from node.api.oci.uploads import mount_source, with_absolute_location
 from node.api.oci.upstreams import locate_repository
 from node.config.schema import Config
 from node.errors import ClientsRefused, StateUnconfirmed
 from node.http.errors import ClientClosedRequest, MethodNotAllowed, RouteUnknown
-from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send
+from node.http.request import FORWARDED, Observer, Receive, Request, Scope, Send, public_url
 from node.http.response import Response, as_private, send_response
 from node.metadata.lease_reads import read_options
 from node.registry.service import Registry
@@ -156,16 +156,15 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
 
 
 def _base_url(context: Context, request: Request) -> str:
-    if context.external_url:
-        return context.external_url.rstrip("/")
-    if FORWARDED not in request.scope and not access.FORWARDING_HEADERS.isdisjoint(request.headers):
+    is_untrusted = FORWARDED not in request.scope and not access.FORWARDING_HEADERS.isdisjoint(request.headers)
+    if is_untrusted and not context.external_url:
         _warn_once_of_untrusted_proxy(request.address)
-    return request.base_url
+    return public_url(context.external_url or "", request.base_url)
 
 
 @lru_cache(maxsize=256)
 def _warn_once_of_untrusted_proxy(address: str) -> None:
-    reason = "its forwarding headers are ignored, so upload URLs may be wrong. If it is your proxy, add it to"
+    reason = "the client address and the host that it reports are ignored. If it is your proxy, add it to"
     log.warning("proxy_not_trusted", extra={"client": address, "reason": f"{reason} http.trusted_proxies"})
 
 
@@ -194,7 +193,8 @@ async def _respond(context: Context, match: Matcher, request: Request) -> Respon
         action = endpoint.action if endpoint else None
         if matched.route is routes.BLOB and request.method == "HEAD":
             action = Action.PUSH  # This usually starts a push, and the ORAS library for Python gets only one token.
-        header = access.challenge(_base_url(context, request), action, request.repository, failure)
+        source = mount_source(request) if matched.route is routes.UPLOADS else ""
+        header = access.challenge(_base_url(context, request), action, request.repository, failure, source)
         response.headers = [*response.headers, header]
     return response
 

@@ -28,7 +28,7 @@ from node.api.oci.upstreams import skips_existing_images
 from node.http.batch import Batch
 from node.http.errors import MalformedRequest, RangeUnsatisfiable, RouteUnknown, TooManyParameters
 from node.http.head import RequestHead
-from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id
+from node.http.request import MIN_SENDFILE_BYTES, Observer, Query, get_base_url, get_request_id, public_url
 from node.http.response import COMMON_HEADERS, Header, as_private
 from node.http.writer import SocketWriter
 from node.storage.reader import FileReader
@@ -195,7 +195,7 @@ class PullFastPath:
 
     def _token(self, exchange: _Exchange) -> None:
         endpoint = self._context.access.issue_token
-        if endpoint is None:
+        if endpoint is None or access.keeps_first_token(exchange.headers):
             return
         head = exchange.head
         record = exchange.record
@@ -219,13 +219,12 @@ class PullFastPath:
 
     def _challenge(self, exchange: _Exchange, action: Action, message: str) -> None:
         forwarded = exchange.head.forwarded
-        if self._context.external_url:
-            base_url = self._context.external_url.rstrip("/")
-        elif forwarded is None and not access.FORWARDING_HEADERS.isdisjoint(exchange.headers):
+        external_url = self._context.external_url or ""
+        if not external_url and forwarded is None and not access.FORWARDING_HEADERS.isdisjoint(exchange.headers):
             return  # The application warns that the proxy is not trusted.
-        else:
-            base_url = get_base_url("https" if exchange.writer.has_tls else "http", exchange.headers, forwarded)
 
+        requested_url = get_base_url("https" if exchange.writer.has_tls else "http", exchange.head.headers, forwarded)
+        base_url = public_url(external_url, requested_url)
         lines, body = _encode_challenge(base_url, action, exchange.record.repository, message)
         exchange.respond(401, lines, b"" if exchange.record.method == "HEAD" else body)
 

@@ -15,6 +15,7 @@ from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from consensus.system import clock
 from node.access import InvalidCredentials
+from node.api.oci.access import keeps_first_token
 from node.api.oci.context import TOKEN_HEADERS
 from node.auth import tokens
 from node.auth.authenticator import RbacAuthenticator, parse_basic
@@ -90,6 +91,8 @@ class TokenIssuer:
         request.caller = principal
         auth.count(principal, address)
 
+        if keeps_first_token(request.headers):
+            scopes = [tokens.AccessEntry(scope.type, scope.name, ("*",)) for scope in scopes]
         issued = await auth.logins.issue(
             principal,
             [*mirror.cache_scopes, *scopes],

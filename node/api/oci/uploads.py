@@ -14,6 +14,7 @@ from node.api.oci.blobs import blob_location
 from node.api.oci.context import Context
 from node.api.oci.ranges import parse_content_range
 from node.errors import ContentTooLarge, UploadProgress
+from node.http.errors import MalformedRequest, TooManyParameters
 from node.http.request import Request
 from node.http.response import Header, Response
 from node.registry.checks import ContentDestination
@@ -175,6 +176,14 @@ async def _mount(context: Context, request: Request, repository: RepositoryName)
     requester = requester_of(context, request, Purpose.MOUNT)
     is_mounted = await context.registry.mount_blob(requester, repository, digest, source)
     return digest if is_mounted else None
+
+
+def mount_source(request: Request) -> str:
+    """Return the repository from which a request wants to mount a blob, or "" if it names no valid one."""
+    with suppress(InvalidName, MalformedRequest, TooManyParameters):
+        if _first(request, "mount"):
+            return RepositoryName.parse(_first(request, "from")).value
+    return ""
 
 
 def _first(request: Request, name: str) -> str:

@@ -9,21 +9,23 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.workspace import Workspace
 from tests.support.content import noise
 
-# The library runs in a separate process, because it reads credentials from the current home directory. It uses
-# Basic authentication, because its token back end keeps a token for pulls even when a 401 asks for another scope.
+# The library runs in a separate process, because it reads credentials from the current home directory.
 PROGRAM = """
 import os, sys
 from oras.client import OrasClient
+from oras.oci import Subject
 
 registry, action, target, *arguments = sys.argv[1:]
 certificate = os.environ.get("SSL_CERT_FILE")
-backend = "basic" if action == "delete" else "token"  # The library does not ask for a token with a wider scope.
-client = OrasClient(hostname=registry, insecure=not certificate, tls_verify=certificate or True, auth_backend=backend)
+client = OrasClient(hostname=registry, insecure=not certificate, tls_verify=certificate or True)
 client.auth.load_configs(client.get_container(target))
 if action == "push":
     client.push(target=target, files=arguments, manifest_annotations={"made": "by python"}, quiet=True)
 elif action == "push-chunked":
     client.push(target=target, files=arguments, do_chunked=True, chunk_size=400_000, quiet=True)
+elif action == "attach":
+    subject = Subject.from_manifest(client.get_manifest(arguments[0]))
+    client.push(target=target, files=arguments[1:], subject=subject, quiet=True)
 elif action == "pull":
     for path in client.pull(target=target, outdir=arguments[0]):
         print(path)
@@ -64,6 +66,15 @@ def test_push_and_pull(client: PythonOrasClient, inspector: RegistryInspector, r
     output_dir = Path(client.workspace.directory, "back")
     assert len(client("pull", f"{target}:v1", str(output_dir)).splitlines()) == 2
     assert (output_dir / "data.bin").read_bytes() == noise(1_500_000, "python")
+
+
+def test_push_with_a_subject(
+    client: PythonOrasClient, inspector: RegistryInspector, repository: str, target: str
+) -> None:
+    client("push", f"{target}:v1", "data.bin:application/octet-stream")
+    client("attach", f"{target}:notes", f"{target}:v1", "notes.txt:text/plain")
+    referrers = inspector.request("GET", f"{repository}/referrers/{inspector.digest(repository, 'v1')}").json()
+    assert [referrer["digest"] for referrer in referrers["manifests"]] == [inspector.digest(repository, "notes")]
 
 
 def test_chunked_push(client: PythonOrasClient, inspector: RegistryInspector, repository: str, target: str) -> None:

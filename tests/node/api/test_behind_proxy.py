@@ -138,6 +138,17 @@ async def test_external_url_takes_precedence_over_headers(data_dir: Path, extern
         assert (await client.post(UPLOADS, headers=headers)).headers["location"].startswith(base + UPLOADS)
 
 
+@pytest.mark.parametrize("external_url", ["", "http://here"])
+@pytest.mark.parametrize("source", [PROXY, "127.0.0.78"])
+@pytest.mark.parametrize("schemes", ["https", "HTTPS", "https, http"])
+async def test_forwarded_https_never_yields_a_plain_upload_address(
+    data_dir: Path, external_url: str, source: str, schemes: str
+) -> None:
+    request = f"POST {UPLOADS} HTTP/1.1\r\nHost: here\r\nX-Forwarded-Proto: {schemes}\r\n\r\n".encode()
+    async with served(data_dir, external_url=external_url) as (_, client):
+        assert (await send_raw(client, request, source)).headers["location"].startswith(f"https://here{UPLOADS}")
+
+
 async def test_management_api_is_not_served_through_any_trusted_proxy(data_dir: Path) -> None:
     start = b"GET /api/v1/resources HTTP/1.1\r\nHost: localhost\r\n"
     proxy_headers = (b"", v1_header("127.0.0.2"), v2_header("::1"), b"PROXY UNKNOWN\r\n", raw_v2_header(0x20, 0))

@@ -146,3 +146,51 @@ async def test_logins_pulls_and_denials_are_audited(secured: SecuredNode) -> Non
     ]
     assert {each.address for each in secured.audited} == {"192.0.2.1"}
     assert secured.audited[1].fields == {"tag": "v1", "digest": digest, "detail": ""}
+
+
+async def test_challenge_for_a_mount_names_the_scope_of_the_source(secured: SecuredNode) -> None:
+    await secured.admin.node.push_image("base", "v1")
+    robot = await secured.robot("ci", "writer")
+    manifest = (await secured.client.get("/v2/base/manifests/v1", auth=robot)).json()
+    digest = manifest["layers"][0]["digest"]
+
+    async def challenged_scopes(**query: str) -> list[str]:
+        response = await secured.client.post("/v2/app/blobs/uploads/", params=query)
+        assert response.status_code == 401
+        return response.headers["www-authenticate"].removeprefix(f'{CHALLENGE},scope="').removesuffix('"').split()
+
+    mount = {"mount": digest, "from": "base"}
+    scopes = await challenged_scopes(**mount)
+    assert scopes == ["repository:app:pull,push", "repository:base:pull"]
+    token = await secured.bearer(robot, *scopes)
+    assert (await secured.client.post("/v2/app/blobs/uploads/", params=mount, headers=token)).status_code == 201
+
+    for source in ("app", "", 'a",realm="https://evil', "a\r\nb", "**"):
+        assert await challenged_scopes(**mount | {"from": source}) == scopes[:1]
+    assert await challenged_scopes(**{"from": "base"}) == scopes[:1]
+    assert (await secured.client.post("/v2/app/blobs/uploads/?" + "from=a&" * 2000)).status_code in (400, 401, 414)
+
+
+@pytest.mark.parametrize("header", [{"x-forwarded-proto": "https"}, {"forwarded": 'for=192.0.2.9;Proto="HTTPS"'}])
+async def test_no_url_is_downgraded_behind_an_untrusted_tls_proxy(secured: SecuredNode, header: dict[str, str]) -> None:
+    robot = await secured.robot("ci", "writer")
+    headers = header | {"host": "registry", "x-forwarded-host": "evil"}
+    async with secured.real_server() as server:
+        for path in ("/v2/", "/v2/a/manifests/v1", "/api/v1/resources"):
+            assert 'realm="https://registry/token"' in (await server.send(path, headers)).headers["www-authenticate"]
+
+        target = "/v2/a/blobs/uploads/"
+        for method in ("POST", "PATCH", "GET"):
+            location = (await server.send(target, headers | headers_of(robot), method)).headers["location"]
+            assert location.startswith("https://registry/v2/a/blobs/uploads/")
+            target = location.removeprefix("https://registry")
+
+
+async def test_oras_for_python_gets_a_token_for_all_that_it_may_do(secured: SecuredNode) -> None:
+    """The library keeps its first token, whatever a later challenge asks for."""
+    writer = await secured.robot("ci", "writer", "a")
+    async with secured.real_server() as server:
+        for agent, granted in (("oras-py", "repository:a:pull,push"), ("oras/1.3", "repository:a:pull")) * 2:
+            headers = headers_of(writer) | {"user-agent": agent}
+            response = await server.send("/token?scope=repository:a:pull&scope=repository:b:pull", headers)
+            assert response.json()["scope"] == granted

@@ -24,14 +24,14 @@ def nothing_is_counted(service: ServerUnderTest) -> bool:
 
 
 @on_uvloop
-async def test_headers_are_believed_only_from_a_trusted_proxy() -> None:
+async def test_address_and_host_are_believed_only_from_a_trusted_proxy() -> None:
     request = request_of(ALICE, b"/client", b"X-Forwarded-Proto: https", b"X-Forwarded-Host: outside")
     async with running_http_server(http=HTTP) as service, service.client("127.0.0.2") as stranger:
         assert (await service.request(request)).json == [ALICE, "https://outside"]
         await stranger.send(request)
-        assert (await stranger.read_response()).json == ["127.0.0.2", "http://here"]
+        assert (await stranger.read_response()).json == ["127.0.0.2", "https://here"]
     async with running_http_server() as service:
-        assert (await service.request(request)).json == [PROXY, "http://here"]
+        assert (await service.request(request)).json == [PROXY, "https://here"]
 
 
 @pytest.mark.parametrize("host", [b"a/b", b"user@a", b"a b", b"a:b", b"\xe9", b"a" * 300])

@@ -110,6 +110,9 @@ _WRITE_INTENTS = (
     " DELETE FROM intent_fences WHERE repository = (SELECT id FROM repositories WHERE name = old.repository); END",
 )
 
+# The account that has pushed a Helm chart by digest, until the chart is pushed under a tag.
+_CHART_PUSHER = "ALTER TABLE manifests ADD COLUMN chart_pusher TEXT"
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
@@ -123,6 +126,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_WRITE_INTENTS,
         *PROJECT_USAGE,
         _JOBS_BY_PROJECT,
+        _CHART_PUSHER,
     ),
 }
 

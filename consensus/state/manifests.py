@@ -46,6 +46,9 @@ STAGED_TTL_MS = 3600 * 1000
 MAX_STAGED_BYTES = 64 * 1024 * 1024
 MAX_STAGED_PARTS = 2048
 
+CHART_PUSHER_VERSION = 11
+
+_HELM_CHART = "application/vnd.cncf.helm.config.v1+json"
 _MAX_CHEAP_BYTES = 16 * 1024
 _MAX_CHEAP_TAGS = 10
 _MAX_IMAGE_BYTES = 2**62  # Nested indexes that share children could otherwise overflow the total.
@@ -79,6 +82,7 @@ _RESTORE_PULL = (
 _REPEAT_PUSH = (
     "UPDATE manifests SET used_index = ?, repushed_ms = max(repushed_ms, ?) WHERE content = ? AND repository = ?"
 )
+_SET_CHART_PUSHER = "UPDATE manifests SET chart_pusher = ? WHERE content = ? AND repository = ?"
 _TOUCH_OWN_REFERRERS = (
     "UPDATE subjects SET mod_index = ? WHERE repository = ? AND digest = (SELECT digest FROM contents WHERE id = ?)"
 )
@@ -224,6 +228,9 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
 
     if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
+    if command.facts.artifact_type == _HELM_CHART and ctx.cluster_version >= CHART_PUSHER_VERSION:
+        ctx.write(_SET_CHART_PUSHER, None if command.tags else ctx.actor.name, content_id, repository)
+        mod_index = ctx.index  # Helm's next request can reach any member, and depends on this column.
 
     target = StoredRepository(repository, command.repository)
     tag_indexes = [tags.write_tag(ctx, target, tag, command.digest) for tag in tag_rows]

@@ -44,3 +44,13 @@ def is_referenced(txn: ReadTxn, repository: RepositoryName, blob: Digest) -> boo
         "SELECT 1 FROM manifest_blobs WHERE repository = ? AND blob = (SELECT id FROM blobs WHERE digest = ?) LIMIT 1"
     )
     return bool(txn.query(query, txn.repository_id(repository), blob.packed))
+
+
+def untagged_chart_push_ms(txn: ReadTxn, repository: RepositoryName, manifest: Digest, pusher: str) -> int | None:
+    """Return when an account pushed a chart by digest, or None if that is not the chart's latest push."""
+    query = (
+        "SELECT max(time_ms, repushed_ms) FROM manifests WHERE repository = ?"
+        " AND content = (SELECT id FROM contents WHERE digest = ?) AND chart_pusher = ?"
+    )
+    rows = txn.query(query, txn.repository_id(repository), manifest.packed, pusher)
+    return rows[0][0] if rows else None

@@ -15,12 +15,13 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.proposer import current_actor
 from consensus.state.commands import SourceTime
+from consensus.state.view import ManifestView
 from node.access import Action
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.api.oci.upstreams import may_be_pushing, precedes_push, skips_existing_images, upstreams_for
+from node.api.oci.upstreams import HELM_AGENT, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
 from node.http.errors import (
     BodyTimeout,
@@ -31,6 +32,7 @@ from node.http.errors import (
 )
 from node.http.request import Request
 from node.http.response import IMMUTABLE, Header, Response
+from node.registry.chart_push import is_pushing_chart
 from node.registry.checks import record_read
 from node.registry.headers import TAG_TIME_HEADER, parse_time
 from node.registry.manifest_push import ManifestPush
@@ -41,6 +43,7 @@ MAX_TAGS = 100
 MANIFEST_TIMEOUT_SECONDS = 60.0  # Deadline for the body, which uses memory shared by all clients while it is received.
 _MAX_TAG_LINES = 20
 _TAG_TIME_HEADER = TAG_TIME_HEADER.lower().encode()
+_NO_STORE: Header = (b"cache-control", b"no-store")  # A proxy must not serve a blocked manifest to other clients.
 # A manifest can have any media type. A browser that opens one must not run it as content of the registry's origin.
 _SANDBOX_HEADER: Header = (b"content-security-policy", b"default-src 'none'; sandbox")
 
@@ -74,6 +77,9 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     if unstored:
         requester = requester.exempt(Exemption.NOT_STORED_YET)
     tag = reference.value if isinstance(reference, Tag) else ""
+    is_read_back = needs_check and not tag and await _is_read_back_by_helm(context, request, repository, view)
+    if is_read_back:
+        requester = requester.exempt(Exemption.RETURNS_OWN_PUSH)
     checks = context.registry.checks
     try:
         grant = await checks.authorize_read(requester, repository, manifest=view.digest, tag=tag, dry_run=True)
@@ -86,12 +92,24 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     require_match(request, view.digest)
     record_read(requester, repository, manifest=view.digest, tag=tag)
 
-    headers = manifest_headers(view.digest, view.media_type, not tag) + _warning_headers(grant.warning)
+    headers = manifest_headers(view.digest, view.media_type, not tag and not is_read_back)
+    headers += (_NO_STORE,) if is_read_back else _warning_headers(grant.warning)
     if is_fresh(request, view.digest):
         return Response(304, headers)
     if request.method == "HEAD":
         return Response(200, headers, length=view.size_bytes)
     return Response(200, headers, content)
+
+
+async def _is_read_back_by_helm(
+    context: Context, request: Request, repository: RepositoryName, view: ManifestView
+) -> bool:
+    """Return whether a request by digest is a step of `helm push`. A pull accepts several types, and cannot push."""
+    is_helm = request.method == "GET" and request.headers.get(b"user-agent", b"").startswith(HELM_AGENT)
+    is_tagging = request.header(b"accept") == view.media_type and request.caller.allows(Action.PUSH, repository.value)
+    if not (is_helm and is_tagging):
+        return False
+    return await context.registry.checks.read(partial(is_pushing_chart, request.caller.name, repository, view.digest))
 
 
 def _warning_headers(warning: str) -> tuple[Header, ...]:

@@ -11,6 +11,9 @@ from node.api.oci.context import Context
 from node.http.request import Request
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 
+HELM_AGENT = b"Helm/"
+_ORAS_CLIENTS = (b"oras/", HELM_AGENT)
+
 
 def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
     """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7)."""
@@ -46,10 +49,11 @@ def _is_existence_check(request: Request) -> bool:
 def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     """Return whether this looks like the existence check of a client that would abort its push on a 403.
 
-    containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS asks by digest.
+    containerd and the tools that are built on it accept only the type that they push, and `*/*`. ORAS and Helm ask by
+    digest.
     """
     is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(_ORAS_CLIENTS)
     return request.method == "HEAD" and (is_containerd or is_oras)
 
 

@@ -64,10 +64,14 @@ class NotLoggedIn(ApiError):
 
 
 class Password(NamedTuple):
-    """A user name with its password, key or token."""
+    """A user name with its password, key or token, or a bearer token without a name.
+
+    `source` names the file or the variable of a container tool that has them, if any.
+    """
 
     username: str
     secret: str
+    source: str = ""
 
 
 class _Tokens(msgspec.Struct):
@@ -137,7 +141,9 @@ class ApiClient:
         if self.password:
             if not self.login:  # A saved login to an http URL was made with --allow-plaintext.
                 require_encryption(self.server)
-            encoded = base64.b64encode(os.fsencode(":".join(self.password))).decode()
+            if not self.password.username:
+                return {"authorization": f"Bearer {self.password.secret}"}
+            encoded = base64.b64encode(os.fsencode(f"{self.password.username}:{self.password.secret}")).decode()
             return {"authorization": f"Basic {encoded}"}
         if not self.login:
             return {}
@@ -318,6 +324,8 @@ class ApiClient:
     def _advice_for(self, response: httpx.Response, message: str, *, is_login: bool) -> str:
         """Return the next step after refused credentials or a missing permission, or "" for other errors."""
         if response.status_code == 401 and not is_login:
+            if self.password and self.password.source:
+                return f"The credentials are from {self.password.source}. Run `meridian login {self.server}`"
             if self.password:
                 return "Check the password, or $MERIDIAN_PASSWORD"
             return f"Run `meridian login {self.login.name if self.login else self.server}`"

@@ -13,8 +13,9 @@ import click
 
 from node import network
 from node.client.api import ApiClient, Password
+from node.client.docker_config import find_credentials
 from node.client.local_cluster import ADMIN, ClusterDirectory, LocalClusterError, RegionDirectory, find_local_cluster
-from node.client.logins import is_loopback_url, read_logins, server_url
+from node.client.logins import is_loopback_url, may_send_secrets, read_logins, server_url
 from node.client.options import config_option, find_config
 from node.config.addresses import split_address
 from node.config.loader import ConfigError, environment, load
@@ -93,6 +94,8 @@ def open_client(server: str | None = None, ca: str | None = None, path: Path | N
     admin = None if password or login else _local_admin(url)
     if admin:
         return ApiClient(_as_address(url), ca, config, password=admin.password, socket=ApiClient(admin.socket_url))
+    if not (password or login):
+        password = _password_from_docker(url)
     return ApiClient(url, ca, config, password=password, login=login)
 
 
@@ -116,6 +119,12 @@ def _password_from_environment() -> Password | None:
     if bool(username) != bool(password):
         raise ConfigError("MERIDIAN_USERNAME and MERIDIAN_PASSWORD: expected both or neither")
     return Password(username, password) if username else None
+
+
+def _password_from_docker(url: str) -> Password | None:
+    host = url.partition("://")[2].partition("/")[0].lower()
+    saved = find_credentials([host]) if may_send_secrets(url) else None
+    return Password(*saved) if saved else None
 
 
 def _chosen_server(path: Path | None) -> str | None:

@@ -16,11 +16,9 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import atomic_file, clock
+from node.client.docker_config import IDENTITY_TOKEN, NOT_FOUND, docker_config_file
 from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, require_encryption, server_url
 from node.config.loader import environment
-
-NOT_FOUND = "credentials not found in native keychain"  # Clients compare this text, and then continue anonymously.
-IDENTITY_TOKEN = "<token>"  # noqa: S105 (The user name that marks a secret as a refresh token.)
 
 
 class _Entry(msgspec.Struct, rename={"server": "ServerURL", "username": "Username", "secret": "Secret"}):
@@ -87,12 +85,6 @@ def _store(entry: _Entry) -> None:
             client.request_tokens("password", username=entry.username, password=entry.secret)
     with edit_logins() as logins:
         logins.add(login, docker=True)
-
-
-def docker_config_file() -> Path:
-    """Return the path of Docker's configuration file, which need not exist."""
-    directory = environment().get("DOCKER_CONFIG") or Path("~/.docker").expanduser()
-    return Path(directory, "config.json").resolve()
 
 
 def register_helper(host: str) -> Path:

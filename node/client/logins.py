@@ -129,11 +129,15 @@ def server_url(text: str, ca: str | None = None) -> str:
     return f"{scheme}://{text}".rstrip("/")
 
 
-def require_encryption(url: str) -> None:
-    """Raise UsageError if a secret for `url` would cross the network in the clear, unless the user has allowed that."""
+def may_send_secrets(url: str) -> bool:
+    """Return False if a secret for `url` would cross the network in the clear, unless the user has allowed that."""
     is_exposed = url.startswith("http:") and not is_loopback_url(url)
-    is_allowed = environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
-    if is_exposed and not is_allowed:
+    return not is_exposed or environment().get("MERIDIAN_ALLOW_PLAINTEXT") in ("1", "true")
+
+
+def require_encryption(url: str) -> None:
+    """Raise UsageError unless `may_send_secrets` is true."""
+    if not may_send_secrets(url):
         raise click.UsageError(
             f"refusing to send credentials to {url} without TLS; use https, or set MERIDIAN_ALLOW_PLAINTEXT=1"
         )

@@ -10,6 +10,7 @@ import click
 from click.testing import CliRunner
 
 from node.client import docker
+from node.client.docker_config import IDENTITY_TOKEN, NOT_FOUND
 from node.client.logins import logins_file, read_logins
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
@@ -24,7 +25,7 @@ async def helper(action: str, request: str = "", code: int = 0) -> str:
 
 async def test_stored_password_is_exchanged_for_a_token(terminal: Terminal) -> None:
     (username, password), host = await terminal.node.user("alice"), terminal.url.removeprefix("http://")
-    assert await helper("get", host, code=1) == docker.NOT_FOUND
+    assert await helper("get", host, code=1) == NOT_FOUND
     entry = {"ServerURL": host, "Username": username}
     assert "wrong" in await helper("store", json.dumps(entry | {"Secret": "other"}), code=1)
     await helper("store", json.dumps(entry | {"Secret": password}))
@@ -33,12 +34,12 @@ async def test_stored_password_is_exchanged_for_a_token(terminal: Terminal) -> N
     secret = json.loads(await helper("get", f"https://{host}/v2/\n"))["Secret"]
     assert await terminal.node.bearer((username, secret))
     for other in (f"{host}0", f"https://evil.example/x://{host}"):
-        assert await helper("get", other, code=1) == docker.NOT_FOUND
+        assert await helper("get", other, code=1) == NOT_FOUND
 
     await helper("erase", host)
     assert await helper("list") == "{}"
-    await helper("store", json.dumps(entry | {"Username": docker.IDENTITY_TOKEN, "Secret": secret}))
-    assert json.loads(await helper("get", host))["Username"] == docker.IDENTITY_TOKEN
+    await helper("store", json.dumps(entry | {"Username": IDENTITY_TOKEN, "Secret": secret}))
+    assert json.loads(await helper("get", host))["Username"] == IDENTITY_TOKEN
     assert await terminal.principal(f"--server {host}") == "user:alice"
 
 
@@ -59,7 +60,7 @@ async def test_tools_use_one_login_and_leave_the_others_alone(terminal: Terminal
     before = read_logins().logins
     assert json.loads(await helper("get", host))["Username"] == "robot+a"
     await helper("erase", host)
-    assert await helper("get", host, code=1) == docker.NOT_FOUND
+    assert await helper("get", host, code=1) == NOT_FOUND
     await helper("store", json.dumps({"ServerURL": host, "Username": username, "Secret": password}))
     assert json.loads(await helper("get", host))["Username"] == "robot+ci"
     await helper("erase", host)

@@ -244,6 +244,8 @@ def whoami(client: ApiClient, as_json: bool) -> None:
 def _credential_source(client: ApiClient, principal: str) -> str:
     if principal == "system:socket":
         return "the node's socket"
+    if client.password and client.password.source:
+        return client.password.source
     if client.password:
         return "the local cluster's admin password" if client.socket else "$MERIDIAN_USERNAME and $MERIDIAN_PASSWORD"
     return f"saved login {client.login.name}" if client.login else "none"
@@ -268,6 +270,7 @@ def auth() -> None:
       1. $MERIDIAN_USERNAME and $MERIDIAN_PASSWORD
       2. the saved login for that server
       3. the password of `admin`, if the server belongs to the local cluster
+      4. the login of `docker login` or `podman login` for that server
 
     The two variables also replace the socket, unless --config is given. Credentials are sent to another machine only
     over TLS, unless MERIDIAN_ALLOW_PLAINTEXT=1 is set or the login was made with --allow-plaintext.

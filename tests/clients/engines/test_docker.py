@@ -1,8 +1,10 @@
 """Runs the Docker CLI against a single node and against three regions."""
 
+import base64
 import json
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.clients.inspection import RegistryInspector
@@ -39,6 +41,24 @@ def test_login_and_logout(workspace: Workspace) -> None:
     config = json.loads((workspace.directory / ".docker/config.json").read_text())
     assert workspace.registry in config["auths"]
     workspace.run("docker", "logout", workspace.registry)
+
+
+def test_login_file_works_with_skopeo_and_podman(workspace: Workspace, images: Layout, target: str) -> None:
+    workspace.run("skopeo", "copy", f"oci:{images.directory}:single", f"docker://{target}:v1")
+    logins = [("someone", "secret")]
+    if security := workspace.security:
+        with httpx.Client(verify=security.certificate.client_context(), auth=security.user, trust_env=False) as client:
+            created = client.post(f"https://{workspace.registry}/api/v1/tokens", json={"name": "file"}, timeout=60)
+        logins = [security.robot, security.user, (security.user[0], created.raise_for_status().json()["secret"])]
+
+    path = workspace.directory / ".docker/config.json"
+    for username, secret in logins:
+        workspace.store_credentials(None)
+        workspace.run(*workspace.login_command("docker", username), stdin=secret)
+        saved = json.loads(path.read_text())["auths"][workspace.registry]
+        assert saved == {"auth": base64.b64encode(f"{username}:{secret}".encode()).decode()}  # As the kubelet needs.
+        workspace.run("skopeo", "inspect", "--raw", f"--authfile={path}", f"docker://{target}:v1")
+        workspace.run("podman", "pull", "--quiet", f"--authfile={path}", f"{target}:v1")
 
 
 def test_create_and_push_manifest_list(

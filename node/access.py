@@ -80,6 +80,10 @@ class Caller:
         """Return whether the action is allowed on a repository, or on every repository that matches a glob."""
         return True
 
+    def allows_with_new_token(self, action: Action, repositories: str) -> bool:
+        """Return whether the action would be allowed if the scope of the caller's token covered it."""
+        return self.allows(action, repositories)
+
     def allows_as_member(self, action: Action, repositories: str) -> bool:
         """Return whether the action is allowed by a role of the caller, and not only because it is public."""
         return self.allows(action, repositories)

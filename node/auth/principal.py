@@ -105,6 +105,10 @@ class Principal(Caller):
             return False
         return self.grants.permissions.allows(action, repositories)
 
+    def allows_with_new_token(self, action: Action, repositories: str) -> bool:
+        """Return whether the credential and the role bindings allow the action."""
+        return self.decide(action, repositories).allowed
+
     def allows_as_member(self, action: Action, repositories: str) -> bool:
         """An anonymous client is a member of nothing."""
         has_grant = self.account is not None and self.grants.permissions.has_own_grant(action, repositories)

@@ -21,7 +21,7 @@ from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
-from node.api.oci.upstreams import HELM_AGENT, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
+from node.api.oci.upstreams import is_helm, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
 from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
 from node.http.errors import (
     BodyTimeout,
@@ -84,7 +84,9 @@ async def get_manifest(context: Context, request: Request, repository: Repositor
     try:
         grant = await checks.authorize_read(requester, repository, manifest=view.digest, tag=tag, dry_run=True)
     except ImageRefused:
-        if precedes_push(request, reference) and request.caller.allows(Action.PUSH, repository.value):
+        # Helm checks whether a chart exists before it asks for a token with which it can push.
+        allows = request.caller.allows_with_new_token if is_helm(request) else request.caller.allows
+        if precedes_push(request, reference) and allows(Action.PUSH, repository.value):
             raise ManifestUnknown(repository, reference) from None
         raise
     if request.method == "HEAD" and skips_existing_images(request.headers):
@@ -105,9 +107,8 @@ async def _is_read_back_by_helm(
     context: Context, request: Request, repository: RepositoryName, view: ManifestView
 ) -> bool:
     """Return whether a request by digest is a step of `helm push`. A pull accepts several types, and cannot push."""
-    is_helm = request.method == "GET" and request.headers.get(b"user-agent", b"").startswith(HELM_AGENT)
     is_tagging = request.header(b"accept") == view.media_type and request.caller.allows(Action.PUSH, repository.value)
-    if not (is_helm and is_tagging):
+    if not (request.method == "GET" and is_helm(request) and is_tagging):
         return False
     return await context.registry.checks.read(partial(is_pushing_chart, request.caller.name, repository, view.digest))
 

@@ -11,9 +11,6 @@ from node.api.oci.context import Context
 from node.http.request import Request
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 
-HELM_AGENT = b"Helm/"
-_ORAS_CLIENTS = (b"oras/", HELM_AGENT)
-
 
 def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
     """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7)."""
@@ -53,8 +50,13 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     digest.
     """
     is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    is_oras = isinstance(reference, Digest) and request.headers.get(b"user-agent", b"").startswith(_ORAS_CLIENTS)
-    return request.method == "HEAD" and (is_containerd or is_oras)
+    is_oras = is_helm(request) or request.headers.get(b"user-agent", b"").startswith(b"oras/")
+    return request.method == "HEAD" and (is_containerd or (is_oras and isinstance(reference, Digest)))
+
+
+def is_helm(request: Request) -> bool:
+    """Return whether the client claims to be Helm."""
+    return request.headers.get(b"user-agent", b"").startswith(b"Helm/")
 
 
 def skips_existing_images(headers: Mapping[bytes, bytes]) -> bool:

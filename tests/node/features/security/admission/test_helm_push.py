@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from chaos.harness.images import IMAGE_MANIFEST
 from node.registry.chart_push import READ_BACK_SECONDS
 from tests.support.access import Credentials, SecuredNode, advance_wall_clock, secured_node
 from tests.support.management import document
-from tests.support.security.images import IMAGE_MANIFEST, INDEX, Pushable, python_image
+from tests.support.security.images import INDEX, Pushable, python_image
 from tests.support.security.node import speed_up
 from tests.support.security.signing import SigningKey
 
@@ -79,3 +80,15 @@ async def test_an_unfinished_push_allows_no_pull(node: SecuredNode, monkeypatch:
 
     advance_wall_clock(monkeypatch, READ_BACK_SECONDS + 1)
     assert await read_back(node, writer) == 403
+
+
+async def test_existence_check_of_a_repeated_push_gets_404(node: SecuredNode) -> None:
+    writer = await node.robot("writer", "writer")
+    await put(node, writer, CHART, "v1")
+    for sender, reference, status in (
+        (writer, CHART.digest, 404),
+        (writer, "v1", 403),
+        (await node.robot("reader", "reader"), CHART.digest, 403),
+    ):
+        headers = await node.bearer(sender, "repository:prod/app:pull") | {"user-agent": "Helm/4.2.0"}
+        assert (await node.client.head(f"/v2/prod/app/manifests/{reference}", headers=headers)).status_code == status

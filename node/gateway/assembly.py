@@ -193,6 +193,7 @@ def _create_services(inputs: GatewayInputs, registry: Registry, cluster: Cluster
         reported_checks=inputs.health.reported_checks,
         store_refusal=inputs.health.store_refusal,
         activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
+        started_ms=inputs.launch.started_ms,
         audit=inputs.audit,
     )
 

@@ -56,6 +56,7 @@ class Services:
         reported_checks: Returns those results that are known without calling another process.
         store_refusal: Returns the reason why this node may not use its blob store, or "".
         activity_file: The file that the gateways touch while they serve registry clients.
+        started_ms: The Unix time at which the node's supervisor started.
         access: The compiled state of access control. Get it with `read(access.load)`.
         logins: The login service, or None without authentication.
         caller, address: The sender of the request that is being handled, and its IP address.
@@ -81,6 +82,7 @@ class Services:
     reported_checks: Callable[[], list[CheckResult]]
     store_refusal: Callable[[], str]
     activity_file: Path | None = None
+    started_ms: int | None = None
     access: StateCache = field(default_factory=StateCache)
     authenticator: Authenticator = field(default_factory=NoAuthentication)
     logins: Logins | None = None

@@ -67,6 +67,12 @@ FEATURE = Feature(
             "Health",
         ),
         CliCommand(
+            "cluster upgrade",
+            f"{__package__}.cli.upgrade:upgrade",
+            "Upgrade or restart the members one at a time, with the leader last.",
+            "Operations",
+        ),
+        CliCommand(
             "cluster remove",
             f"{__package__}.cli.removal:remove",
             "Remove a member from the cluster, and revoke its certificate.",

@@ -51,6 +51,7 @@ class MemberInspection(Schema, frozen=True):
     links: tuple[PortProbe, ...] = ()
     auth_mode: str = "none"
     checks: tuple[CheckResult, ...] = ()
+    started_ms: int | None = None
 
 
 class MemberRow(Schema, frozen=True):
@@ -66,6 +67,7 @@ class MemberRow(Schema, frozen=True):
         reason: The reason why it is not up.
         auth_mode: Its setting `auth.mode`.
         checks: Its health checks.
+        started_ms: The Unix time at which its node started, by its own clock.
     """
 
     member: str
@@ -83,6 +85,7 @@ class MemberRow(Schema, frozen=True):
     reason: str = ""
     auth_mode: str = ""
     checks: tuple[CheckResult, ...] = ()
+    started_ms: int | None = None
 
 
 class ClusterStatus(Schema, frozen=True):
@@ -142,6 +145,7 @@ async def inspect(services: Services, request: NoArguments) -> MemberInspection:
         links=links,
         auth_mode=config.auth.mode,
         checks=tuple(checks),
+        started_ms=services.started_ms,
     )
 
 
@@ -304,6 +308,7 @@ def member_row(
         reason="" if is_up else reason,
         auth_mode=details.auth_mode if details else "",
         checks=details.checks if details else (),
+        started_ms=details.started_ms if details else None,
     )
 
 

@@ -17,7 +17,7 @@ locals {
 
   # The node fetches the secret CLUSTER/NAME for each path /etc/meridian/secrets/NAME in its configuration.
   defaults = {
-    for name, node in local.nodes : name => merge(lookup(local.etcd_sections, node.region, {}), {
+    for name, node in local.nodes : name => merge(lookup(local.etcd_sections, node.region, {}), lookup(local.outbound_sections, node.region, {}), {
       node = { name = name, region = node.region, data_dir = "/var/lib/meridian/data" }
       listen = {
         address            = "0.0.0.0:5000"
@@ -49,12 +49,19 @@ locals {
     })
   }
 
+  # The module's bucket of backups is added to the destinations that `settings` lists.
+  settings = merge(var.settings, {
+    for destination in local.backup_destinations : "storage" => merge(try(var.settings.storage, {}), {
+      backup_destinations = concat([destination], try(var.settings.storage.backup_destinations, []))
+    })
+  })
+
   # JSON's strings, numbers, booleans and arrays are also valid TOML.
   configs = {
     for name, defaults in local.defaults : name => join("\n", flatten([
-      for section in sort(setunion(keys(defaults), keys(var.settings))) : [
+      for section in sort(setunion(keys(defaults), keys(local.settings))) : [
         "[${section}]",
-        [for key, value in merge(try(defaults[section], {}), try(var.settings[section], {})) : "${key} = ${jsonencode(value)}"],
+        [for key, value in merge(try(defaults[section], {}), try(local.settings[section], {})) : "${key} = ${jsonencode(value)}"],
         "",
       ]
     ]))

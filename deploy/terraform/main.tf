@@ -1,5 +1,6 @@
 locals {
-  tags = merge(var.tags, { "meridian:cluster" = var.name })
+  tags    = merge(var.tags, { "meridian:cluster" = var.name })
+  zone_id = var.private_zone == null ? var.zone_id : aws_route53_zone.private[0].zone_id
 }
 
 ################################################################################
@@ -22,9 +23,17 @@ module "region" {
   volume_size_gib = each.value.volume_size_gib
   ami_id          = each.value.ami_id
   bundle_path     = var.bundle_path
-  iam_policy_arns = var.iam_policy_arns
+  bundle          = var.bundle
 
-  certificate_arn  = aws_acm_certificate_validation.this[each.key].certificate_arn
+  iam_policy_arns          = var.iam_policy_arns
+  permissions_boundary_arn = var.permissions_boundary_arn
+
+  backups            = local.region_backups
+  alarms             = local.alarms
+  log_retention_days = var.log_retention_days
+  outbound           = merge(var.outbound, { no_proxy = local.no_proxy[each.key] })
+
+  certificate_arn  = local.requests_certificates ? aws_acm_certificate_validation.this[each.key].certificate_arn : var.certificate_arns[each.key]
   internal         = var.internal
   client_cidrs     = var.client_cidrs
   monitoring_cidrs = var.monitoring_cidrs
@@ -36,10 +45,32 @@ module "region" {
   tags                = local.tags
 }
 
+resource "aws_route53_zone" "private" {
+  #checkov:skip=CKV2_AWS_38:Route 53 does not offer DNSSEC signing for private hosted zones.
+  #checkov:skip=CKV2_AWS_39:Route 53 offers query logs only for public hosted zones.
+  count = var.private_zone == null ? 0 : 1
+
+  name    = var.domain_name
+  comment = "Meridian ${var.name}"
+  tags    = local.tags
+
+  dynamic "vpc" {
+    for_each = concat(
+      [for name, region in var.regions : { id = module.region[name].vpc_id, aws_region = region.aws_region }],
+      var.private_zone.client_vpcs,
+    )
+
+    content {
+      vpc_id     = vpc.value.id
+      vpc_region = vpc.value.aws_region
+    }
+  }
+}
+
 module "global_dns" {
   source = "./modules/global-dns"
 
-  zone_id              = var.zone_id
+  zone_id              = local.zone_id
   domain_name          = var.domain_name
   create_health_checks = !var.internal
   tags                 = local.tags
@@ -49,6 +80,7 @@ module "global_dns" {
       aws_region = region.aws_region
       dns_name   = module.region[name].load_balancer.dns_name
       zone_id    = module.region[name].load_balancer.zone_id
+      primary    = module.region[name].primary_load_balancer
     }
   }
 }
@@ -76,6 +108,10 @@ resource "terraform_data" "deletion_protection" {
     aws_secretsmanager_secret_version.etcd_certificate,
     aws_secretsmanager_secret_version.etcd_key,
     aws_secretsmanager_secret_version.etcd_password,
+    aws_secretsmanager_secret_version.outbound_ca,
+    terraform_data.backup_protection,
+    aws_cloudwatch_metric_alarm.backup_failed,
+    aws_cloudwatch_metric_alarm.backup_overdue,
   ]
 }
 
@@ -83,9 +119,27 @@ resource "terraform_data" "deletion_protection" {
 # Certificates of the load balancers
 ################################################################################
 
+locals {
+  requests_certificates = length(var.certificate_arns) == 0
+  certificate_regions   = { for name, region in var.regions : name => region if local.requests_certificates }
+}
+
+data "aws_route53_zone" "validation" {
+  count = local.requests_certificates ? 1 : 0
+
+  zone_id = var.zone_id
+
+  lifecycle {
+    postcondition {
+      condition     = self.private_zone != true
+      error_message = "zone_id is a private hosted zone, in which ACM cannot validate a certificate. Set certificate_arns."
+    }
+  }
+}
+
 resource "aws_acm_certificate" "this" {
   #checkov:skip=CKV2_AWS_71:The wildcard covers only the regional names below the registry's own name.
-  for_each = var.regions
+  for_each = local.certificate_regions
   region   = each.value.aws_region
 
   domain_name               = var.domain_name
@@ -100,13 +154,15 @@ resource "aws_acm_certificate" "this" {
 
 locals {
   # ACM asks for the same record for a name and its wildcard, in all regions of an account.
-  validation = one([
+  validation = !local.requests_certificates ? null : one([
     for option in aws_acm_certificate.this[var.primary_region].domain_validation_options :
     option if option.domain_name == var.domain_name
   ])
 }
 
 resource "aws_route53_record" "validation" {
+  count = length(data.aws_route53_zone.validation)
+
   zone_id         = var.zone_id
   name            = local.validation.resource_record_name
   type            = "CNAME"
@@ -115,8 +171,13 @@ resource "aws_route53_record" "validation" {
   allow_overwrite = true
 }
 
+moved {
+  from = aws_route53_record.validation
+  to   = aws_route53_record.validation[0]
+}
+
 resource "aws_acm_certificate_validation" "this" {
-  for_each = var.regions
+  for_each = local.certificate_regions
   region   = each.value.aws_region
 
   certificate_arn = aws_acm_certificate.this[each.key].arn

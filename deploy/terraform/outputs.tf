@@ -4,7 +4,7 @@ output "url" {
 }
 
 output "regions" {
-  description = "Each region's URL, VPC, bucket, KMS key, and the IAM role and security group of its nodes."
+  description = "Each region's URL, VPC, bucket, KMS key, alarm topic, log group, and the IAM role and security group of its nodes."
   value = {
     for name, region in module.region : name => {
       url               = "https://${module.global_dns.regional_names[name]}"
@@ -13,6 +13,8 @@ output "regions" {
       kms_key_arn       = region.kms_key_arn
       iam_role_name     = region.iam_role_name
       security_group_id = region.security_group_id
+      alarm_topic_arn   = region.alarm_topic_arn
+      log_group         = region.log_group
     }
   }
 }
@@ -25,4 +27,18 @@ output "nodes" {
 output "admin_password_command" {
   description = "The command that prints the first password of the user `admin`."
   value       = "aws secretsmanager get-secret-value --region ${local.primary_aws_region} --secret-id ${aws_secretsmanager_secret.this["admin-password"].name} --query SecretString --output text"
+}
+
+output "zone_id" {
+  description = "The id of the hosted zone that has the registry's names."
+  value       = local.zone_id
+}
+
+output "backups" {
+  description = "The bucket of the backups, their destination for `meridian backup`, and the secret with their passphrase."
+  value = !local.has_backups ? null : {
+    bucket            = aws_s3_bucket.backups[0].bucket
+    destination       = local.backup_destinations[0]
+    passphrase_secret = aws_secretsmanager_secret.this["backup-passphrase"].name
+  }
 }

@@ -20,6 +20,8 @@ locals {
       admin-password = "The first password of Meridian's user admin"
     },
     local.uses_cloudfront ? { cloudfront-key = "The key with which Meridian signs CloudFront URLs" } : {},
+    local.has_backups ? { backup-passphrase = "The passphrase without which Meridian's backups cannot be restored" } : {},
+    local.has_outbound_ca ? { outbound-ca = "Further CA certificates that Meridian trusts for outbound requests" } : {},
     local.etcd_secrets,
   )
 }

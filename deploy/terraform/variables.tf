@@ -20,17 +20,69 @@ variable "domain_name" {
 }
 
 variable "zone_id" {
-  description = "The id of the public Route 53 hosted zone that contains `domain_name`."
+  description = "The id of the Route 53 hosted zone that contains `domain_name`. A private zone needs `certificate_arns`."
   type        = string
+  default     = null
+
+  validation {
+    condition     = (var.zone_id == null) != (var.private_zone == null)
+    error_message = "Set either zone_id, for an existing hosted zone, or private_zone, for a new one."
+  }
+}
+
+variable "private_zone" {
+  description = "Creates a private hosted zone for `domain_name`, which the nodes' VPCs and `client_vpcs` can resolve."
+  type        = object({ client_vpcs = optional(list(object({ id = string, aws_region = string })), []) })
+  default     = null
+
+  validation {
+    condition     = var.private_zone == null || (var.internal && length(var.certificate_arns) > 0)
+    error_message = "private_zone needs internal = true, and certificate_arns, because ACM validates only public names."
+  }
+}
+
+variable "certificate_arns" {
+  description = "Your own ACM certificate for each region, for `domain_name` and `REGION.domain_name`."
+  type        = map(string)
+  default     = {}
+
+  validation {
+    condition = length(var.certificate_arns) == 0 || alltrue([
+      for name, region in var.regions : can(regex("^arn:[a-z-]+:acm:${region.aws_region}:", var.certificate_arns[name]))
+    ])
+    error_message = "certificate_arns must map the name of every region to an ACM certificate in that region's aws_region."
+  }
 }
 
 variable "bundle_path" {
   description = "The path of the bundle that `make dist` builds. Only instances that are created afterwards install it."
   type        = string
+  default     = null
 
   validation {
-    condition     = fileexists(var.bundle_path)
+    condition     = var.bundle_path == null ? true : fileexists(var.bundle_path)
     error_message = "bundle_path must name an existing file. Run `make dist` to build dist/meridian-linux-x86_64.tar.gz."
+  }
+
+  validation {
+    condition     = (var.bundle_path == null) != (var.bundle == null)
+    error_message = "Set either bundle, for a published bundle, or bundle_path, for a local file."
+  }
+}
+
+variable "bundle" {
+  description = "The https:// or s3:// URL of a published bundle, and its SHA-256 checksum. It replaces `bundle_path`."
+  type        = object({ url = string, sha256 = string })
+  default     = null
+
+  validation {
+    condition     = var.bundle == null || can(regex("^(https|s3)://[A-Za-z0-9.-]+/[A-Za-z0-9._~/%+=-]+$", var.bundle.url))
+    error_message = "bundle.url must be https://HOST/PATH or s3://BUCKET/KEY, without credentials, a port or a query."
+  }
+
+  validation {
+    condition     = var.bundle == null || can(regex("^[0-9a-f]{64}$", var.bundle.sha256))
+    error_message = "bundle.sha256 must be the 64 hexadecimal digits that sha256sum prints."
   }
 }
 
@@ -127,7 +179,7 @@ variable "create_peering" {
 }
 
 variable "internal" {
-  description = "Whether the load balancers have only private addresses. DNS then cannot detect a region's loss of quorum."
+  description = "Whether the load balancers have only private addresses. Each region then has two, for DNS failover."
   type        = bool
   default     = false
 }
@@ -171,9 +223,94 @@ variable "settings" {
 }
 
 variable "iam_policy_arns" {
-  description = "Further IAM policies for the nodes, by any name, for example for a bucket of backups."
+  description = "Further IAM policies for the nodes, by any name."
   type        = map(string)
   default     = {}
+}
+
+variable "permissions_boundary_arn" {
+  description = "The IAM policy that is the permissions boundary of every role that the module creates."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.permissions_boundary_arn == null || can(regex("^arn:[a-z-]+:iam::[a-z0-9]+:policy/", var.permissions_boundary_arn))
+    error_message = "permissions_boundary_arn must be the ARN of an IAM policy."
+  }
+}
+
+variable "backups" {
+  description = "Scheduled backups to a versioned bucket, with alarms. README.md describes the attributes."
+  type = object({
+    region         = string
+    interval_hours = optional(number, 24)
+    keep           = optional(number, 14)
+    recovery_days  = optional(number, 30)
+  })
+  default = null
+
+  validation {
+    condition     = var.backups == null ? true : contains(keys(var.regions), var.backups.region)
+    error_message = "backups.region must be a key of regions."
+  }
+
+  validation {
+    condition = var.backups == null ? true : alltrue([
+      for number in [var.backups.interval_hours, var.backups.keep, var.backups.recovery_days] :
+      number % 1 == 0 && number >= 1 && number <= 1000
+    ])
+    error_message = "backups.interval_hours, backups.keep and backups.recovery_days must be whole numbers from 1 to 1000."
+  }
+}
+
+variable "alarms" {
+  description = "CloudWatch alarms, with an SNS topic in each region to which `emails` are subscribed. `backups` implies them."
+  type        = object({ emails = optional(set(string), []) })
+  default     = null
+}
+
+variable "log_retention_days" {
+  description = "If set, new instances send the node's log to CloudWatch Logs, which keeps it for this many days."
+  type        = number
+  default     = null
+}
+
+variable "outbound" {
+  description = "An outbound proxy, and further CAs to trust. README.md describes the attributes."
+  type = object({
+    proxy       = optional(string)
+    proxy_cidrs = optional(list(string), [])
+    no_proxy    = optional(list(string), [])
+    ca          = optional(string)
+  })
+  default  = {}
+  nullable = false
+
+  validation {
+    condition     = var.outbound.proxy == null || can(regex("^https?://[A-Za-z0-9.-]+:[0-9]+$", var.outbound.proxy))
+    error_message = "outbound.proxy must be a URL with a port, such as http://proxy.example.com:3128. It is not kept secret, so it cannot have credentials."
+  }
+
+  validation {
+    condition = var.outbound.proxy == null || (
+      length(var.outbound.proxy_cidrs) > 0 && alltrue([for cidr in var.outbound.proxy_cidrs : can(cidrnetmask(cidr))])
+    )
+    error_message = "outbound.proxy_cidrs must list the IPv4 networks of the proxy, such as 10.9.0.0/24."
+  }
+
+  validation {
+    condition     = alltrue([for host in var.outbound.no_proxy : can(regex("^[A-Za-z0-9.:/-]+$", host))])
+    error_message = "outbound.no_proxy must list host names, domains, addresses or networks, one in each entry."
+  }
+
+  validation {
+    # EC2 limits the user data, which contains the certificates, to 16 KiB.
+    condition = var.outbound.ca == null ? true : (
+      strcontains(var.outbound.ca, "BEGIN CERTIFICATE-----") && !strcontains(var.outbound.ca, "PRIVATE KEY-----") &&
+      length(var.outbound.ca) <= 5000
+    )
+    error_message = "outbound.ca must be certificates in PEM format, without a key, and have at most 5,000 characters."
+  }
 }
 
 variable "cloudfront_public_key" {

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
+import sys
 import tarfile
 import time
 import tomllib
@@ -17,7 +19,7 @@ from typing import Any
 import pytest
 
 from node.config import loader
-from tests.support.deploy.aws import Moto, Tofu, running_moto
+from tests.support.deploy.aws import BUNDLE, Moto, Tofu, running_moto
 from tests.support.deploy.instances import CONFIG, Instance, instances
 from tests.support.deploy.tools import run, run_unchecked, tool
 from tests.support.waiting import eventually
@@ -27,6 +29,7 @@ pytestmark = pytest.mark.timeout(1800)
 REGIONS = {"eu": "eu-central-1", "us": "us-east-2", "ap": "ap-southeast-1"}
 FOURTH_REGION = '    af = { aws_region = "af-south-1", cidr = "10.74.0.0/24" }\n'  # Its name sorts before the others.
 JOIN_SECONDS = 300
+LOCAL_HEALTH = "/healthz?scope=local"
 
 
 @dataclass(frozen=True)
@@ -80,15 +83,74 @@ class Cluster:
         return sum(event["type"] == "member.removed" for event in events)
 
 
-def check_global_name(moto: Moto, zone_id: str) -> None:
-    """Check that the name fails over from latency records with health checks to latency records without them."""
+def resources(tofu: Tofu, kind: str) -> list[dict[str, Any]]:
+    """Return the attributes of every resource of a type, as the provider has read them from moto."""
+    matching = (resource for resource in json.loads(tofu.state)["resources"] if resource["type"] == kind)
+    return [instance["attributes"] for resource in matching for instance in resource["instances"]]
+
+
+def probed_paths(moto: Moto, tofu: Tofu, zone_id: str) -> dict[str, dict[str, set[str]]]:
+    """Follow the global name to its latency records. Return the paths that each needs to pass, by set and region."""
+    paths = {group["arn"]: group["health_check"][0]["path"] for group in resources(tofu, "aws_lb_target_group")}
+    paths |= {check["id"]: check["resource_path"] for check in resources(tofu, "aws_route53_health_check")}
+    balancers = {balancer["arn"]: balancer["dns_name"] for balancer in resources(tofu, "aws_lb")}
+    listeners = resources(tofu, "aws_lb_listener")
+
+    def paths_of(record: Any) -> set[str]:
+        assert record["AliasTarget"]["EvaluateTargetHealth"]
+        name = record["AliasTarget"]["DNSName"].rstrip(".")
+        own = [listener for listener in listeners if balancers[listener["load_balancer_arn"]] == name]
+        checks = [record.get("HealthCheckId"), *(listener["default_action"][0]["target_group_arn"] for listener in own)]
+        return {paths[check] for check in checks if check}
+
     records = moto("route53", "list-resource-record-sets", f"--hosted-zone-id={zone_id}")["ResourceRecordSets"]
-    aliases = {each["Failover"]: each["AliasTarget"] for each in records if each["Name"] == "registry.example.com."}
-    for kind, is_checked in (("PRIMARY", True), ("SECONDARY", False)):
-        latency = [each for each in records if each["Name"].rstrip(".") == aliases[kind]["DNSName"].rstrip(".")]
-        found = {each["Region"]: bool(each.get("HealthCheckId")) for each in latency}
-        assert found == dict.fromkeys(REGIONS.values(), is_checked)
-        assert all(each["EvaluateTargetHealth"] for each in (aliases[kind], *(each["AliasTarget"] for each in latency)))
+    result = {}
+    for failover in (record for record in records if "Failover" in record):
+        alias = failover["AliasTarget"]
+        assert (failover["Name"], alias["EvaluateTargetHealth"]) == ("registry.example.com.", True)
+        latency = [record for record in records if record["Name"].rstrip(".") == alias["DNSName"].rstrip(".")]
+        result[failover["Failover"]] = {record["Region"]: paths_of(record) for record in latency}
+    return result
+
+
+def in_every_region(*paths: str) -> dict[str, set[str]]:
+    return {region: set(paths) for region in REGIONS.values()}
+
+
+def metric_maximum(moto: Moto, alarm_name: str) -> float:
+    """Return the highest value of the metric that an alarm in the region us watches."""
+    region = REGIONS["us"]
+    (alarm,) = moto("cloudwatch", "describe-alarms", f"--alarm-names={alarm_name}", region=region)["MetricAlarms"]
+    assert alarm["AlarmActions"]
+    metric = {name: alarm[name] for name in ("Namespace", "MetricName", "Dimensions")}
+    window = {"StartTime": time.time() - 1800, "EndTime": time.time() + 60, "Period": 3600, "Statistics": ["Maximum"]}
+    request = f"--cli-input-json={json.dumps(metric | window)}"
+    points = moto("cloudwatch", "get-metric-statistics", request, region=region)["Datapoints"]
+    return float(max(point["Maximum"] for point in points))
+
+
+def edit_module(tofu: Tofu, old: str, new: str) -> None:
+    main = tofu.directory / "main.tf"
+    main.write_text(main.read_text().replace(old, new))
+
+
+def check_private_and_protected(moto: Moto, tofu: Tofu) -> None:
+    assert probed_paths(moto, tofu, tofu.output("zone_id")) == {
+        "PRIMARY": in_every_region("/healthz"),
+        "SECONDARY": in_every_region(LOCAL_HEALTH),
+    }
+    assert [zone["Config"]["PrivateZone"] for zone in moto("route53", "list-hosted-zones")["HostedZones"]] == [True]
+    assert all(balancer["internal"] for balancer in resources(tofu, "aws_lb"))
+    assert "0.0.0.0/0" not in {rule["cidr_ipv4"] for rule in resources(tofu, "aws_vpc_security_group_ingress_rule")}
+
+    certificates = {listener["certificate_arn"] for listener in resources(tofu, "aws_lb_listener")}
+    assert certificates == set(json.loads(tofu.inputs["certificate_arns"]).values())
+    boundaries = [role["permissions_boundary"] for role in resources(tofu, "aws_iam_role")]
+    assert boundaries == 3 * [tofu.inputs["permissions_boundary_arn"]]
+
+    bucket = f"--bucket={tofu.output('backups')['bucket']}"
+    assert moto("s3api", "get-bucket-versioning", bucket)["Status"] == "Enabled"
+    assert len(resources(tofu, "aws_cloudwatch_log_group")) == len(resources(tofu, "aws_sns_topic_subscription")) == 3
 
 
 def destroy(moto: Moto, tofu: Tofu) -> None:
@@ -100,7 +162,7 @@ def destroy(moto: Moto, tofu: Tofu) -> None:
 @pytest.fixture(scope="class")
 def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     with running_moto(tmp_path_factory.mktemp("small")) as moto:
-        tofu = moto.example("small")
+        tofu = moto.small_example()
         tofu.apply()
         yield Deployment(moto, tofu)
 
@@ -183,6 +245,60 @@ class TestSmallExample:
         cluster.wait_for_three_voters("eu-1")
         node.run("systemctl", "stop", "meridian")
         assert node.run("systemctl", "show", "--value", "--property=Result", "meridian") == "success"
+        node.run("systemctl", "unset-environment", "AWS_ENDPOINT_URL", "AWS_MAX_ATTEMPTS")
+        node.run("systemctl", "start", "meridian")
+
+    def test_global_name_fails_over_to_regions_without_a_quorum(self, small: Deployment) -> None:
+        assert probed_paths(small.moto, small.tofu, small.tofu.inputs["zone_id"]) == {
+            "PRIMARY": in_every_region("/healthz", LOCAL_HEALTH),
+            "SECONDARY": in_every_region(LOCAL_HEALTH),
+        }
+
+    def test_private_zone_without_own_certificates_is_refused(self, small: Deployment) -> None:
+        options = ("--name=example.com", "--caller-reference=private", "--hosted-zone-config=PrivateZone=true")
+        vpc = f"--vpc=VPCRegion={REGIONS['eu']},VPCId={small.tofu.output('regions')['eu']['vpc_id']}"
+        zone_id = small.moto("route53", "create-hosted-zone", *options, vpc)["HostedZone"]["Id"].rpartition("/")[2]
+        with pytest.raises(AssertionError, match="zone_id is a private hosted zone"):
+            small.tofu.plan("-refresh=false", f"-var=zone_id={zone_id}")
+
+    def test_state_of_the_previous_release_is_moved(self, small: Deployment) -> None:
+        for address in ("aws_route53_record.validation", 'module.region["eu"].aws_s3_object.bundle'):
+            small.tofu("state", "mv", f"module.meridian.{address}[0]", f"module.meridian.{address}")
+        assert not [address for address, actions in small.tofu.plan().items() if actions != ["update"]]
+
+    def test_backups_are_scheduled_and_their_results_reach_the_alarms(
+        self, small: Deployment, cluster: Cluster
+    ) -> None:
+        edit_module(small.tofu, "  deletion_protection", '  backups = { region = "us" }\n  deletion_protection')
+        small.tofu.apply()
+        node = cluster.nodes["us-1"]
+
+        def schedule_after_monitoring() -> Any:
+            for instance in cluster.nodes.values():
+                instance.run("systemctl", "start", "meridian-monitor")
+            (schedule,) = node.meridian("backup", "list")["schedules"]
+            return schedule
+
+        # The nodes reject the new destination until they have restarted.
+        eventually(lambda: schedule_after_monitoring()["error"], JOIN_SECONDS)
+        failed = schedule_after_monitoring()
+        assert metric_maximum(small.moto, "meridian-backup-failed") == 1
+        assert metric_maximum(small.moto, "meridian-backup-overdue") > 2 * 86400
+        assert metric_maximum(small.moto, "meridian-us-no-quorum") == 1
+        assert metric_maximum(small.moto, "meridian-us-disk-full") > 15
+        assert schedule_after_monitoring()["version"] == failed["version"]
+
+        for name, instance in cluster.nodes.items():
+            instance.run("systemctl", "restart", "meridian")
+            cluster.wait_for_three_voters(name)
+        node.meridian("delete", "BackupSchedule", "terraform")
+        eventually(lambda: schedule_after_monitoring()["last_success_ms"], JOIN_SECONDS)
+
+        destination = node.meridian("get", "BackupSchedule", "terraform")["spec"]["destination"]
+        passphrase = small.moto.secret("meridian/backup-passphrase", REGIONS["ap"])
+        assert passphrase not in small.tofu.state
+        assert not node.succeeds("meridian", "backup", "verify", destination)
+        node.run("env", f"MERIDIAN_PASSPHRASE={passphrase}", "meridian", "backup", "verify", destination)
 
     def test_fourth_region_and_upgrade_destroy_nothing(self, small: Deployment) -> None:
         main = small.tofu.directory / "main.tf"
@@ -205,6 +321,39 @@ class TestSmallExample:
         replaced = {address for address, actions in plan.items() if "delete" in actions}
         assert replaced == {f'{prefix}{kind}["us-1"]' for kind in kinds}
 
+    def test_replace_node_replaces_one_instance_which_verifies_a_published_bundle(
+        self, small: Deployment, cluster: Cluster
+    ) -> None:
+        moto, tofu = small.moto, small.tofu
+        moto("s3api", "create-bucket", "--bucket=releases")
+        moto("s3api", "put-object", "--bucket=releases", "--key=bundle.tar.gz", f"--body={BUNDLE}")
+        checksum = hashlib.sha256(BUNDLE.read_bytes()).hexdigest()
+        published = f'  bundle = {{ url = "s3://releases/bundle.tar.gz", sha256 = "{checksum}" }}\n  # bundle_path'
+        edit_module(tofu, "  bundle_path", published)
+        script = (sys.executable, tofu.directory / "../../replace-node")
+        with pytest.raises(AssertionError, match=r"nothing was changed.*aws_s3_object.bundle"):
+            tofu.run(*script, MERIDIAN_MEMBER="ap-1", TERRAFORM=tool("tofu"))
+
+        tofu.apply()
+        before = {instance["id"] for instance in resources(tofu, "aws_instance")}
+        volumes = resources(tofu, "aws_ebs_volume")
+        tofu.run(*script, MERIDIAN_MEMBER="ap-1", TERRAFORM=tool("tofu"))
+        (new,) = [instance for instance in resources(tofu, "aws_instance") if instance["id"] not in before]
+        assert new["tags"]["Name"] == "meridian-ap-1"
+        assert resources(tofu, "aws_ebs_volume") == volumes
+
+        node = cluster.nodes["ap-1"]
+        node.terminate(lose_volume=False)
+        node.user_data = new["user_data"].replace(checksum, "0" * 64)
+        with pytest.raises(AssertionError, match="did NOT match"):
+            node.boot()
+        node.terminate(lose_volume=False)
+        node.user_data = new["user_data"]
+        node.boot()
+        cluster.wait_for_three_voters("ap-1")
+        moto("s3api", "delete-object", "--bucket=releases", "--key=bundle.tar.gz")
+        moto("s3api", "delete-bucket", "--bucket=releases")
+
     def test_destroy(self, small: Deployment) -> None:
         destroy(small.moto, small.tofu)
 
@@ -212,7 +361,7 @@ class TestSmallExample:
 def test_production_example_applies_and_is_destroyed(tmp_path: Path) -> None:
     private_key = run("openssl", "genrsa", "2048")
     with running_moto(tmp_path) as moto:
-        tofu = moto.example("production")
+        tofu = moto.production_example(REGIONS)
         tofu.inputs["cloudfront_private_key"] = private_key
         tofu.inputs["cloudfront_public_key"] = run("openssl", "rsa", "-pubout", stdin=private_key)
         tofu.apply()
@@ -225,13 +374,14 @@ def test_production_example_applies_and_is_destroyed(tmp_path: Path) -> None:
             config = loader.load(tmp_path / "node.toml", {})
             assert (config.node.name, len(config.cluster.members), config.audit.max_bytes) == (name, 6, 20 * 1024**3)
             assert config.s3.public_endpoint.endswith(".cloudfront.net")
+            assert config.storage.backup_destinations == (tofu.output("backups")["destination"],)
             roles[name] = config.cluster.role
         assert [name for name, role in roles.items() if role != "voter"] == ["ap-2"]
-        check_global_name(moto, tofu.inputs["zone_id"])
-        resources = len(json.loads(tofu.state)["resources"])
+        check_private_and_protected(moto, tofu)
+        count = len(json.loads(tofu.state)["resources"])
         with pytest.raises(AssertionError, match="is protected"):
             tofu.apply("-destroy", "-refresh=false")
-        assert len(json.loads(tofu.state)["resources"]) == resources
+        assert len(json.loads(tofu.state)["resources"]) == count
         tofu.inputs["deletion_protection"] = "false"
         tofu.apply("-refresh=false")
         destroy(moto, tofu)

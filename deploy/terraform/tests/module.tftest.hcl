@@ -10,6 +10,9 @@ mock_provider "aws" {
   mock_data "aws_ssm_parameter" {
     defaults = { insecure_value = "ami-0123456789abcdef0" }
   }
+  mock_resource "aws_sns_topic" {
+    defaults = { arn = "arn:aws:sns:eu-central-1:123456789012:test" }
+  }
   mock_resource "aws_kms_key" {
     defaults = { arn = "arn:aws:kms:eu-central-1:123456789012:key/test" }
   }
@@ -272,5 +275,90 @@ run "etcd_endpoints_in_a_region_only" {
 
   variables {
     regions = { eu = { aws_region = "eu-central-1", cidr = "10.1.0.0/16", voters = 1, etcd_endpoints = ["https://a:2379"] } }
+  }
+}
+
+run "private_zone_with_own_certificates" {
+  command = plan
+
+  variables {
+    internal     = true
+    zone_id      = null
+    private_zone = { client_vpcs = [{ id = "vpc-clients", aws_region = "eu-west-1" }] }
+    certificate_arns = {
+      eu = "arn:aws:acm:eu-central-1:123456789012:certificate/own"
+      us = "arn:aws:acm:us-east-2:123456789012:certificate/own"
+      ap = "arn:aws:acm:ap-southeast-1:123456789012:certificate/own"
+    }
+  }
+
+  assert {
+    condition     = length(aws_acm_certificate.this) == 0 && length(aws_route53_record.validation) == 0
+    error_message = "With the user's certificates, nothing may depend on a public zone."
+  }
+
+  assert {
+    condition     = toset(aws_route53_zone.private[0].vpc[*].vpc_region) == toset(["eu-central-1", "us-east-2", "ap-southeast-1", "eu-west-1"])
+    error_message = "The VPCs of the nodes and of the clients must resolve the zone."
+  }
+}
+
+run "private_zone_without_certificates" {
+  command         = plan
+  expect_failures = [var.private_zone]
+
+  variables {
+    internal     = true
+    zone_id      = null
+    private_zone = {}
+  }
+}
+
+run "backups_and_proxy" {
+  command = plan
+
+  variables {
+    bundle_path = null
+    bundle      = { url = "https://example.com/meridian.tar.gz", sha256 = sha256("") }
+    backups     = { region = "us", interval_hours = 6 }
+    outbound    = { proxy = "http://proxy:3128", proxy_cidrs = ["10.9.0.0/24"], no_proxy = ["corp.example"], ca = "-----BEGIN CERTIFICATE-----" }
+    settings    = { storage = { backup_destinations = ["/mnt/own"] }, auth = { token_seconds = 300 } }
+  }
+
+  assert {
+    condition = alltrue([
+      for text in ["/meridian?region=us-east-2\",\"/mnt/own\"]", "proxy = \"http://proxy:3128\"", "\"corp.example\"]", "token_seconds = 300"] :
+      strcontains(aws_ssm_parameter.config["eu-1"].insecure_value, text)
+    ])
+    error_message = "The nodes need the proxy, and both the module's and the user's destinations for backups."
+  }
+
+  assert {
+    condition     = strcontains(aws_ssm_parameter.config["eu-1"].insecure_value, "ca_file = \"/etc/meridian/secrets/outbound-ca\"") && can(aws_secretsmanager_secret.this["outbound-ca"])
+    error_message = "The configuration must name the secret with the CA."
+  }
+
+  assert {
+    condition     = aws_cloudwatch_metric_alarm.backup_overdue[0].threshold == 12 * 3600 && aws_cloudwatch_metric_alarm.backup_overdue[0].treat_missing_data == "breaching"
+    error_message = "The alarm must fire after two intervals, and also if nothing reports."
+  }
+
+  assert {
+    condition     = strcontains(aws_s3_bucket_policy.backups[0].policy, "s3:DeleteObjectVersion")
+    error_message = "Nobody may delete a version of a backup."
+  }
+}
+
+run "invalid_company_inputs" {
+  command         = plan
+  expect_failures = [var.bundle, var.certificate_arns, var.backups, var.outbound, var.permissions_boundary_arn]
+
+  variables {
+    bundle_path              = null
+    bundle                   = { url = "https://example.com/'; reboot; '", sha256 = sha256("") }
+    certificate_arns         = { eu = "arn:aws:acm:eu-central-1:123456789012:certificate/own" }
+    backups                  = { region = "sa" }
+    outbound                 = { proxy = "http://user:secret@proxy:3128", proxy_cidrs = ["10.9.0.0/24"] }
+    permissions_boundary_arn = "boundary"
   }
 }

@@ -10,6 +10,9 @@ mock_provider "aws" {
   mock_data "aws_ssm_parameter" {
     defaults = { insecure_value = "ami-0123456789abcdef0" }
   }
+  mock_resource "aws_sns_topic" {
+    defaults = { arn = "arn:aws:sns:eu-central-1:123456789012:test" }
+  }
   mock_resource "aws_kms_key" {
     defaults = { arn = "arn:aws:kms:eu-central-1:123456789012:key/test" }
   }
@@ -21,6 +24,17 @@ mock_provider "aws" {
   }
 }
 
+variables {
+  cluster_name    = "meridian"
+  name            = "eu"
+  aws_region      = "eu-central-1"
+  cidr            = "10.1.0.0/16"
+  bundle_path     = "versions.tf"
+  certificate_arn = "arn:aws:acm:eu-central-1:123456789012:certificate/test"
+  client_cidrs    = ["0.0.0.0/0"]
+  member_cidrs    = { eu = "10.1.0.0/16" }
+}
+
 run "etcd_egress" {
   command = plan
 
@@ -29,19 +43,55 @@ run "etcd_egress" {
   }
 
   variables {
-    cluster_name    = "meridian"
-    name            = "eu"
-    aws_region      = "eu-central-1"
-    cidr            = "10.1.0.0/16"
-    bundle_path     = "versions.tf"
-    certificate_arn = "arn:aws:acm:eu-central-1:123456789012:certificate/test"
-    client_cidrs    = ["0.0.0.0/0"]
-    member_cidrs    = { eu = "10.1.0.0/16" }
-    etcd            = { cidrs = ["10.9.0.0/24"], port = 2379 }
+    etcd = { cidrs = ["10.9.0.0/24"], port = 2379 }
   }
 
   assert {
     condition     = [for rule in aws_vpc_security_group_egress_rule.node : rule.cidr_ipv4 if rule.to_port == 2379] == ["10.9.0.0/24"]
     error_message = "The nodes must be allowed to connect to etcd's port in its networks only."
+  }
+}
+
+run "every_option_of_the_user_data" {
+  command = plan
+
+  module {
+    source = "./modules/region"
+  }
+
+  variables {
+    bundle             = { url = "https://example.com/meridian.tar.gz", sha256 = sha256("") }
+    log_retention_days = 30
+    alarms             = { emails = [] }
+    outbound = {
+      proxy       = "http://proxy:3128"
+      proxy_cidrs = ["10.9.0.0/24"]
+      no_proxy    = ["169.254.169.254", "corp.example"]
+      # The longest CA that the root module accepts, and as hard to compress as a real one.
+      ca = substr(join("", [for index in range(60) : base64sha512(index)]), 0, 5000)
+    }
+  }
+
+  assert {
+    condition     = length(aws_instance.node["eu-1"].user_data) < 16384
+    error_message = "EC2 accepts at most 16 KiB of user data."
+  }
+
+  assert {
+    condition = alltrue([
+      for text in ["https_proxy=http://proxy:3128\nno_proxy=169.254.169.254,corp.example\n", "update-ca-trust", "retry curl", sha256(""), "/meridian/meridian"] :
+      strcontains(aws_instance.node["eu-1"].user_data, text)
+    ])
+    error_message = "The instance needs the proxy, the CA, the bundle with its checksum, and the log group."
+  }
+
+  assert {
+    condition     = [for rule in aws_vpc_security_group_egress_rule.node : rule.cidr_ipv4 if rule.to_port == 3128] == ["10.9.0.0/24"]
+    error_message = "The nodes must be allowed to connect to the proxy."
+  }
+
+  assert {
+    condition     = length(aws_s3_object.bundle) == 0 && !strcontains(aws_iam_role_policy.node.policy, "ReadBundle")
+    error_message = "A bundle at an https:// URL needs neither an object nor a permission."
   }
 }

@@ -39,16 +39,18 @@ ip address add 10.0.0.1/8 dev {BRIDGE}
 ip link set {BRIDGE} up
 exec "$0" -c "$1"
 """
-# The server fills three gaps in moto:
+# The server fills four gaps in moto:
 # - It denies every request that meets a policy statement with a condition, so bucket policies are stored but ignored.
 # - It leaves the network interfaces of a terminated instance attached, whereas EC2 detaches them.
 # - It cannot delete a CloudFront key group.
+# - It makes a hosted zone private only on request, whereas Route 53 does so whenever a VPC is given.
 _SERVER = """
 import copy
 from moto.cloudfront.responses import CloudFrontResponse
 from moto.core.responses import EmptyResult
 from moto.ec2.models.instances import Instance
 from moto.iam.access_control import PermissionResult
+from moto.route53.responses import Route53
 from moto.s3.models import FakeBucket
 from moto.server import main
 
@@ -64,6 +66,11 @@ def delete_key_group(self):
     del self.backend.key_groups[self._get_param("Id")]
     return EmptyResult()
 
+def get_bool_param(self, name, default=None, original=Route53._get_bool_param):
+    has_vpc = name == "HostedZoneConfig.PrivateZone" and self._get_param("VPC.VPCId")
+    return True if has_vpc else original(self, name, default)
+
+Route53._get_bool_param = get_bool_param
 FakeBucket.get_permission = lambda *_: PermissionResult.NEUTRAL
 Instance.terminate = terminate
 CloudFrontResponse.delete_key_group = delete_key_group
@@ -81,9 +88,12 @@ class Tofu:
     inputs: dict[str, str] = field(default_factory=dict)
 
     def __call__(self, *arguments: str) -> str:
-        variables = self.variables | {f"TF_VAR_{name}": value for name, value in self.inputs.items()}
-        command = (*self.prefix, tool("tofu"), f"-chdir={self.directory}", *arguments)
-        return run(*command, variables=variables, seconds=1500)
+        return self.run(tool("tofu"), *arguments)
+
+    def run(self, *command: str | Path, **variables: str) -> str:
+        """Run a program in the directory, with the inputs and further environment variables."""
+        variables |= self.variables | {f"TF_VAR_{name}": value for name, value in self.inputs.items()}
+        return run(*self.prefix, "env", f"--chdir={self.directory}", *command, variables=variables, seconds=1500)
 
     def apply(self, *arguments: str) -> None:
         self("apply", "-auto-approve", "-parallelism=50", *arguments)
@@ -106,12 +116,9 @@ class Tofu:
 def initialized(scratch: Path, module: str = ".", prefix: tuple[str, ...] = ()) -> Tofu:
     """Copy deploy/terraform into `scratch`, and initialize one of its modules with the installed providers."""
     providers = next((DEPLOY_TOOLS / "plugins").glob("*"), None) or pytest.skip("run `make test-deploy`")
-    if not BUNDLE.exists():
-        pytest.skip("run `make dist`")
     if not (scratch / "deploy").exists():
         ignored = shutil.ignore_patterns(".terraform*", "*.tfstate*", "*.tfvars")
         shutil.copytree(ROOT / "deploy/terraform", scratch / "deploy/terraform", ignore=ignored)
-        (scratch / "dist").symlink_to(BUNDLE.parent)
     # OpenTofu looks for the providers under the name of its own registry, and follows no symbolic link there.
     if not (mirror := DEPLOY_TOOLS / "mirror").exists():
         mirror.mkdir()
@@ -142,11 +149,35 @@ class Moto:
     def secret(self, name: str, region: str) -> str:
         return str(self("secretsmanager", "get-secret-value", f"--secret-id={name}", region=region)["SecretString"])
 
-    def example(self, name: str) -> Tofu:
-        """Create a hosted zone, and return an example that is ready to be applied in it."""
+    def small_example(self) -> Tofu:
+        """Create a public hosted zone, and return the small example, ready to be applied in it."""
+        if not BUNDLE.exists():
+            pytest.skip("run `make dist`")
+        (self.directory / "dist").symlink_to(BUNDLE.parent)
         zone = self("route53", "create-hosted-zone", "--name=example.com", "--caller-reference=test")["HostedZone"]
-        tofu = initialized(self.directory, f"examples/{name}", self.prefix)
+        tofu = initialized(self.directory, "examples/small", self.prefix)
         tofu.inputs.update(domain_name="registry.example.com", zone_id=zone["Id"].rpartition("/")[2])
+        return tofu
+
+    def production_example(self, regions: dict[str, str]) -> Tofu:
+        """Create certificates and a permissions boundary, and return the production example. It has no local bundle."""
+        certificate, key = self.directory / "own.crt", self.directory / "own.key"
+        options = ("-newkey", "rsa:2048", "-nodes", "-subj", "/CN=registry.example.com")
+        run("openssl", "req", "-x509", *options, "-keyout", key, "-out", certificate)
+        request = ("acm", "import-certificate", f"--certificate=fileb://{certificate}", f"--private-key=fileb://{key}")
+        certificates = {name: self(*request, region=region)["CertificateArn"] for name, region in regions.items()}
+
+        policy = {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Action": "*", "Resource": "*"}]}
+        boundary = self("iam", "create-policy", "--policy-name=boundary", f"--policy-document={json.dumps(policy)}")
+
+        tofu = initialized(self.directory, "examples/production", self.prefix)
+        tofu.inputs.update(
+            domain_name="registry.example.com",
+            bundle=json.dumps({"url": "s3://releases/meridian.tar.gz", "sha256": "0" * 64}),
+            certificate_arns=json.dumps(certificates),
+            permissions_boundary_arn=boundary["Policy"]["Arn"],
+            alarm_emails='["operations@example.com"]',
+        )
         return tofu
 
 

@@ -1,5 +1,5 @@
-# Three regions with two nodes each, in different zones. Five voters tolerate the loss of a region or of any two nodes.
-# Configure a remote, locked and encrypted backend for the state before you apply this.
+# A private deployment in three regions with two nodes each, in different zones. Five voters tolerate the loss of a
+# region or of any two nodes. Configure a remote, locked and encrypted backend for the state before you apply this.
 
 provider "aws" {
   region = "eu-central-1"
@@ -14,8 +14,12 @@ module "meridian" {
 
   name        = "registry"
   domain_name = var.domain_name
-  zone_id     = var.zone_id
-  bundle_path = "${path.module}/../../../../dist/meridian-linux-x86_64.tar.gz"
+  bundle      = var.bundle
+
+  internal         = true
+  private_zone     = { client_vpcs = var.client_vpcs }
+  certificate_arns = var.certificate_arns
+  client_cidrs     = var.client_cidrs
 
   primary_region = "eu"
   regions = {
@@ -24,10 +28,16 @@ module "meridian" {
     ap = merge(local.size, { aws_region = "ap-southeast-1", cidr = "10.83.0.0/20", voters = 1 })
   }
 
-  monitoring_cidrs       = ["10.80.0.0/12"]
-  cloudfront_public_key  = var.cloudfront_public_key
-  cloudfront_private_key = var.cloudfront_private_key
-  deletion_protection    = var.deletion_protection
+  backups            = { region = "us" }
+  alarms             = { emails = var.alarm_emails }
+  log_retention_days = 90
+  monitoring_cidrs   = ["10.80.0.0/12"]
+
+  outbound                 = var.outbound
+  permissions_boundary_arn = var.permissions_boundary_arn
+  cloudfront_public_key    = var.cloudfront_public_key
+  cloudfront_private_key   = var.cloudfront_private_key
+  deletion_protection      = var.deletion_protection
 
   settings = {
     audit = { max_bytes = 20 * 1024 * 1024 * 1024 }

@@ -17,3 +17,13 @@ output "admin_password_command" {
   description = "The command that prints the first password of the user `admin`."
   value       = module.meridian.admin_password_command
 }
+
+output "zone_id" {
+  description = "The id of the private hosted zone."
+  value       = module.meridian.zone_id
+}
+
+output "backups" {
+  description = "The destination of the backups, and the secret with their passphrase."
+  value       = module.meridian.backups
+}

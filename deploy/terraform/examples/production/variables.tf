@@ -3,9 +3,43 @@ variable "domain_name" {
   type        = string
 }
 
-variable "zone_id" {
-  description = "The id of the public Route 53 hosted zone that contains `domain_name`."
+variable "bundle" {
+  description = "The https:// or s3:// URL at which you have published the bundle, and its SHA-256 checksum."
+  type        = object({ url = string, sha256 = string })
+}
+
+variable "certificate_arns" {
+  description = "The ACM certificates of the regions `eu`, `us` and `ap`, for `domain_name` and `*.domain_name`."
+  type        = map(string)
+}
+
+variable "client_cidrs" {
+  description = "The IPv4 networks from which clients may connect."
+  type        = list(string)
+  default     = ["10.0.0.0/8"]
+}
+
+variable "client_vpcs" {
+  description = "The VPCs in which clients or DNS resolvers need to resolve `domain_name`."
+  type        = list(object({ id = string, aws_region = string }))
+  default     = []
+}
+
+variable "alarm_emails" {
+  description = "The addresses that receive the alarms. Each must confirm its subscription in every region."
+  type        = set(string)
+}
+
+variable "permissions_boundary_arn" {
+  description = "The IAM policy that is the permissions boundary of every role."
   type        = string
+  default     = null
+}
+
+variable "outbound" {
+  description = "An outbound proxy, and further CAs to trust. The module's README.md describes the attributes."
+  type        = any
+  default     = {}
 }
 
 variable "cloudfront_public_key" {

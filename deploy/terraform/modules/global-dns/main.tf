@@ -35,7 +35,7 @@ resource "aws_route53_record" "failover" {
   depends_on = [aws_route53_record.latency]
 }
 
-# The primary set: the nearest region that passes /healthz.
+# The primary set: the nearest region that passes /healthz. Either a health check or the load balancer `primary` tests that.
 resource "aws_route53_record" "latency" {
   #checkov:skip=CKV2_AWS_23:The alias points to a load balancer in another module.
   for_each = var.regions
@@ -51,8 +51,8 @@ resource "aws_route53_record" "latency" {
   }
 
   alias {
-    name                   = each.value.dns_name
-    zone_id                = each.value.zone_id
+    name                   = each.value.primary == null ? each.value.dns_name : each.value.primary.dns_name
+    zone_id                = each.value.primary == null ? each.value.zone_id : each.value.primary.zone_id
     evaluate_target_health = true
   }
 }

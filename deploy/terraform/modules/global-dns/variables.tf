@@ -9,8 +9,13 @@ variable "domain_name" {
 }
 
 variable "regions" {
-  description = "Each region's AWS region, and the DNS name and hosted zone id of its load balancer."
-  type        = map(object({ aws_region = string, dns_name = string, zone_id = string }))
+  description = "Each region's AWS region, and the DNS name and hosted zone id of its load balancer. `primary` is a second load balancer, which checks `/healthz` itself."
+  type = map(object({
+    aws_region = string
+    dns_name   = string
+    zone_id    = string
+    primary    = optional(object({ dns_name = string, zone_id = string }))
+  }))
 }
 
 variable "create_health_checks" {

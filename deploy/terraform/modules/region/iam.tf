@@ -1,11 +1,43 @@
 resource "aws_iam_role" "node" {
-  name_prefix = "${local.name}-"
-  tags        = local.tags
+  name_prefix          = "${local.name}-"
+  permissions_boundary = var.permissions_boundary_arn
+  tags                 = local.tags
 
   assume_role_policy = jsonencode({
     Version   = "2012-10-17"
     Statement = [{ Effect = "Allow", Action = "sts:AssumeRole", Principal = { Service = "ec2.amazonaws.com" } }]
   })
+}
+
+locals {
+  optional_statements = flatten([
+    [for url in [local.bundle_url] : {
+      Sid      = "ReadBundle"
+      Effect   = "Allow"
+      Action   = ["s3:GetObject"]
+      Resource = "arn:${local.partition}:s3:::${trimprefix(url, "s3://")}"
+    } if startswith(url, "s3://")],
+    # The nodes cannot delete a version, so whatever they delete or overwrite can be recovered.
+    [for backups in var.backups[*] : {
+      Sid      = "StoreBackups"
+      Effect   = "Allow"
+      Action   = ["s3:ListBucket", "s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"]
+      Resource = [backups.bucket_arn, "${backups.bucket_arn}/*"]
+    }],
+    [for _ in var.alarms[*] : {
+      Sid       = "PublishMetrics"
+      Effect    = "Allow"
+      Action    = ["cloudwatch:PutMetricData"]
+      Resource  = "*"
+      Condition = { StringEquals = { "cloudwatch:namespace" = "Meridian" } }
+    }],
+    [for group in aws_cloudwatch_log_group.this : {
+      Sid      = "SendLogs"
+      Effect   = "Allow"
+      Action   = ["logs:CreateLogStream", "logs:DescribeLogStreams", "logs:PutLogEvents"]
+      Resource = "${group.arn}:*"
+    }],
+  ])
 }
 
 resource "aws_iam_role_policy" "node" {
@@ -14,7 +46,7 @@ resource "aws_iam_role_policy" "node" {
 
   policy = jsonencode({
     Version = "2012-10-17"
-    Statement = [
+    Statement = concat(local.optional_statements, [
       {
         Sid      = "ListBlobs"
         Effect   = "Allow"
@@ -26,12 +58,6 @@ resource "aws_iam_role_policy" "node" {
         Effect   = "Allow"
         Action   = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"]
         Resource = "${aws_s3_bucket.this.arn}/${local.blob_prefix}*"
-      },
-      {
-        Sid      = "ReadBundle"
-        Effect   = "Allow"
-        Action   = ["s3:GetObject"]
-        Resource = "${aws_s3_bucket.this.arn}/${aws_s3_object.bundle.key}"
       },
       {
         Sid      = "ReadConfiguration"
@@ -67,7 +93,7 @@ resource "aws_iam_role_policy" "node" {
         ]
         Resource = "*"
       },
-    ]
+    ])
   })
 }
 

@@ -70,11 +70,19 @@ resource "aws_instance" "node" {
   tags                 = merge(local.tags, { Name = "${var.cluster_name}-${each.key}" })
 
   user_data = templatefile("${path.module}/templates/user-data.sh.tftpl", {
-    aws_region       = var.aws_region
-    bundle_url       = "s3://${aws_s3_object.bundle.bucket}/${aws_s3_object.bundle.key}"
-    device           = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data[each.key].id, "-", "")}"
-    config_parameter = each.value.config_parameter
-    secret_prefix    = "${var.cluster_name}/"
+    aws_region        = var.aws_region
+    bundle_url        = local.bundle_url
+    bundle_sha256     = var.bundle == null ? "" : var.bundle.sha256
+    device            = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data[each.key].id, "-", "")}"
+    config_parameter  = each.value.config_parameter
+    secret_prefix     = "${var.cluster_name}/"
+    node_name         = each.key
+    proxy             = var.outbound.proxy == null ? "" : var.outbound.proxy
+    no_proxy          = join(",", var.outbound.no_proxy)
+    ca_base64         = var.outbound.ca == null ? "" : base64gzip(var.outbound.ca)
+    log_group         = join("", aws_cloudwatch_log_group.this[*].name)
+    monitor_parameter = aws_ssm_parameter.monitor.name
+    monitor_script    = trimspace(file("${path.module}/templates/monitor.py"))
   })
 
   primary_network_interface {

@@ -190,6 +190,10 @@ locals {
   etcd_rules = var.etcd == null ? {} : {
     for cidr in toset(var.etcd.cidrs) : "etcd, ${cidr}" => { cidr = cidr, port = var.etcd.port } if var.etcd.port != 443
   }
+  proxy_port = try(tonumber(regex("[0-9]+$", var.outbound.proxy)), 443)
+  proxy_rules = {
+    for cidr in toset(var.outbound.proxy_cidrs) : "Proxy, ${cidr}" => { cidr = cidr, port = local.proxy_port } if local.proxy_port != 443
+  }
 }
 
 resource "aws_security_group" "node" {
@@ -214,7 +218,7 @@ resource "aws_vpc_security_group_ingress_rule" "node" {
 }
 
 resource "aws_vpc_security_group_egress_rule" "node" {
-  for_each = merge(local.member_rules, local.etcd_rules, { "AWS APIs and identity providers" = { cidr = "0.0.0.0/0", port = 443 } })
+  for_each = merge(local.member_rules, local.etcd_rules, local.proxy_rules, { "AWS APIs and identity providers" = { cidr = "0.0.0.0/0", port = 443 } })
   region   = var.aws_region
 
   security_group_id = aws_security_group.node.id

@@ -49,3 +49,18 @@ output "cloudfront_url" {
   description = "The URL of the CloudFront distribution, or an empty string."
   value       = local.uses_cloudfront ? "https://${aws_cloudfront_distribution.this[0].domain_name}" : ""
 }
+
+output "primary_load_balancer" {
+  description = "The same for the load balancer that checks `/healthz`, or null if the region is not `internal`."
+  value       = one([for balancer in aws_lb.primary : { dns_name = balancer.dns_name, zone_id = balancer.zone_id }])
+}
+
+output "alarm_topic_arn" {
+  description = "The SNS topic of this region's alarms, or null."
+  value       = one(aws_sns_topic.alarms[*].arn)
+}
+
+output "log_group" {
+  description = "The CloudWatch log group of the nodes, or null."
+  value       = one(aws_cloudwatch_log_group.this[*].name)
+}

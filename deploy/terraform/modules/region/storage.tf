@@ -127,6 +127,7 @@ resource "aws_s3_bucket_policy" "this" {
 }
 
 resource "aws_s3_object" "bundle" {
+  count  = var.bundle == null ? 1 : 0
   region = var.aws_region
   bucket = aws_s3_bucket_server_side_encryption_configuration.this.bucket
 
@@ -141,6 +142,15 @@ resource "aws_s3_object" "bundle" {
       tags = {}
     }
   }
+}
+
+moved {
+  from = aws_s3_object.bundle
+  to   = aws_s3_object.bundle[0]
+}
+
+locals {
+  bundle_url = var.bundle == null ? "s3://${aws_s3_object.bundle[0].bucket}/${aws_s3_object.bundle[0].key}" : var.bundle.url
 }
 
 ################################################################################

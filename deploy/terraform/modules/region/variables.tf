@@ -75,8 +75,54 @@ variable "ami_id" {
 }
 
 variable "bundle_path" {
-  description = "The path of the bundle that `make dist` builds."
+  description = "The path of the bundle that `make dist` builds. It is not used with `bundle`."
   type        = string
+  default     = null
+}
+
+variable "bundle" {
+  description = "The https:// or s3:// URL of a published bundle, and its SHA-256 checksum."
+  type        = object({ url = string, sha256 = string })
+  default     = null
+}
+
+variable "permissions_boundary_arn" {
+  description = "The permissions boundary of the nodes' role."
+  type        = string
+  default     = null
+}
+
+variable "backups" {
+  description = "If set, the leader applies the BackupSchedule `spec`, and reports its results to CloudWatch in `aws_region`."
+  type = object({
+    aws_region = string
+    bucket_arn = string
+    spec       = object({ destination = string, interval_seconds = number, keep = number, region = string })
+  })
+  default = null
+}
+
+variable "alarms" {
+  description = "If set, the region has CloudWatch alarms, and an SNS topic to which `emails` are subscribed."
+  type        = object({ emails = set(string) })
+  default     = null
+}
+
+variable "log_retention_days" {
+  description = "If set, new instances send the node's log to CloudWatch Logs, which keeps it for this many days."
+  type        = number
+  default     = null
+}
+
+variable "outbound" {
+  description = "The proxy and the further CAs of the instances' own tools, and the networks in which the proxy is."
+  type = object({
+    proxy       = optional(string)
+    proxy_cidrs = optional(list(string), [])
+    no_proxy    = optional(list(string), [])
+    ca          = optional(string)
+  })
+  default = {}
 }
 
 variable "iam_policy_arns" {

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import time
@@ -18,6 +17,7 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnava
 from node.client.connection import pass_client
 from node.client.options import Duration
 from node.client.output import json_option, show_json, show_table
+from node.config.loader import environment
 from node.features.operations.members.removal import MemberRequest, get_removal
 from node.features.operations.members.status import ClusterStatus, MemberRow, get_cluster_status
 from node.features.operations.members.upgrade_order import (
@@ -39,7 +39,7 @@ class UpgradeStopped(click.ClickException):
     exit_code = NOT_READY
 
 
-class Progress(msgspec.Struct):
+class _Progress(msgspec.Struct):
     """The content of the progress file. `drained` maps each member to the region that was drained for it."""
 
     cluster_id: str
@@ -80,7 +80,7 @@ class Options:
 @click.option("--dry-run", is_flag=True, help="Show the order and what is in the way, and change nothing.")
 @pass_client
 @json_option
-def upgrade(client: ApiClient, dry_run: bool, as_json: bool, **options: object) -> None:
+def upgrade(client: ApiClient, /, dry_run: bool, as_json: bool, **options: object) -> None:
     """Upgrade or restart the members one at a time, with the leader last.
 
     COMMAND must install the release on the member $MERIDIAN_MEMBER in the region $MERIDIAN_MEMBER_REGION, and restart
@@ -191,9 +191,9 @@ class RollingUpgrade:
         )
         before = _row(status, name)
         click.echo(f"upgrading {name}", err=True)
-        variables = os.environ | {"MERIDIAN_MEMBER": name, "MERIDIAN_MEMBER_REGION": member.region}
-        # Standard output is kept free for --json.
+        variables = {**environment(), "MERIDIAN_MEMBER": name, "MERIDIAN_MEMBER_REGION": member.region}
         command = ["/bin/sh", "-c", self._options.command]
+        # Standard output is kept free for --json.
         result = subprocess.run(command, env=variables, stdout=sys.__stderr__, check=False)
         if result.returncode:
             failure = f"the command for {name} failed with exit code {result.returncode}"
@@ -266,19 +266,19 @@ class RollingUpgrade:
             raise click.ClickException(f"cannot write the progress file {path}: {error.strerror}") from error
 
 
-def _load_progress(options: Options, cluster_id: str) -> Progress:
+def _load_progress(options: Options, cluster_id: str) -> _Progress:
     path = options.progress_file
     try:
-        progress = msgspec.json.decode(path.read_bytes(), type=Progress)
+        progress = msgspec.json.decode(path.read_bytes(), type=_Progress)
     except FileNotFoundError:
-        return Progress(cluster_id, options.release)
+        return _Progress(cluster_id, options.release)
     except (OSError, msgspec.DecodeError) as error:
         raise click.ClickException(f"cannot read the progress file {path}: {error}. Delete it to start over") from error
 
     if progress.cluster_id != cluster_id:
         raise click.ClickException(f"{path} belongs to another cluster: delete it, or pass --progress-file")
     if progress.release != options.release:  # A rollback starts over, but must still end the drains.
-        return Progress(cluster_id, options.release, drained=progress.drained)
+        return _Progress(cluster_id, options.release, drained=progress.drained)
     click.echo(f"resuming from {path}, with these members finished: {', '.join(progress.finished) or 'none'}", err=True)
     return progress
 

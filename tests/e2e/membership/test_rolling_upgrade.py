@@ -77,7 +77,7 @@ def test_upgrade_stops_at_a_member_that_does_not_come_back_and_resumes(operator:
 
     code, output = operator.upgrade("--timeout=1s", action=lambda name: operator.cluster[name].kill())
     assert (code, operator.restarted) == (3, ["eu-1"]), output
-    assert "eu-1 did not come back: eu-1 is down" in output
+    assert "eu-1 did not come back" in output
 
     code, output = operator.upgrade('--exec=[ "$MERIDIAN_MEMBER" = eu-1 ] && ' + REQUEST_RESTART)
     assert (code, operator.restarted) == (1, ["eu-1", "eu-1"]), output

@@ -35,8 +35,7 @@ def publish(region: str, cluster: str, values: dict[str, float]) -> None:
 def apply_schedule(region: str, cluster: str, spec: dict[str, Any]) -> None:
     """Apply the schedule if it is missing or differs. Each change starts a backup."""
     current = run("meridian", "get", "BackupSchedule", SCHEDULE, "--json", check=False) or {}
-    defaults = {"interval_seconds": 86400, "keep": 7}
-    if spec.items() <= (defaults | current.get("spec", {})).items():
+    if spec.items() <= current.get("spec", {}).items():
         return
 
     secret = aws(region, "secretsmanager", "get-secret-value", f"--secret-id={cluster}/backup-passphrase")

@@ -28,12 +28,22 @@ def podman() -> Iterator[Podman]:
         yield podman
 
 
-def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(podman: Podman, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("user", "user_options"),
+    [(10001, []), (1000680000, ["--user=1000680000:0", "--passwd=false"])],
+    ids=["default user", "arbitrary user"],
+)
+def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(
+    podman: Podman, tmp_path: Path, user: int, user_options: list[str]
+) -> None:
     make_certificate(tmp_path / "tls.crt", tmp_path / "tls.key")
     (tmp_path / "password").write_text(PASSWORD)
     tmp_path.chmod(0o755)
     address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
-    options = [*HARDENED, "--network=host", "--volume=data:/var/lib/meridian", f"--volume={tmp_path}:/secrets:ro"]
+    # Podman gives a new volume to the container's user, so the image's own user creates it.
+    volume = f"--volume=data-{user}:/var/lib/meridian"
+    podman("run", "--network=none", volume, IMAGE, "version")
+    options = [*HARDENED, *user_options, "--network=host", volume, f"--volume={tmp_path}:/secrets:ro"]
     options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
     options += [
         "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
@@ -46,7 +56,8 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(podma
         manifest = push_image(client, "v1")
         assert client.get("/v2/team/app/manifests/v1", auth=None).status_code == 401
         status = podman("exec", container, "cat", "/proc/1/status")
-        assert "Uid:\t10001\t10001" in status
+        assert f"Uid:\t{user}\t{user}" in status
+        assert "1000680000" not in podman("exec", container, "cat", "/etc/passwd")
         assert "CapBnd:\t0000000000000000" in status
         podman("exec", container, "meridian", "node", "status")
         podman("stop", "--time=35", container)
@@ -56,6 +67,11 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(podma
         eventually(lambda: can_log_in(client), 180)
         assert client.get("/v2/team/app/manifests/v1").content == manifest
         assert client.get(f"/v2/team/app/blobs/{json.loads(manifest)['layers'][0]['digest']}").content == b"v1" * 100
+
+
+def test_group_0_may_write_to_the_data_directory_of_the_image(podman: Podman) -> None:
+    options = ("--network=none", "--user=1000680000:0", "--passwd=false", "--image-volume=ignore")
+    podman("run", *options, "--entrypoint=sh", IMAGE, "-c", 'mkdir /var/lib/meridian/data "$HOME/.config"')
 
 
 def test_image_refuses_to_start_without_tls(podman: Podman) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import tomllib
 from pathlib import Path
@@ -14,8 +15,9 @@ import yaml
 from consensus.version import RELEASE
 from node.config.loader import load
 from node.config.schema import Config
+from tests.support.deploy.chart import EVERY_VALUE, PREVIOUS_RELEASE
 from tests.support.deploy.kubernetes import CHART
-from tests.support.deploy.tools import tool
+from tests.support.deploy.tools import run, tool
 
 pytestmark = pytest.mark.e2e
 
@@ -38,11 +40,20 @@ def helm(*command: str, **values: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run(arguments, input=json.dumps(VALUES | values), text=True, capture_output=True, check=False)
 
 
-def render(**values: Any) -> dict[str, Any]:
+def parse(manifests: str) -> dict[str, Any]:
+    documents = yaml.load_all(manifests, yaml.CSafeLoader)
+    return {f"{document['kind']}/{document['metadata']['name']}": document for document in documents if document}
+
+
+def render(*options: str, **values: Any) -> dict[str, Any]:
     """Return the objects of a release, keyed by KIND/NAME."""
-    result = helm("template", "meridian", **values)
+    result = helm("template", "meridian", *options, **values)
     assert result.returncode == 0, result.stderr
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in yaml.safe_load_all(result.stdout) if each}
+    return parse(result.stdout)
+
+
+def pod_of(workload: dict[str, Any]) -> Any:
+    return workload["spec"]["template"]["spec"]
 
 
 def load_configs(objects: dict[str, Any], directory: Path, region: str = "eu") -> list[Config]:
@@ -132,6 +143,138 @@ def test_optional_objects_refer_to_the_others() -> None:
     assert {"action": "replace", "targetLabel": "job", "replacement": "meridian"} in endpoint["relabelings"]
 
 
+@pytest.fixture(scope="module")
+def customized() -> dict[str, Any]:
+    return render(**EVERY_VALUE)
+
+
+def test_usual_values_reach_the_pods(customized: dict[str, Any]) -> None:
+    pod = pod_of(customized["StatefulSet/registry-eu"])
+    for key in ("affinity", "tolerations", "nodeSelector", "priorityClassName", "dnsConfig", "initContainers"):
+        assert pod[key] == EVERY_VALUE[key]
+    assert pod["securityContext"].items() >= {"runAsNonRoot": True, **EVERY_VALUE["podSecurityContext"]}.items()
+    assert pod["imagePullSecrets"] == [{"name": "parent"}, {"name": "own"}]
+    assert pod["serviceAccountName"] == customized["ServiceAccount/identity"]["metadata"]["name"]
+    assert pod["volumes"][1:] == EVERY_VALUE["extraVolumes"]
+    (spread,) = pod["topologySpreadConstraints"]
+    assert spread["labelSelector"] == customized["StatefulSet/registry-eu"]["spec"]["selector"]
+
+    container, sidecar = pod["containers"]
+    assert (container["image"], sidecar["name"]) == (f"mirror.example.com/meridian:{RELEASE}", "logs")
+    assert container["env"][-1:] == EVERY_VALUE["extraEnv"]
+    assert container["envFrom"] == [{"secretRef": {"name": "keys"}}, *EVERY_VALUE["envFrom"]]
+    assert container["volumeMounts"][2:] == EVERY_VALUE["extraVolumeMounts"]
+    assert container["securityContext"].items() >= {"runAsNonRoot": True, "readOnlyRootFilesystem": True}.items()
+
+
+def test_common_labels_reach_every_object_and_source_ranges_every_load_balancer(customized: dict[str, Any]) -> None:
+    template = customized["StatefulSet/registry-eu"]["spec"]["template"]
+    own_objects = [document for name, document in customized.items() if name != "ConfigMap/meridian-extra"]
+    for document in [*own_objects, template]:
+        assert document["metadata"]["labels"]["team"] == document["metadata"]["annotations"]["owner"] == "platform"
+    assert template["metadata"]["labels"]["azure.workload.identity/use"] == "true"
+    assert customized["Service/registry"]["spec"]["loadBalancerSourceRanges"] == ["192.0.2.0/24"]
+    assert customized["Service/registry-eu-2"]["spec"]["loadBalancerSourceRanges"] == ["10.0.0.0/8"]
+
+
+def test_labels_cannot_change_the_immutable_fields_of_the_previous_chart() -> None:
+    labels = {"team": "platform", "app.kubernetes.io/name": "other"}
+    current = render(region="ap", commonLabels=labels, podLabels=labels, commonAnnotations={"owner": "platform"})
+    previous = parse((PREVIOUS_RELEASE / "templates/objects.yaml").read_text())
+    assert previous.keys() <= current.keys()
+    old, new = (objects["StatefulSet/meridian-ap"]["spec"] for objects in (previous, current))
+    for field in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates"):
+        assert new[field] == old[field]
+    assert new["selector"]["matchLabels"].items() <= new["template"]["metadata"]["labels"].items()
+    assert new["template"]["spec"]["securityContext"] == old["template"]["spec"]["securityContext"]
+
+
+def test_existing_service_account_is_used_and_not_created() -> None:
+    objects = render(serviceAccount={"create": False, "name": "existing"})
+    assert pod_of(objects["StatefulSet/meridian-eu"])["serviceAccountName"] == "existing"
+    assert not [name for name in objects if name.startswith("ServiceAccount/")]
+
+
+@pytest.mark.parametrize(
+    ("options", "values"),
+    [
+        (["--api-versions=security.openshift.io/v1"], {}),
+        ([], {"global": {"compatibility": {"openshift": {"adaptSecurityContext": "force"}}}}),
+        ([], {"podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None}}),
+    ],
+)
+def test_platform_can_assign_the_user_and_group_ids(options: list[str], values: dict[str, Any]) -> None:
+    objects = render(*options, **values)
+    for name in ("StatefulSet/meridian-eu", "Job/meridian-eu-check"):
+        assert pod_of(objects[name])["securityContext"].keys() == {
+            "runAsNonRoot",
+            "seccompProfile",
+            "fsGroupChangePolicy",
+        }
+
+
+def test_chart_works_as_a_subchart(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/meridian")
+    dependency = {"name": "meridian", "version": RELEASE, "alias": "registry", "condition": "registry.enabled"}
+    chart = {"apiVersion": "v2", "name": "platform", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(chart))
+    own = {
+        "enabled": True,
+        "fullnameOverride": "registry",
+        "image": {"repository": "images.example.com/tools/meridian"},
+    }
+    shared = {"imageRegistry": "mirror.example.com", "storageClass": "fast", "domain": "example.com"}
+    values = json.dumps({"global": shared, "registry": VALUES | own})
+
+    members = parse(run("helm", "template", "platform", tmp_path, "--values=-", stdin=values))[
+        "StatefulSet/registry-eu"
+    ]
+    assert pod_of(members)["containers"][0]["image"] == f"mirror.example.com/tools/meridian:{RELEASE}"
+    assert members["spec"]["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
+
+
+def test_ingress_and_route_allow_large_and_slow_requests(customized: dict[str, Any]) -> None:
+    annotations = customized["Ingress/registry"]["metadata"]["annotations"]
+    expected = {"proxy-body-size": "0", "backend-protocol": "HTTPS", "proxy-read-timeout": "900"}
+    assert {key: annotations[f"nginx.ingress.kubernetes.io/{key}"] for key in expected} == expected
+    (rule,) = customized["HTTPRoute/registry"]["spec"]["rules"]
+    assert (rule["timeouts"], rule["backendRefs"]) == ({"request": "0s"}, [{"name": "registry", "port": 443}])
+    assert customized["BackendTLSPolicy/registry"]["spec"]["validation"]["hostname"] == "registry.example.com"
+
+
+@pytest.mark.parametrize(
+    ("http", "expected"), [({}, "https://registry.example.com"), ({"trusted_proxies": ["10.0.0.0/8"]}, "")]
+)
+def test_upload_urls_use_https_behind_a_proxy_that_is_not_trusted(
+    tmp_path: Path, http: dict[str, Any], expected: str
+) -> None:
+    objects = render(ingress=EVERY_VALUE["ingress"], tls={"allowPlaintext": True}, config={"http": http})
+    assert load_configs(objects, tmp_path)[0].http.external_url == expected
+
+
+def test_outbound_proxy_and_private_ca_reach_the_configuration(tmp_path: Path, customized: dict[str, Any]) -> None:
+    objects = render(outbound={"proxy": "http://proxy.test:3128", "noProxy": [".test"], "caSecret": "authority"})
+    outbound = load_configs(objects, tmp_path)[0].outbound
+    assert (outbound.proxy, outbound.no_proxy) == ("http://proxy.test:3128", (".test",))
+    secret = pod_of(objects["StatefulSet/meridian-eu"])["volumes"][0]["projected"]["sources"][-1]["secret"]
+    assert (secret["name"], str(tmp_path / secret["items"][0]["path"])) == ("authority", outbound.ca_file)
+
+    variable = {"name": "MERIDIAN_OUTBOUND_PROXY", "valueFrom": {"secretKeyRef": {"name": "proxy", "key": "url"}}}
+    assert variable in pod_of(customized["StatefulSet/registry-eu"])["containers"][0]["env"]
+
+
+def test_upgrade_check_may_query_the_voters_but_gets_no_client_requests(customized: dict[str, Any]) -> None:
+    job = customized["Job/registry-eu-check"]
+    arguments = set(pod_of(job)["containers"][0]["args"])
+    assert {"--voter=eu-1=registry-eu-1.registry-admin:5100", "--learner=eu-2", "--learner=ap-1"} <= arguments
+    labels = job["spec"]["template"]["metadata"]["labels"].items()
+    assert not customized["Service/registry"]["spec"]["selector"].items() <= labels
+
+    *usual_rules, rule = customized["NetworkPolicy/registry-eu-check"]["spec"]["ingress"]
+    assert usual_rules == customized["NetworkPolicy/registry"]["spec"]["ingress"]
+    assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels
+
+
 @pytest.mark.parametrize(
     ("values", "message"),
     [
@@ -150,6 +293,12 @@ def test_optional_objects_refer_to_the_others() -> None:
         ({"etcd": {"endpoints": ENDPOINTS, "username": "meridian"}}, "etcd.passwordSecret is required"),
         ({"etcd": {"endpoints": ENDPOINTS, "passwordSecret": "user"}}, "etcd.username is required"),
         ({"etcd": {"certificateSecret": "client"}}, "etcd.endpoints is required"),
+        ({"ingress": {"enabled": True}}, "ingress.hosts is required"),
+        ({"httpRoute": {"enabled": True}}, "httpRoute.parentRefs is required"),
+        ({"outbound": {"proxy": "http://user:password@proxy.test"}}, "use outbound.proxySecret"),
+        ({"podDisruptionBudget": {"maxUnavailable": 2}}, "maxUnavailable"),
+        ({"fullnameOverride": "x" * 50}, "longer than 52 characters"),
+        ({"upgradeCheck": None}, "use --reset-then-reuse-values"),
         ({"replicas": 3}, "replicas"),
         ({"persistence": {"sise": "1Gi"}}, "sise"),
     ],

@@ -5,21 +5,25 @@ from __future__ import annotations
 import itertools
 import json
 import os
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
 from chaos.harness.images import digest_of
+from chaos.harness.node import KILL_ON_PARENT_EXIT
+from tests.support.deploy.chart import EVERY_VALUE, PREVIOUS_RELEASE
 from tests.support.deploy.containers import Podman, private_podman
-from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image
-from tests.support.deploy.kubernetes import CHART, Kubernetes, build_program_image, running_kubernetes
-from tests.support.deploy.tools import run
+from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
+from tests.support.deploy.kubernetes import CHART, NODE, Kubernetes, build_program_image, running_kubernetes
+from tests.support.deploy.tools import DEPLOY_TOOLS, run, tool
 from tests.support.oci_client import push_layers, retry_on_503
 from tests.support.waiting import eventually
 
@@ -27,6 +31,7 @@ pytestmark = pytest.mark.timeout(1500)
 
 REGIONS = ("ap", "eu", "us")  # ap-1 creates the cluster.
 WAIT_SECONDS = 300
+MEMBER_PODS = "app.kubernetes.io/name=meridian"
 DURABILITY = "{kind: DurabilityRule, name: all, spec: {repositories: ['**'], copies: 2}}"
 
 
@@ -44,7 +49,15 @@ VALUES: dict[str, Any] = {
 }
 
 
-def install(cluster: Kubernetes, region: str, values: dict[str, Any]) -> None:
+USER_ID = 1000680000
+# The ids that OpenShift assigns. The image has no passwd entry for this user.
+ARBITRARY_IDS = {"runAsUser": USER_ID, "runAsGroup": 0, "fsGroup": USER_ID}
+# With this policy, every start makes all files of the volume writable by the group, including the private keys.
+ARBITRARY_USER = {"podSecurityContext": ARBITRARY_IDS | {"fsGroupChangePolicy": "Always"}}
+REGION_VALUES = {"ap": VALUES, "eu": VALUES | ARBITRARY_USER, "us": VALUES | ARBITRARY_USER}
+
+
+def install(cluster: Kubernetes, region: str, values: dict[str, Any], chart: Path = CHART) -> None:
     """Follow docs/how-to/deploy-on-kubernetes.md."""
     files = cluster.directory
     cluster.kubectl("", "create", "namespace", region)
@@ -56,7 +69,16 @@ def install(cluster: Kubernetes, region: str, values: dict[str, Any]) -> None:
     )
     for _ in values["regions"][region]["members"]:
         cluster.add_volume()
-    cluster.helm(region, "install", "meridian", CHART, "--values=-", f"--set=region={region}", stdin=json.dumps(values))
+    cluster.helm(region, "install", "meridian", chart, "--values=-", f"--set=region={region}", stdin=json.dumps(values))
+
+
+def upgrade(cluster: Kubernetes, region: str, values: dict[str, Any], *options: str) -> None:
+    arguments = ("--values=-", f"--set=region={region}", *options)
+    cluster.helm(region, "upgrade", "meridian", CHART, *arguments, stdin=json.dumps(values))
+
+
+def pod_id(cluster: Kubernetes, region: str, number: int = 1) -> str:
+    return str(cluster.get(region, f"pod/meridian-{region}-{number}")["metadata"]["uid"])
 
 
 def address(cluster: Kubernetes, region: str) -> str:
@@ -106,8 +128,9 @@ def cluster(podman: Podman, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     with running_kubernetes(tmp_path_factory.mktemp("kubernetes"), podman, [IMAGE]) as cluster:
         key = run("openssl", "genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
         (cluster.directory / "ca.key").write_text(key)
+        cluster.kubectl("", "create", f"--filename={DEPLOY_TOOLS}/gateway-api")
         for region in REGIONS:
-            install(cluster, region, VALUES)
+            install(cluster, region, REGION_VALUES[region], PREVIOUS_RELEASE if region == "ap" else CHART)
         for region in REGIONS:
             wait_for_members(cluster, region)
         meridian(cluster, "apply", "-f", "-", stdin=DURABILITY)
@@ -160,17 +183,115 @@ def losing_no_push(cluster: Kubernetes) -> Iterator[Pushes]:
 
 
 def test_upgrade_under_load_loses_nothing(cluster: Kubernetes) -> None:
-    values = json.dumps(VALUES | {"config": {"node": {"gateways": 1}, "limits": {"uploads": 19_000}}})
+    """The region ap starts with the objects of the previous chart."""
+    changes = {"config": {"node": {"gateways": 1}, "limits": {"uploads": 19_000}}, "commonLabels": {"team": "platform"}}
     with losing_no_push(cluster) as pushes:
         for region in REGIONS:
-            before = cluster.get(region, f"pod/meridian-{region}-1")["metadata"]["uid"]
-            cluster.helm(
-                region, "upgrade", "meridian", CHART, "--values=-", f"--set=region={region}", "--wait", stdin=values
-            )
-            assert cluster.get(region, f"pod/meridian-{region}-1")["metadata"]["uid"] != before
+            before = pod_id(cluster, region)
+            upgrade(cluster, region, REGION_VALUES[region] | changes, "--wait")
+            assert pod_id(cluster, region) != before
             wait_for_members(cluster, region)
             pushes.wait_for_progress()
     assert json.loads(meridian(cluster, "config", "show", "--json"))["limits"]["uploads"] == 19_000
+
+
+def test_members_run_with_an_arbitrary_user_id(cluster: Kubernetes) -> None:
+    identity = cluster.kubectl("eu", "exec", "meridian-eu-1", "--", "id")
+    assert identity.startswith(f"uid={USER_ID} gid=0(root)")
+
+
+def test_api_server_accepts_the_objects_of_every_value(cluster: Kubernetes) -> None:
+    cluster.kubectl("", "create", "namespace", "values")
+    cluster.kubectl("", "label", "namespace", "values", "pod-security.kubernetes.io/warn=restricted")
+    values = json.dumps(VALUES | EVERY_VALUE | {"region": "eu"})
+    objects = cluster.helm("values", "template", "meridian", CHART, "--values=-", stdin=values)
+    options = ("--dry-run=server", "--validate=strict", "--warnings-as-errors", "--output=name")
+    created = cluster.kubectl("values", "create", "--filename=-", *options, stdin=objects)
+    assert {"statefulset.apps/registry-eu", "job.batch/registry-eu-check"} <= set(created.split())
+
+
+def test_upgrade_is_refused_while_the_voter_of_another_region_is_down(cluster: Kubernetes) -> None:
+    before = pod_id(cluster, "eu")
+    cluster.kubectl("us", "scale", "statefulset/meridian-us", "--replicas=0")
+    try:
+        cluster.kubectl("us", "wait", "pod/meridian-us-1", "--for=delete", f"--timeout={WAIT_SECONDS}s")
+        with connect(cluster, "eu") as client:
+            wait_for_report(client, "status", lambda status: status["has_quorum"])
+        with pytest.raises(AssertionError, match="pre-upgrade hooks failed"):
+            upgrade(cluster, "eu", REGION_VALUES["eu"] | {"upgradeCheck": {"waitSeconds": 5}})
+        assert "restarting eu-1 would stop all writes" in cluster.kubectl("eu", "logs", "job/meridian-eu-check")
+        assert pod_id(cluster, "eu") == before
+    finally:
+        cluster.kubectl("us", "scale", "statefulset/meridian-us", "--replicas=1")
+    wait_for_members(cluster, "us")
+
+
+@contextmanager
+def running_traefik(cluster: Kubernetes, provider: str) -> Iterator[None]:
+    """Run Traefik on port 8443 of the node, as the controller of either Ingresses or the Gateway API."""
+    options = ["--entrypoints.https.address=:8443", f"--providers.{provider}", "--log.level=INFO"]
+    options += ["--global.checknewversion=false"]
+    with (cluster.directory / f"{provider}.log").open("w") as log:
+        command = [*KILL_ON_PARENT_EXIT, tool("traefik"), *options]
+        process = subprocess.Popen(command, env=cluster.variables, stdout=log, stderr=log)
+    try:
+        yield
+    finally:
+        process.kill()
+        process.wait()
+
+
+GATEWAY = """---
+{apiVersion: gateway.networking.k8s.io/v1, kind: GatewayClass, metadata: {name: traefik},
+ spec: {controllerName: traefik.io/gateway-controller}}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: public}, spec: {gatewayClassName: traefik,
+ listeners: [{name: https, protocol: HTTPS, port: 8443, tls: {certificateRefs: [{name: meridian-tls}]}}]}}
+"""
+INGRESS = {
+    "enabled": True,
+    "hosts": [{"host": "localhost"}],
+    "tls": [{"secretName": "meridian-tls", "hosts": ["localhost"]}],
+    "annotations": {"traefik.ingress.kubernetes.io/router.tls": "true"},
+}
+ROUTE = {
+    "enabled": True,
+    "parentRefs": [{"name": "public"}],
+    "hostnames": ["localhost"],
+    "backendTLS": {"caConfigMap": "registry-ca"},
+}
+
+
+def push_through_traefik(cluster: Kubernetes, provider: str) -> None:
+    layer = os.urandom(20_000_000)
+    with running_traefik(cluster, provider), admin_client("localhost:8443", cluster.certificate) as client:
+        eventually(lambda: can_log_in(client), WAIT_SECONDS)
+        upload = retry_on_503(lambda: client.post("/v2/team/app/blobs/uploads/"))
+        assert str(upload.url.join(upload.headers["location"])).startswith("https://localhost:8443/")
+        push_layers(client, provider, provider.encode(), layer)
+        assert client.get(f"/v2/team/app/blobs/{digest_of(layer)}").content == layer
+
+
+def test_gateway_reaches_pods_that_serve_tls(cluster: Kubernetes) -> None:
+    cluster.kubectl("us", "create", "configmap", "registry-ca", f"--from-file=ca.crt={cluster.certificate}")
+    cluster.kubectl("us", "create", "--filename=-", stdin=GATEWAY)
+    upgrade(cluster, "us", {"httpRoute": ROUTE}, "--reuse-values", "--no-hooks", "--wait")
+    push_through_traefik(cluster, "kubernetesgateway")
+
+
+def test_ingress_terminates_tls_for_pods_without_it(cluster: Kubernetes) -> None:
+    behind_proxy = {
+        "ingress": INGRESS,
+        "tls": {"allowPlaintext": True},
+        "service": {"port": 80},
+        "config": {"node": {"gateways": 1}, "http": {"trusted_proxies": [NODE, "10.244.0.1"]}},
+    }
+    upgrade(cluster, "us", REGION_VALUES["us"] | behind_proxy, "--wait")
+    try:
+        push_through_traefik(cluster, "kubernetesingress")
+    finally:
+        cluster.helm("us", "rollback", "meridian", "--wait")
+    wait_for_members(cluster, "us")
 
 
 def test_deleting_each_pod_with_its_volume_loses_nothing(cluster: Kubernetes) -> None:
@@ -223,3 +344,46 @@ def test_region_is_added_and_removed_without_changing_the_other_releases(cluster
         meridian(cluster, "cluster", "remove", member)
     cluster.helm("sa", "uninstall", "meridian")
     wait_for_members(cluster, "eu")
+
+
+def is_running_without_a_leader(cluster: Kubernetes, namespace: str, name: str) -> bool:
+    with suppress(httpx.HTTPError, AssertionError, KeyError):  # The pod is being replaced.
+        pod = cluster.get(namespace, f"pod/{name}")
+        checks = httpx.get(f"http://{pod['status']['podIP']}:5100/readyz", trust_env=False).json()
+        return checks["cluster"].startswith("no leader") and "deletionTimestamp" not in pod["metadata"]
+    return False
+
+
+def test_rollout_of_three_voters_keeps_the_quorum_and_stops_at_a_member_that_cannot_rejoin(cluster: Kubernetes) -> None:
+    values = VALUES | ARBITRARY_USER | {"cluster": {"name": "one"}, "regions": {"one": members("one", *["voter"] * 3)}}
+    install(cluster, "one", values)
+    cluster.kubectl("one", "rollout", "status", "statefulset/meridian-one", f"--timeout={WAIT_SECONDS}s")
+    before = [pod_id(cluster, "one", number) for number in (1, 2)]
+
+    # The new pod runs and could serve stale pulls, but it has no connection to the other members.
+    isolated = {
+        "extraEnv": [{"name": "MERIDIAN_LISTEN_RAFT", "value": "127.0.0.1:5200"}],
+        "dnsPolicy": "None",
+        "dnsConfig": {"nameservers": ["127.0.0.1"]},
+    }
+    upgrade(cluster, "one", values | isolated, "--no-hooks")  # The Job would have no DNS either.
+    eventually(lambda: is_running_without_a_leader(cluster, "one", "meridian-one-3"), WAIT_SECONDS)
+    with connect(cluster, "one") as client:
+        push_layers(client, "stopped", b"config", b"layer")
+    assert not cluster.get("one", "pod/meridian-one-3")["status"]["containerStatuses"][0]["started"]
+    assert [pod_id(cluster, "one", number) for number in (1, 2)] == before
+
+    def count_ready_pods() -> int:
+        pods = json.loads(cluster.kubectl("one", "get", "pods", "--output=json", f"--selector={MEMBER_PODS}"))["items"]
+        running = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+        return sum(status["ready"] for pod in running for status in pod["status"].get("containerStatuses", []))
+
+    with ThreadPoolExecutor(1) as pool:
+        repair = pool.submit(upgrade, cluster, "one", values | {"podLabels": {"repaired": "yes"}}, "--wait")
+        while not wait([repair], timeout=1).done:
+            assert count_ready_pods() >= 2
+        repair.result()
+    assert not set(before) & {pod_id(cluster, "one", number) for number in (1, 2)}
+    with connect(cluster, "one") as client:
+        retry_on_503(lambda: client.get("/v2/team/app/manifests/stopped")).raise_for_status()
+    cluster.helm("one", "uninstall", "meridian")

@@ -17,9 +17,15 @@ from consensus.system import clock
 
 
 def make_certificate(
-    certificate: Path, key: Path, *, name: str = "localhost", also: Sequence[str] = (), days: int = 2
+    certificate: Path,
+    key: Path,
+    *,
+    name: str = "localhost",
+    also: Sequence[str] = (),
+    hosts: Sequence[str] = (),
+    days: int = 2,
 ) -> None:
-    """Write a self-signed certificate for 127.0.0.1 and the addresses in `also`, and its key, to the given paths."""
+    """Write a self-signed certificate for 127.0.0.1, the addresses in `also` and the names in `hosts`, and its key."""
     private_key = ec.generate_private_key(ec.SECP256R1())
     public_key = private_key.public_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -36,7 +42,7 @@ def make_certificate(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(public_key), critical=False)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(x509.SubjectAlternativeName(addresses), critical=False)
+        .add_extension(x509.SubjectAlternativeName([*addresses, *map(x509.DNSName, hosts)]), critical=False)
         .sign(private_key, hashes.SHA256())
     )
     key.write_bytes(private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

@@ -106,7 +106,7 @@ def running_kubernetes(directory: Path, podman: Podman, images: Sequence[str]) -
 
 def _write_credentials(cluster: Kubernetes) -> None:
     directory, addresses = cluster.directory, [*map(str, SERVICES)]
-    make_certificate(cluster.certificate, directory / "tls.key", also=[NODE, *addresses])
+    make_certificate(cluster.certificate, directory / "tls.key", also=[NODE, *addresses], hosts=["localhost"])
     for address in addresses:
         (directory / "registries" / address).mkdir(parents=True)
         (directory / "registries" / address / "ca.crt").symlink_to(cluster.certificate)

@@ -1,103 +1,131 @@
-{{/* The name of the StatefulSet. Its pods count from 1, so the pod RELEASE-eu-1 runs the member eu-1. */}}
-{{- define "meridian.name" -}}
-{{ .Release.Name }}-{{ .Values.region }}
+{{/* The name of most objects, and the prefix of the other names. */}}
+{{- define "meridian.fullname" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
 {{- end }}
 
+{{/* The name of the StatefulSet. Its pods count from 1, so the pod RELEASE-eu-1 runs the member eu-1. */}}
+{{- define "meridian.name" -}}
+{{- $name := printf "%s-%s" (include "meridian.fullname" .) .Values.region }}
+{{- if gt (len $name) 52 }}{{/* Kubernetes accepts such a StatefulSet, but cannot create its pods. */}}
+  {{- fail (printf "the name %s is longer than 52 characters: set a shorter fullnameOverride" $name) }}
+{{- end }}
+{{- $name }}
+{{- end }}
+
+{{- define "meridian.serviceAccountName" -}}
+{{- $account := .Values.serviceAccount }}
+{{- $account.name | default (ternary (include "meridian.fullname" .) "default" $account.create) }}
+{{- end }}
+
+{{/* The selector of a StatefulSet cannot change, so no label may be added here. */}}
 {{- define "meridian.selector" -}}
-app.kubernetes.io/name: meridian
+app.kubernetes.io/name: {{ .Values.nameOverride | default "meridian" | quote }}
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
+{{/* The labels of an object. Takes `root`, and optionally `labels`, which cannot replace those of the selector. */}}
 {{- define "meridian.labels" -}}
-{{ include "meridian.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- $selector := include "meridian.selector" .root | fromYaml }}
+{{- $release := dict "app.kubernetes.io/version" .root.Chart.AppVersion "app.kubernetes.io/managed-by" .root.Release.Service }}
+{{- merge $selector (.labels | default dict) .root.Values.commonLabels $release | toJson }}
 {{- end }}
 
-{{/* Checks the topology, and returns this release's entry of `regions` as JSON. */}}
-{{- define "meridian.region" -}}
-{{- $regions := .Values.regions }}
-{{- if not (hasKey $regions .Values.region) }}
-  {{- fail (printf "region %q is not one of the keys of regions %v: pass one with --set region=NAME" .Values.region (keys $regions | sortAlpha)) }}
-{{- end }}
-{{- $voters := list }}{{/* The region of each voter. */}}
-{{- $addresses := list }}
-{{- range $name, $region := $regions }}
-  {{- range $region.members }}
-    {{- if has .address $addresses }}{{ fail (printf "two members have the address %s: give each its own" .address) }}{{ end }}
-    {{- $addresses = append $addresses .address }}
-    {{- if eq .role "voter" }}{{ $voters = append $voters $name }}{{ end }}
-  {{- end }}
-{{- end }}
-{{- if not (has (len $voters) (list 1 3 5 7)) }}
-  {{- fail (printf "regions lists %d voters, but a cluster needs 1, 3, 5 or 7: change the role of a member" (len $voters)) }}
-{{- end }}
-{{- range $voters }}
-  {{- if and (ge (len $regions) 3) (lt (mul 2 (len (without $voters .))) (len $voters)) }}
-    {{- fail (printf "region %s has a majority of the voters, so its loss would stop all writes: move voters to other regions" .) }}
-  {{- end }}
-{{- end }}
-{{- toJson (get $regions .Values.region) }}
+{{/* The metadata of an object. Takes `root`, and optionally `name`, `labels` and `annotations`. */}}
+{{- define "meridian.metadata" -}}
+name: {{ .name | default (include "meridian.fullname" .root) | quote }}
+namespace: {{ .root.Release.Namespace | quote }}
+labels: {{ include "meridian.labels" . }}
+annotations: {{ merge (dict) (.annotations | default dict) .root.Values.commonAnnotations | toJson }}
 {{- end }}
 
-{{/* Checks the value `etcd`, and returns the section [etcd] as JSON. It is empty if etcd is not used. */}}
-{{- define "meridian.etcd" -}}
-{{- $etcd := .Values.etcd }}
-{{- $section := dict }}
-{{- if $etcd.caSecret }}{{ $_ := set $section "ca" "etcd-ca.crt" }}{{ end }}
-{{- if $etcd.certificateSecret }}{{ $_ := merge $section (dict "certificate" "etcd.crt" "key" "etcd.key") }}{{ end }}
-{{- range $etcd.endpoints }}
-  {{- if ne (hasPrefix "https:" .) (hasPrefix "https:" (first $etcd.endpoints)) }}
-    {{- fail "etcd.endpoints mixes http:// and https://: use one scheme for all endpoints" }}
-  {{- else if and $section (hasPrefix "http:" .) }}
-    {{- fail "etcd.caSecret and etcd.certificateSecret need TLS: use https:// in etcd.endpoints" }}
-  {{- end }}
+{{- define "meridian.image" -}}
+{{- $image := .Values.image }}
+{{- $repository := required "image.repository is required: build deploy/container/Containerfile, and push the image" $image.repository }}
+{{- with (.Values.global).imageRegistry | default $image.registry }}
+  {{- $repository = printf "%s/%s" . (regexReplaceAll "^(localhost|[^/]*[.:][^/]*)/" $repository "") }}
 {{- end }}
-{{- if or $etcd.username $etcd.passwordSecret }}
-  {{- $_ := required "etcd.passwordSecret is required with etcd.username" $etcd.passwordSecret }}
-  {{- $username := required "etcd.username is required with etcd.passwordSecret" $etcd.username }}
-  {{- $_ := merge $section (dict "username" $username "password_file" "etcd-password") }}
-{{- end }}
-{{- if $etcd.endpoints }}
-  {{- $_ := merge $section (pick $etcd "endpoints" "prefix") }}
-{{- else if $section }}
-  {{- fail "etcd.endpoints is required with the Secrets for etcd, even if each region overrides it" }}
-{{- end }}
-{{- toJson $section }}
+{{- $repository }}:{{ $image.tag | default .Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end }}
 
-{{/* The data of the ConfigMap: one meridian.toml for each pod, named after the pod. */}}
-{{- define "meridian.configFiles" -}}
-{{- $region := include "meridian.region" . | fromJson }}
-{{- $members := list }}
-{{- $voters := list }}
-{{- range $name, $each := .Values.regions }}
-  {{- range $index, $member := $each.members }}
-    {{- $memberName := printf "%s-%d" $name (add1 $index) }}
-    {{- $members = append $members (printf "%s=%s:5200" $memberName $member.address) }}
-    {{- if eq $member.role "voter" }}{{ $voters = append $voters $memberName }}{{ end }}
+{{/* Returns "true" if OpenShift assigns the user and group ids. The value has the name that Bitnami's charts use. */}}
+{{- define "meridian.isOpenShift" -}}
+{{- $mode := (((.Values.global).compatibility).openshift).adaptSecurityContext | default "auto" }}
+{{- $isDetected := .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
+{{- if or (eq $mode "force") (and (eq $mode "auto") $isDetected) }}true{{ end }}
+{{- end }}
+
+{{/* The user and group ids are left out on OpenShift, unless they differ from the image's and so were chosen. */}}
+{{- define "meridian.podSecurityContext" -}}
+{{- $context := dict }}
+{{- range $key, $value := .Values.podSecurityContext }}
+  {{- $isAssigned := and (include "meridian.isOpenShift" $) (eq (toJson $value) "10001") }}
+  {{- if not (or $isAssigned (kindIs "invalid" $value)) }}{{ $_ := set $context $key $value }}{{ end }}
+{{- end }}
+{{- toJson $context }}
+{{- end }}
+
+{{/* The fields that the members' pods share with the pod of the upgrade check. */}}
+{{- define "meridian.podSettings" -}}
+{{- $pullSecrets := list }}
+{{- range concat ((.Values.global).imagePullSecrets | default list) .Values.imagePullSecrets .Values.image.pullSecrets }}
+  {{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
+{{- end -}}
+enableServiceLinks: false  # Their variables would start with MERIDIAN_, like the node's settings.
+securityContext: {{ include "meridian.podSecurityContext" . }}
+{{- with $pullSecrets }}
+imagePullSecrets: {{ uniq . | toJson }}
+{{- end }}
+{{- range $key, $value := pick .Values "priorityClassName" "runtimeClassName" "schedulerName" "nodeSelector" "tolerations" "dnsPolicy" "dnsConfig" "hostAliases" }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The class of the volumes. It cannot change, so a global value does not apply to an existing StatefulSet. */}}
+{{- define "meridian.storageClass" -}}
+{{- $class := (.Values.global).defaultStorageClass | default (.Values.global).storageClass }}
+{{- if $class }}
+  {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "meridian.name" .) }}
+    {{- $class = (first .spec.volumeClaimTemplates).spec.storageClassName }}
   {{- end }}
 {{- end }}
-{{- $id := required "cluster.name is required, and must be the same in all regions" .Values.cluster.name | sha256sum | trunc 32 }}
-{{- $listen := dict "address" "0.0.0.0:5000" "admin" "0.0.0.0:5100" "raft" "0.0.0.0:5200" "peer_api" "0.0.0.0:5300" "allow_remote_admin" true }}
-{{- if .Values.tls.allowPlaintext }}
-  {{- $_ := set $listen "allow_plaintext" true }}
-{{- else }}
-  {{- $_ := merge $listen (dict "tls_certificate" "tls.crt" "tls_key" "tls.key") }}
+{{- .Values.persistence.storageClass | default $class | default "" }}
 {{- end }}
-{{- range $index, $member := $region.members }}
-  {{- $config := dict "listen" (deepCopy $listen) "auth" (dict "mode" "rbac") }}
-  {{- $_ := set $config "node" (dict "region" $.Values.region "name" (printf "%s-%d" $.Values.region (add1 $index)) "data_dir" "/var/lib/meridian/data") }}
-  {{- $_ := set $config "cluster" (dict "id" $id "members" $members "bootstrap" (sortAlpha $voters | first) "role" $member.role "ca_key" "ca.key") }}
-  {{- if $.Values.initialAdminSecret }}{{ $_ := set $config.auth "initial_admin_password_file" "admin-password" }}{{ end }}
-  {{- with include "meridian.etcd" $ | fromJson }}{{ $_ := set $config "etcd" . }}{{ end }}
-{{ include "meridian.name" $ }}-{{ add1 $index }}.toml: |
-  {{- /* toToml would write whole numbers as floats. These JSON values are also valid TOML. */}}
-  {{- range $section, $keys := mergeOverwrite $config (deepCopy $.Values.config) ($region.config | default dict) }}
-  [{{ $section }}]
-    {{- range $key, $value := $keys }}
-  {{ $key }} = {{ toJson $value }}
-    {{- end }}
+
+{{/* The optional fields of a Service's spec. Takes the value `service` or `peerService`. */}}
+{{- define "meridian.serviceSettings" -}}
+type: {{ .type }}
+{{- $settings := pick . "clusterIP" "ipFamilyPolicy" "ipFamilies" "sessionAffinity" }}
+{{- if eq .type "LoadBalancer" }}
+  {{- $_ := merge $settings (pick . "loadBalancerClass" "loadBalancerIP" "loadBalancerSourceRanges") }}
+{{- end }}
+{{- range $key, $value := $settings }}
+{{- if $value }}
+{{ $key }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The spec of the NetworkPolicy. */}}
+{{- define "meridian.networkPolicy" -}}
+{{- $policy := .Values.networkPolicy -}}
+podSelector:
+  matchLabels: {{- include "meridian.selector" . | nindent 4 }}
+policyTypes: [Ingress{{ if $policy.egress }}, Egress{{ end }}]
+{{- with $policy.egress }}
+egress: {{ toJson . }}
+{{- end }}
+ingress:
+  - ports: [{port: 5000}]
+    from: {{ toJson $policy.clients }}
+  - ports: [{port: 5200}, {port: 5300}]
+    from: {{ toJson $policy.peers }}
+  {{- with $policy.monitoring }}
+  - ports: [{port: 5100}]
+    from: {{ toJson . }}
   {{- end }}
-{{- end }}
+  {{- range $policy.extraIngress }}
+  - {{ toJson . }}
+  {{- end }}
 {{- end }}

@@ -1,9 +1,7 @@
 {{- with .Values.tls.certManager.issuerRef }}
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata:
-  name: {{ $.Release.Name }}
-  labels: {{- include "meridian.labels" $ | nindent 4 }}
+metadata: {{- include "meridian.metadata" (dict "root" $) | nindent 2 }}
 spec:
   secretName: {{ quote $.Values.tls.secret }}
   issuerRef: {{ toJson . }}

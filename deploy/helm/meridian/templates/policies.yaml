@@ -1,30 +1,16 @@
+{{- if .Values.podDisruptionBudget.enabled }}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
+metadata: {{- include "meridian.metadata" (dict "root" .) | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: {{ .Values.podDisruptionBudget.maxUnavailable }}
   selector:
     matchLabels: {{- include "meridian.selector" . | nindent 6 }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
-spec:
-  podSelector:
-    matchLabels: {{- include "meridian.selector" . | nindent 6 }}
-  policyTypes: [Ingress]
-  ingress:
-    - ports: [{port: 5000}]
-      from: {{ toJson .Values.networkPolicy.clients }}
-    - ports: [{port: 5200}, {port: 5300}]
-      from: {{ toJson .Values.networkPolicy.peers }}
-    {{- with .Values.networkPolicy.monitoring }}
-    - ports: [{port: 5100}]
-      from: {{ toJson . }}
-    {{- end }}
+metadata: {{- include "meridian.metadata" (dict "root" .) | nindent 2 }}
+spec: {{- include "meridian.networkPolicy" . | nindent 2 }}
 {{- end }}

@@ -1,24 +1,27 @@
+{{- $service := .Values.service }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
-  annotations: {{ toJson .Values.service.annotations }}
-spec:
-  type: {{ .Values.service.type }}
-  {{- if ne .Values.service.type "ClusterIP" }}
-  externalTrafficPolicy: Local  # Rate limits, login throttling and audit records need the client's address.
+metadata: {{- include "meridian.metadata" (dict "root" . "labels" $service.labels "annotations" $service.annotations) | nindent 2 }}
+spec: {{- include "meridian.serviceSettings" $service | nindent 2 }}
+  {{- if ne $service.type "ClusterIP" }}
+  externalTrafficPolicy: {{ $service.externalTrafficPolicy }}
   {{- end }}
   selector: {{- include "meridian.selector" . | nindent 4 }}
   ports:
-    - {name: registry, port: {{ .Values.service.port }}, targetPort: registry}
+    - name: registry
+      port: {{ $service.port }}
+      targetPort: registry
+      {{- if and $service.nodePort (ne $service.type "ClusterIP") }}
+      nodePort: {{ $service.nodePort }}
+      {{- end }}
+      {{- with $service.appProtocol }}
+      appProtocol: {{ quote . }}
+      {{- end }}
 ---
+{{- $name := printf "%s-admin" (include "meridian.fullname" .) }}
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ .Release.Name }}-admin
-  labels: {{- include "meridian.labels" . | nindent 4 }}
-    app.kubernetes.io/component: admin
+metadata: {{- include "meridian.metadata" (dict "root" . "name" $name "labels" (dict "app.kubernetes.io/component" "admin")) | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -27,16 +30,13 @@ spec:
     - {name: admin, port: 5100, targetPort: admin}
 {{- range $index, $member := (include "meridian.region" . | fromJson).members }}
 {{- $pod := printf "%s-%d" (include "meridian.name" $) (add1 $index) }}
+{{- $labels := merge (dict "app.kubernetes.io/component" "peer") $.Values.peerService.labels }}
+{{- $annotations := merge (dict) ($member.annotations | default dict) $.Values.peerService.annotations }}
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $pod }}
-  labels: {{- include "meridian.labels" $ | nindent 4 }}
-    app.kubernetes.io/component: peer
-  annotations: {{ merge (dict) ($member.annotations | default dict) $.Values.peerService.annotations | toJson }}
-spec:
-  type: {{ $.Values.peerService.type }}
+metadata: {{- include "meridian.metadata" (dict "root" $ "name" $pod "labels" $labels "annotations" $annotations) | nindent 2 }}
+spec: {{- include "meridian.serviceSettings" $.Values.peerService | nindent 2 }}
   publishNotReadyAddresses: true  # A member becomes ready only after the others have reached it.
   selector:
     statefulset.kubernetes.io/pod-name: {{ $pod }}

@@ -1,76 +1,69 @@
 {{- $name := include "meridian.name" . }}
 {{- $files := include "meridian.configFiles" . }}
+{{- $account := .Values.serviceAccount }}
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
+metadata: {{- include "meridian.metadata" (dict "root" . "name" $name) | nindent 2 }}
 data: {{- $files | trim | nindent 2 }}
+{{- if $account.create }}
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
-  annotations: {{ toJson .Values.serviceAccount.annotations }}
+metadata: {{- include "meridian.metadata" (dict "root" . "name" $account.name "labels" $account.labels "annotations" $account.annotations) | nindent 2 }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels: {{- include "meridian.labels" . | nindent 4 }}
+metadata: {{- include "meridian.metadata" (dict "root" . "name" $name "annotations" .Values.statefulSetAnnotations) | nindent 2 }}
 spec:
-  serviceName: {{ .Release.Name }}-admin
+  serviceName: {{ include "meridian.fullname" . }}-admin
   replicas: {{ len (include "meridian.region" . | fromJson).members }}
   ordinals: {start: 1}
   podManagementPolicy: Parallel  # No member of a new cluster is ready until all of them run.
-  minReadySeconds: 10  # A pod serves pulls before it has caught up, so an update waits before it stops the next one.
+  minReadySeconds: 10  # Clients return to a pod during this time.
+  updateStrategy: {{ toJson .Values.updateStrategy }}
   selector:
     matchLabels: {{- include "meridian.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "meridian.labels" . | nindent 8 }}
-      annotations: {{ merge (dict "checksum/config" (sha256sum $files)) .Values.podAnnotations | toJson }}
-    spec:
-      serviceAccountName: {{ .Release.Name }}
-      automountServiceAccountToken: false
-      enableServiceLinks: false  # Their variables would start with MERIDIAN_, like the node's settings.
-      terminationGracePeriodSeconds: 45  # The preStop delay, and up to 30 s for the node to drain.
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch  # Otherwise every start changes the mode of every blob and private key.
-        seccompProfile: {type: RuntimeDefault}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets:
-        {{- range . }}
-        - name: {{ quote . }}
-        {{- end }}
+      labels: {{ include "meridian.labels" (dict "root" . "labels" .Values.podLabels) }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum $files)) .Values.podAnnotations .Values.commonAnnotations | toJson }}
+    spec: {{- include "meridian.podSettings" . | nindent 6 }}
+      serviceAccountName: {{ include "meridian.serviceAccountName" . | quote }}
+      automountServiceAccountToken: {{ $account.automountServiceAccountToken }}
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      {{- with .Values.affinity }}
+      affinity: {{ toJson . }}
       {{- end }}
-      priorityClassName: {{ quote .Values.priorityClassName }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
+      {{- $selector := include "meridian.selector" . | fromYaml }}
       topologySpreadConstraints:
-        {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-        - topologyKey: {{ . }}
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{- include "meridian.selector" $ | nindent 14 }}
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ set (deepCopy .) "labelSelector" (.labelSelector | default (dict "matchLabels" $selector)) | toJson }}
         {{- end }}
+      {{- with .Values.initContainers }}
+      initContainers: {{ toJson . }}
+      {{- end }}
       containers:
         - name: meridian
-          image: "{{ required "image.repository is required: build deploy/container/Containerfile, and push the image" .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+          image: {{ include "meridian.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: POD_REVISION, valueFrom: {fieldRef: {fieldPath: "metadata.labels['controller-revision-hash']"}}}
             - {name: MERIDIAN_CONFIG, value: /etc/meridian/$(POD_NAME).toml}
-          {{- with .Values.envFromSecrets }}
+            {{- with .Values.outbound.proxySecret }}
+            - {name: MERIDIAN_OUTBOUND_PROXY, valueFrom: {secretKeyRef: {name: {{ quote . }}, key: url}}}
+            {{- end }}
+            {{- range .Values.extraEnv }}
+            - {{ toJson . }}
+            {{- end }}
+          {{- if or .Values.envFromSecrets .Values.envFrom }}
           envFrom:
-            {{- range . }}
+            {{- range .Values.envFromSecrets }}
             - secretRef: {name: {{ quote . }}}
+            {{- end }}
+            {{- range .Values.envFrom }}
+            - {{ toJson . }}
             {{- end }}
           {{- end }}
           ports:
@@ -78,35 +71,38 @@ spec:
             - {name: admin, containerPort: 5100}
             - {name: raft, containerPort: 5200}
             - {name: peer-api, containerPort: 5300}
-          startupProbe:
+          startupProbe:  # A rollout continues only after the member has rejoined. files/rollout.py has the details.
+            exec:
+              command:  # Kubernetes does not expand $(POD_REVISION) in a probe, so a shell does.
+                - sh
+                - -c
+                - exec python3 -IS -c "$0" check-started 127.0.0.1:5100 "$POD_REVISION" /var/lib/meridian/joined-revision
+                - {{ .Files.Get "files/rollout.py" | toJson }}
+            {{- toYaml .Values.startupProbe | nindent 12 }}
+          livenessProbe:
             httpGet: {port: admin, path: /livez}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 150
-          livenessProbe:  # It is patient, because an overloaded node responds slowly, and a restart does not help it.
-            httpGet: {port: admin, path: /livez}
-            periodSeconds: 20
-            timeoutSeconds: 20
-            failureThreshold: 6
+            {{- toYaml .Values.livenessProbe | nindent 12 }}
           readinessProbe:  # It passes without a quorum, so that a partitioned region keeps serving pulls.
             httpGet: {port: registry, path: "/healthz?scope=local", scheme: {{ ternary "HTTP" "HTTPS" .Values.tls.allowPlaintext }}}
-            periodSeconds: 2
-            timeoutSeconds: 5
+            {{- toYaml .Values.readinessProbe | nindent 12 }}
           lifecycle:
-            preStop: {sleep: {seconds: 5}}  # The Services stop sending new connections during this time.
+            preStop: {sleep: {seconds: {{ .Values.preStopSeconds }}}}
           resources: {{ toJson .Values.resources }}
           terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ toJson .Values.securityContext }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/meridian}
             - {name: config, mountPath: /etc/meridian, readOnly: true}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+        {{- range .Values.extraContainers }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
         - name: config
           projected:
-            defaultMode: 288  # 0440
+            defaultMode: 288  # 0440. The group is fsGroup, or else group 0.
             sources:
               - configMap: {name: {{ $name }}}
               - secret: {name: {{ quote .Values.cluster.caKeySecret }}, items: [{key: ca.key, path: ca.key}]}
@@ -127,11 +123,27 @@ spec:
               {{- with .Values.etcd.passwordSecret }}
               - secret: {name: {{ quote . }}, items: [{key: password, path: etcd-password}]}
               {{- end }}
-  volumeClaimTemplates:
-    - metadata: {name: data}
+              {{- with .Values.outbound.caSecret }}
+              - secret: {name: {{ quote . }}, items: [{key: {{ quote $.Values.outbound.caKey }}, path: outbound-ca.crt}]}
+              {{- end }}
+              {{- with .Values.outbound.caConfigMap }}
+              - configMap: {name: {{ quote . }}, items: [{key: {{ quote $.Values.outbound.caKey }}, path: outbound-ca.crt}]}
+              {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
+  volumeClaimTemplates:  # These cannot change, so commonLabels and commonAnnotations do not apply.
+    - metadata:
+        name: data
+        {{- with .Values.persistence.labels }}
+        labels: {{ toJson . }}
+        {{- end }}
+        {{- with .Values.persistence.annotations }}
+        annotations: {{ toJson . }}
+        {{- end }}
       spec:
-        accessModes: [ReadWriteOnce]
+        accessModes: {{ toJson .Values.persistence.accessModes }}
         resources: {requests: {storage: {{ quote .Values.persistence.size }}}}
-        {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ quote . }}
+        {{- with include "meridian.storageClass" . }}
+        storageClassName: {{ ternary "" . (eq . "-") | quote }}
         {{- end }}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 from typing import Literal, NamedTuple
 
@@ -151,7 +152,7 @@ class BulkCopy:
 
     async def _list(self, required: Collection[RepositoryName], name: _Name) -> None:
         repository = name.repository
-        references: list[Reference] = list(await self.copier.source_tags(repository))
+        references: list[Reference] = list(await self._source_tags(repository, repository in required))
         if isinstance(self.copier.source, LayoutReader):
             references += self.copier.source.untagged(repository)
 
@@ -167,6 +168,22 @@ class BulkCopy:
         if references:
             await self._dating.load(repository, self._target_of(repository))
         self._images += [_Name(repository, reference) for reference in references]
+
+    async def _source_tags(self, repository: RepositoryName, is_required: bool) -> Collection[Tag]:
+        """Return the source's tags. If the repository and all tags are given by name, the source need not list them."""
+        named = list[Tag]()
+        with suppress(InvalidName):  # A glob is not a valid tag.
+            named = [Tag.parse(pattern) for pattern in self._tag_globs]
+        if not (named and is_required):
+            return await self.copier.source_tags(repository)
+
+        try:
+            if listed := await self.copier.source_tags(repository):
+                return listed
+        except CopyError as error:
+            if error.is_transient or not error.status:
+                raise
+        return await self.copier.find_tags(repository, named)
 
     def _target_of(self, repository: RepositoryName) -> RepositoryName:
         try:

@@ -6,7 +6,7 @@ Nothing that the registry sends is trusted: manifests are checked against their 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -15,12 +15,15 @@ from consensus.errors import InvalidManifest, InvalidName
 from consensus.model import manifest as manifests
 from consensus.model.manifest import MAX_MANIFEST_BYTES, ParsedManifest, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
-from node.features.registries.distribution.listing import MAX_LIST_ITEMS, ListReader
-from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.listing import MAX_LIST_ITEMS, IncompleteList, ListReader
+from node.features.registries.distribution.session import CATALOG_SCOPE, LoginRefused, RegistrySession, RemoteError
 from node.features.registries.distribution.tag_times import RecordedTag, read_recorded_tags
 
 MAX_RESUMPTIONS = 5  # Of one blob's download.
+MAX_REFERRERS_ERRORS = 3  # After this many responses with status 500 in a row, the referrers API counts as broken.
 
+_NO_REFERRERS_API = (400, 404, 405, 406, 501)
+_BUSY = (429, 503)
 _ACCEPT = {
     "Accept": ", ".join(
         (manifests.OCI_INDEX, manifests.OCI_MANIFEST, manifests.DOCKER_LIST, manifests.DOCKER_MANIFEST, "*/*")
@@ -69,6 +72,9 @@ class RegistryClient:
         self._list_reader = partial(ListReader, session, is_trusted=trust_lists, on_unconfirmed=on_unconfirmed_list)
         self._catalog: frozenset[RepositoryName] = frozenset()  # The last result of `repositories`.
         self._on_invalid_name = on_invalid_name
+        self._on_unconfirmed_list = on_unconfirmed_list
+        self._answers_head = False  # Whether a HEAD request has found a manifest, so that its 404 can be believed.
+        self._referrers_errors = 0
 
     async def ping(self) -> None:
         """Check that the registry responds, and that it accepts the credentials."""
@@ -76,18 +82,29 @@ class RegistryClient:
         has_login = spec.username or spec.token or spec.ecr_region
         # Many registries serve public images, but refuse this request without a login.
         accepted = (200,) if has_login else (200, 401)
-        async with self.session.request("GET", "/v2/") as response:
-            await self.session.require(response, *accepted)
+        try:
+            async with self.session.request("GET", "/v2/") as response:
+                await self.session.require(response, *accepted)
+        except LoginRefused as error:
+            needs_scope = error.service_status == 400  # Other clients never ask for a token without a repository.
+            if error.is_transient or (has_login and not needs_scope):
+                raise
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
-        """Return the digest of a manifest, or None if it does not exist. Rate limits rarely count this HEAD request."""
+        """Return the digest of a manifest, or None if it does not exist.
+
+        Rate limits rarely count a HEAD request. A pull does not need one, so GET decides if HEAD gives no clear answer.
+        """
         path = f"/v2/{repository}/manifests/{reference}"
         async with self.session.request("HEAD", path, pull_scope(repository), headers=_ACCEPT) as response:
-            await self.session.require(response, 200, 404, 405)
-            if response.status == 404:
+            if response.status in _BUSY:
+                await self.session.require(response)
+            if response.status == 404 and self._answers_head:
                 return None
-            with suppress(InvalidName):
-                return Digest.parse(response.headers.get("Docker-Content-Digest", ""))
+            if response.status == 200:
+                self._answers_head = True
+                if declared := _declared_digest(response.headers):
+                    return declared
         found = await self.manifest(repository, reference)
         return found.digest if found else None
 
@@ -100,13 +117,10 @@ class RegistryClient:
                 return None
             content = await self.session.read(response, MAX_MANIFEST_BYTES)
 
-        declared = response.headers.get("Docker-Content-Digest")
         content_type = response.headers.get("Content-Type")
-        expected = reference if isinstance(reference, Digest) else None
+        expected = reference if isinstance(reference, Digest) else _declared_digest(response.headers)
         try:
             parsed = parse_manifest(content, parse_media_type(content_type) if content_type else "")
-            if expected is None and declared:
-                expected = Digest.parse(declared)
         except (InvalidManifest, InvalidName) as error:
             raise RemoteError(f"sent an invalid manifest: {error}"[:400]) from None
 
@@ -117,8 +131,17 @@ class RegistryClient:
         return RemoteManifest(digest, content, parsed)
 
     async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
-        """Return whether the repository has the blob."""
-        async with self.session.request("HEAD", f"/v2/{repository}/blobs/{digest}", pull_scope(repository)) as response:
+        """Return whether the repository has the blob. If HEAD is refused, the status of a download decides."""
+        path = f"/v2/{repository}/blobs/{digest}"
+        async with self.session.request("HEAD", path, pull_scope(repository)) as response:
+            if response.status in (200, 404, *_BUSY):
+                await self.session.require(response, 200, 404)
+                return response.status == 200
+        return await self.serves_blob(repository, digest)
+
+    async def serves_blob(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Return whether a download of the blob starts. Its content is not read."""
+        async with self.session.request("GET", f"/v2/{repository}/blobs/{digest}", pull_scope(repository)) as response:
             await self.session.require(response, 200, 404)
             return response.status == 200
 
@@ -160,22 +183,38 @@ class RegistryClient:
 
     async def repositories(self) -> list[RepositoryName]:
         """Return all valid names in the catalog. Many registries have none, or show it only to administrators."""
-        listing = self._list_reader("/v2/_catalog", "registry:catalog:*", "repositories")
+        listing = self._list_reader("/v2/_catalog", CATALOG_SCOPE, "repositories")
         repositories = self._valid_names(RepositoryName, await listing.read())
         self._catalog = frozenset(repositories)
         return repositories
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
-        """Return the manifests that refer to `subject`, or None if the registry has no referrers API."""
-        listing = self._list_reader(f"/v2/{repository}/referrers/{subject}", pull_scope(repository), "manifests")
+        """Return the manifests that refer to `subject`, or None if the registry has no referrers API.
+
+        A refusal or a response that is no list may hide referrers. It is passed to `on_unconfirmed_list` as a list
+        without items, and is an error if there is no such function.
+        """
+        path = f"/v2/{repository}/referrers/{subject}"
         try:
-            return [Digest.parse(text) for text in await listing.read()]
+            listed = await self._list_reader(path, pull_scope(repository), "manifests").read()
+        except IncompleteList:
+            raise
+        except RemoteError as error:
+            if error.status in _NO_REFERRERS_API:
+                return None
+            self._referrers_errors += error.status == 500
+            is_broken = error.status == 500 and self._referrers_errors >= MAX_REFERRERS_ERRORS
+            if self._on_unconfirmed_list is None or (error.is_transient and not is_broken):
+                raise
+            if not self._trust_lists:
+                self._on_unconfirmed_list(path, 0)
+            return None
+
+        self._referrers_errors = 0
+        try:
+            return [Digest.parse(text) for text in listed]
         except InvalidName as error:
             raise RemoteError(f"lists a referrer with an {error}"[:400]) from None
-        except RemoteError as error:
-            if error.status in (400, 404, 405, 406):
-                return None
-            raise
 
     async def _download(
         self, repository: RepositoryName, digest: Digest, sizes: list[int | None]
@@ -194,7 +233,9 @@ class RegistryClient:
             try:
                 async with self.session.request("GET", path, pull_scope(repository), headers=headers) as response:
                     await self.session.require(response, *accepted)
-                    if not response.headers.get("Content-Range", "bytes 0-").startswith(f"bytes {offset}-"):
+                    repeated_bytes = offset if response.status == 200 else 0  # The registry may ignore the range.
+                    first_byte = offset - repeated_bytes
+                    if not response.headers.get("Content-Range", "bytes 0-").startswith(f"bytes {first_byte}-"):
                         reason = f"broke off the download of {digest}, and did not resume it"
                         raise RemoteError(reason, is_transient=True)  # noqa: TRY301
 
@@ -202,8 +243,11 @@ class RegistryClient:
                         sizes.append(response.content_length)
                         yield b""
                     async for chunk in response.content.iter_any():
-                        offset += len(chunk)
-                        yield chunk
+                        new = chunk[repeated_bytes:]
+                        repeated_bytes -= len(chunk) - len(new)
+                        offset += len(new)
+                        if new:
+                            yield new
                     return
             except RemoteError:
                 # aiohttp discards the unread bytes of a broken connection, so a busy reader may have received none.
@@ -220,3 +264,9 @@ class RegistryClient:
                 if self._on_invalid_name:
                     self._on_invalid_name(prefix + text)
         return names
+
+
+def _declared_digest(headers: Mapping[str, str]) -> Digest | None:
+    with suppress(InvalidName):
+        return Digest.parse(headers.get("Docker-Content-Digest", ""))
+    return None

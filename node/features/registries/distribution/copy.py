@@ -21,7 +21,7 @@ from consensus.model.rules import COSIGN_SUFFIXES
 from consensus.system.backoff import Backoff, with_jitter
 from consensus.system.tasks import run_all
 from node.features.registries.distribution.client import RemoteManifest
-from node.features.registries.distribution.push import referrers_tag
+from node.features.registries.distribution.push import UploadRefused, referrers_tag
 from node.features.registries.distribution.session import RemoteError
 
 MAX_DEPTH = 16  # Of indexes within indexes, and of referrers of referrers.
@@ -148,7 +148,8 @@ class ImageCopier:
 
     A copier remembers the source's tag lists and the target's blobs, so create a new one for each run or batch. It has
     at most `concurrency` operations in progress, and tries each up to `attempts` times. With `keep_tags`, it does not
-    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing.
+    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing. If the copy of
+    an attachment fails, `may_skip` decides whether the image is tagged without it, and must then report that.
     """
 
     def __init__(
@@ -160,6 +161,7 @@ class ImageCopier:
         attempts: int = 1,
         keep_tags: bool = False,
         dry_run: bool = False,
+        may_skip: Callable[[Digest, CopyError], bool] | None = None,
     ) -> None:
         self.source = source
         self.target = target
@@ -167,6 +169,8 @@ class ImageCopier:
         self.keep_tags = keep_tags
         self.dry_run = dry_run
         self._attempts = attempts
+        self._may_skip = may_skip
+        self._unlisted: set[RepositoryName] = set()
         self._slots = asyncio.Semaphore(concurrency)
         self._locks = WeakValueDictionary[object, asyncio.Lock]()
         self._tags: dict[RepositoryName, frozenset[Tag]] = {}
@@ -203,6 +207,27 @@ class ImageCopier:
                 found = await self.call("source", partial(self.source.tags, repository), ignore=404)
                 self._tags[repository] = frozenset(found or ())
         return self._tags[repository]
+
+    async def find_tags(self, repository: RepositoryName, tags: Sequence[Tag]) -> list[Tag]:
+        """Return those of `tags` that exist in a source repository that has no list of tags. Raises CopyError.
+
+        The copies from that repository then ask for each tag that an attachment could have.
+        """
+        self._unlisted.add(repository)
+        return [tag for tag in tags if await self.call("source", partial(self.source.resolve, repository, tag))]
+
+    async def ask_target(self, question: Callable[[], Awaitable[T]]) -> T | None:
+        """Return the result of a read that could save a write, or None if the target refuses it. Raises CopyError.
+
+        A policy can block reads, and some registries refuse them for missing content. If the login lacks access, the
+        write fails as well.
+        """
+        try:
+            return await self.call("target", question)
+        except CopyError as error:
+            if error.is_transient or not error.status:
+                raise
+            return None
 
     async def call(self, side: Side, operation: Callable[[], Awaitable[T]], *, ignore: int = -1) -> T | None:
         """Run an operation within the concurrency limit, and retry transient errors with exponential backoff.
@@ -251,8 +276,7 @@ class ImageCopier:
             await self.call("target", partial(put, replace=not self.keep_tags, time_ms=time_ms))
 
     async def _plan_tag(self, image: ImageCopy, tag: Tag, digest: Digest) -> TagCopy:
-        # An admission policy refuses reads of a manifest with 403. If access is denied, the push fails as well.
-        previous = await self.call("target", partial(self.target.resolve, image.target, tag), ignore=403)
+        previous = await self.ask_target(partial(self.target.resolve, image.target, tag))
         if previous is None:
             return TagCopy(digest, previous, "created")
         if previous == digest:
@@ -261,24 +285,32 @@ class ImageCopier:
 
     async def _attachments(self, image: ImageCopy, subject: Digest) -> list[_Attachment]:
         """Return the referrers of a manifest, and the manifests and names of its cosign tags."""
-        tags = await self.source_tags(image.source)
         fallback = referrers_tag(subject)
+        cosign_tags = [Tag(f"{fallback}{suffix}") for suffix in COSIGN_SUFFIXES]
+        tags = {fallback, *cosign_tags} if image.source in self._unlisted else await self.source_tags(image.source)
+
         # A 404 for one subject says nothing about the others, so the source is asked about each of them.
         referrers = await self.call("source", partial(self.source.referrers, image.source, subject)) or []
-        if fallback in tags and (index := await self._read(image, fallback)):
+        index = await self._read(image, fallback) if fallback in tags else None
+        if index and index.digest != subject:  # GitLab reads the tag as a digest.
             referrers = [*referrers, *index.parsed.facts.manifests]
         attachments = [_Attachment(referrer) for referrer in dict.fromkeys(referrers)]
 
-        for suffix in COSIGN_SUFFIXES:
-            tag = Tag(f"{fallback}{suffix}")
-            if tag in tags and (digest := await self._resolve(image, tag)):
+        for tag in cosign_tags:
+            digest = await self._resolve(image, tag) if tag in tags else None
+            if digest:
                 attachments.append(_Attachment(digest, tag))
         return attachments
 
     async def _copy_attachment(self, image: ImageCopy, attachment: _Attachment, depth: int) -> None:
         digest, tag = attachment
-        if tag or await self._resolve(image, digest):  # A fallback tag can list referrers that have been deleted.
+        if not tag and not await self._resolve(image, digest):  # A fallback tag can list deleted referrers.
+            return
+        try:
             await self._copy_image(image, digest, [tag] if tag else [], depth)
+        except CopyError as error:
+            if not (self._may_skip and self._may_skip(digest, error)):
+                raise
 
     async def _copy_tree(self, image: ImageCopy, digest: Digest, depth: int, *, store: bool = True) -> list[Digest]:
         """Copy a manifest and its descendants, and return those that this copy has not visited before."""
@@ -318,7 +350,7 @@ class ImageCopier:
         return descendants
 
     async def _load(self, image: ImageCopy, digest: Digest) -> RemoteManifest:
-        manifest = await self.call("target", partial(self.target.manifest, image.target, digest), ignore=403)
+        manifest = await self.ask_target(partial(self.target.manifest, image.target, digest))
         if manifest:
             image._stored.add(digest)
         else:
@@ -359,7 +391,7 @@ class ImageCopier:
         async with self._lock(digest):
             if (image.target, digest) in self._blobs:
                 return
-            if not await self.call("target", partial(self.target.has_blob, image.target, digest)):
+            if not await self.ask_target(partial(self.target.has_blob, image.target, digest)):
                 await self.call("target", partial(self._transfer, image, digest, size_bytes))
             self._blobs.add((image.target, digest))
             self._mount_from[digest] = image.target
@@ -371,18 +403,27 @@ class ImageCopier:
             self.totals.bytes += 0 if mount_from else size_bytes
         else:
             try:
-                async with aclosing(download.chunks(image.source, digest, size_bytes)) as chunks:
-                    await self.target.put_blob(image.target, digest, size_bytes, chunks, mount_from)
-            except RemoteError as error:  # The HTTP client reports a failed download as a failed upload.
-                if download.error:
-                    raise CopyError("source", download.error) from None
-                raise CopyError("target", error) from None
+                await self._upload(image, digest, size_bytes, download, mount_from)
+            except UploadRefused:
+                download = _Download(self.source, self.totals)
+                await self._upload(image, digest, size_bytes, download, mount_from)
 
         is_mounted = mount_from is not None and not download.received_bytes
         if is_mounted:
             self.totals.mounted_blobs += 1
         else:
             self.totals.blobs += 1
+
+    async def _upload(
+        self, image: ImageCopy, digest: Digest, size_bytes: int, download: _Download, mount_from: RepositoryName | None
+    ) -> None:
+        try:
+            async with aclosing(download.chunks(image.source, digest, size_bytes)) as chunks:
+                await self.target.put_blob(image.target, digest, size_bytes, chunks, mount_from)
+        except RemoteError:  # The HTTP client reports a failed download as a failed upload.
+            if download.error:
+                raise CopyError("source", download.error) from None
+            raise
 
     async def _resolve(self, image: ImageCopy, reference: Reference) -> Digest | None:
         return await self.call("source", partial(self.source.resolve, image.source, reference))

@@ -28,10 +28,14 @@ MAX_LIST_ITEMS = 1_000_000
 MAX_LIST_PAGES = 20_000
 PAGE_SIZE = 1000  # Amazon ECR and distribution refuse larger pages.
 
-_UNSUPPORTED_PARAMETER = (400, 405, 422, 501)
+_UNSUPPORTED_PARAMETER = (400, 401, 403, 405, 422, 501)
 _LIST_PATH = re.compile("/tags/list|/_catalog|/referrers/")
 
 ListField = Literal["tags", "repositories", "manifests"]
+
+
+class IncompleteList(RemoteError):
+    """A list has begun, but may not have ended."""
 
 
 class _Referrer(msgspec.Struct):
@@ -99,7 +103,7 @@ class ListReader:
         except RemoteError as error:
             reason = f"sent a list that may be incomplete: after {len(self._names)} items, it {error}"
             status = error.status if error.is_transient else 0
-            raise RemoteError(reason, status, error.retry_seconds, is_transient=error.is_transient) from None
+            raise IncompleteList(reason, status, error.retry_seconds, is_transient=error.is_transient) from None
         return [*self._names]
 
     async def _read_from(self, page: _Page) -> None:
@@ -193,7 +197,7 @@ class ListReader:
         try:
             return await self._get(f"{self._path}?{urlencode(parameters)}")
         except RemoteError as error:
-            refuses_extension = self._field == "manifests" and error.status in (403, 404)
+            refuses_extension = self._field == "manifests" and error.status == 404
             if error.status in _UNSUPPORTED_PARAMETER or refuses_extension:
                 return None
             raise

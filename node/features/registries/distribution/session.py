@@ -2,6 +2,7 @@
 
 The session answers Basic and Bearer challenges (https://distribution.github.io/distribution/spec/auth/token/). It sends
 an Authorization header only to the registry's own origin, and the password only there or to a trusted token service.
+Another origin to which the registry redirects gets only an anonymous token from its own token service.
 """
 
 from __future__ import annotations
@@ -22,17 +23,21 @@ from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.features.registries.distribution.spec import RemoteRegistry
-from node.outbound import MAX_REDIRECTS, OutboundError, translated_errors
+from node.outbound import OutboundError, translated_errors
 
 if TYPE_CHECKING:
     import aiohttp
 
+MAX_REDIRECTS = 10  # As in Go's HTTP client, which Docker, skopeo and crane use.
+MAX_CONNECT_SECONDS = 10.0
 MAX_TOKENS = 1024
 MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
 ECR_SECONDS = 3600.0  # ECR's passwords last for twelve hours.
+CATALOG_SCOPE = "registry:catalog:*"
 
 _REDIRECTS = (301, 302, 303, 307, 308)
-_PARAMETER = re.compile(r'(\w+)=(?:"([^"]*)"|([^\s,]+))')
+_REDIRECTS_WITH_BODY = (307, 308)
+_SCHEME_OR_PARAMETER = re.compile(r'([\w-]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]*)))?')
 
 
 class RemoteError(Exception):
@@ -53,6 +58,15 @@ class RemoteError(Exception):
 
 class ResponseTooLarge(RemoteError):
     """A response exceeds the size that the caller accepts."""
+
+
+class LoginRefused(RemoteError):
+    """A token service has refused a request with `service_status`. `status` never suggests that content is missing."""
+
+    def __init__(self, cause: RemoteError) -> None:
+        status = cause.status if cause.is_transient or cause.status == 403 else 401
+        super().__init__(str(cause), status, cause.retry_seconds)
+        self.service_status = cause.status
 
 
 class _Authorization(NamedTuple):
@@ -76,6 +90,7 @@ class RegistrySession:
         self._headers = {"User-Agent": f"meridian/{RELEASE}", "Accept-Encoding": "identity", **headers}
         self._challenge: dict[str, str] | None = None  # The parameters of the last challenge, and its "scheme".
         self._authorizations: dict[str, _Authorization] = {}  # By scope.
+        self._demanded_scopes: dict[str, str] = {}  # The scope that the registry has demanded instead of each one.
         self._locks = WeakValueDictionary[str, asyncio.Lock]()
 
     @asynccontextmanager
@@ -90,29 +105,39 @@ class RegistrySession:
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send a request to an encoded path or URL, and yield the response, whatever its status.
 
-        `scope` lists the token scopes, separated by spaces. GET and HEAD follow redirects. A request whose body is a
-        stream is not repeated after a challenge, so another request with the same scope must precede it.
+        A path is relative to the registry's URL. `scope` lists the token scopes, separated by spaces. A request whose
+        body is a stream is neither redirected nor repeated after a challenge, so another request with the same scope
+        must precede it.
 
         Raises:
             RemoteError: the login or the exchange failed. Errors in reading the response are translated too.
         """
         with self._translated_errors():
-            url = self.url.join(URL(target, encoded=True))
-            rejected = None
-            for _ in range(MAX_REDIRECTS + 2):
-                is_own = (url.scheme, url.host, url.port) == (self.url.scheme, self.url.host, self.url.port)
-                authorization = await self._authorize(scope, rejected) if is_own else ""
-                sent = {**headers, "Authorization": authorization} if authorization else headers
-                async with await self._send(method, url, sent, body) as response:
-                    can_repeat = rejected is None and not isinstance(body, AsyncIterable)
-                    if response.status == 401 and is_own and can_repeat and self._read_challenge(response):
-                        rejected = authorization
-                    elif response.status in _REDIRECTS and method in ("GET", "HEAD"):
-                        url = url.join(URL(response.headers.get("Location", ""), encoded=True))
-                    else:
+            url = URL(self.spec.api_url + target if target.startswith("/") else target, encoded=True)
+            for _ in range(MAX_REDIRECTS + 1):
+                if isinstance(body, AsyncIterable):
+                    authorization = await self._authorize(scope, None) if self._is_own(url) else ""
+                    response = await self._send(method, url, _with_authorization(headers, authorization), body)
+                elif self._is_own(url):
+                    response = await self._send_with_login(method, url, scope, headers, body)
+                else:
+                    response = await self._send_anonymously(method, url, headers, body)
+
+                async with response:
+                    redirects = _REDIRECTS if method in ("GET", "HEAD") else _REDIRECTS_WITH_BODY
+                    if response.status not in redirects or isinstance(body, AsyncIterable):
                         yield response
                         return
+                    url = self.location_of(response)
             raise RemoteError(f"redirects more than {MAX_REDIRECTS} times")
+
+    def location_of(self, response: aiohttp.ClientResponse) -> URL:
+        """Return the absolute URL in a response's Location header, or raise RemoteError if it has none."""
+        location = response.headers.get("Location")
+        if not location:
+            raise RemoteError(f"returned {response.status} without a Location header")
+        with self._translated_errors():
+            return self._with_tls(response.url.join(URL(location, encoded=True)))
 
     async def read(self, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
         """Return a whole body, or raise RemoteError if it is too large. A slow one raises TimeoutError."""
@@ -157,23 +182,94 @@ class RegistrySession:
 
         seconds = self.spec.timeout_seconds
         headers = {**self._headers, **headers}
-        timeout = ClientTimeout(sock_connect=seconds, sock_read=seconds)
+        timeout = ClientTimeout(sock_connect=min(seconds, MAX_CONNECT_SECONDS), sock_read=seconds)
         async with asyncio.timeout(None if body else 1.1 * seconds):  # Headers that arrive slowly get no extra time.
             return await self._http.request(
                 method, url, headers=headers, data=body, allow_redirects=False, timeout=timeout
             )
 
+    def _is_own(self, url: URL) -> bool:
+        return (url.scheme, url.host, url.port) == (self.url.scheme, self.url.host, self.url.port)
+
+    def _with_tls(self, url: URL) -> URL:
+        """Correct a URL of the registry itself. Behind a proxy that terminates TLS, it may not know its own scheme."""
+        has_lost_tls = (self.url.scheme, url.scheme) == ("https", "http")
+        if has_lost_tls and url.host == self.url.host and url.port in (80, self.url.port):
+            return self.url.origin().join(url.relative())
+        return url
+
+    async def _send_with_login(
+        self, method: str, url: URL, scope: str, headers: Mapping[str, str], body: bytes | None
+    ) -> aiohttp.ClientResponse:
+        """Send a request to the registry. Repeat it once to log in, and once more if the registry rejects the token."""
+        authorization = await self._authorize(scope, None)
+        response = await self._send(method, url, _with_authorization(headers, authorization), body)
+        if not authorization and await self._needs_login(response):
+            response.release()
+            authorization = await self._authorize(scope, "")
+            response = await self._send(method, url, _with_authorization(headers, authorization), body)
+
+        if authorization and response.status == 401 and self._read_challenge(response):
+            response.release()
+            if demanded := _challenges(response).get("bearer", {}).get("scope"):
+                if len(self._demanded_scopes) >= MAX_TOKENS:
+                    self._demanded_scopes.clear()
+                self._demanded_scopes[scope] = demanded
+            authorization = await self._authorize(scope, authorization)
+            response = await self._send(method, url, _with_authorization(headers, authorization), body)
+        return response
+
+    async def _send_anonymously(
+        self, method: str, url: URL, headers: Mapping[str, str], body: bytes | None
+    ) -> aiohttp.ClientResponse:
+        """Send a request to another origin. If that is a registry too, it may demand a token of its own."""
+        response = await self._send(method, url, headers, body)
+        challenge = _challenges(response).get("bearer", {})
+        if response.status != 401 or "realm" not in challenge:
+            return response
+
+        response.release()
+        realm = url.join(URL(challenge["realm"]))
+        token = await self._get_token(realm, challenge.get("service", ""), challenge.get("scope", ""), basic="")
+        return await self._send(method, url, _with_authorization(headers, token.header), body)
+
+    async def _needs_login(self, response: aiohttp.ClientResponse) -> bool:
+        """Return whether a request that had no credentials should be repeated with them.
+
+        Some registries hide private content behind 403 or 404, and send a challenge only for `/v2/`, with which other
+        clients begin. If there is no challenge at all, the password is sent as Basic credentials, as crane does.
+        """
+        if response.status == 401 and self._read_challenge(response):
+            return True
+        has_password = bool(self.spec.username or self.spec.ecr_region)
+        may_be_hidden = response.status in (401, 403) or (response.status == 404 and has_password)
+        if not may_be_hidden:
+            return False
+
+        if self._challenge is None:
+            try:
+                await self._ask_for_challenge(has_password=has_password)
+            except BaseException:
+                response.release()
+                raise
+        return self._challenge is not None
+
+    async def _ask_for_challenge(self, *, has_password: bool) -> None:
+        async with await self._send("GET", URL(f"{self.spec.api_url}/v2/"), {}, None) as base:
+            error = _status_error("returned", base)
+            if error.is_transient:
+                raise error
+            has_challenge = self._read_challenge(base)
+        if has_password and not has_challenge:
+            self._challenge = {"scheme": "basic"}
+
     def _read_challenge(self, response: aiohttp.ClientResponse) -> bool:
         """Remember the response's challenge, and return whether logging in could help."""
-        challenges = {}
-        for header in response.headers.getall("WWW-Authenticate", ()):
-            scheme, _, text = header.partition(" ")
-            parameters = {name.lower(): quoted or bare for name, quoted, bare in _PARAMETER.findall(text)}
-            challenges[scheme.lower()] = parameters
-
-        if "realm" in challenges.get("bearer", ()):
+        challenges = _challenges(response)
+        is_registry_api = "/v2/" in response.url.path  # The other pages of a product can have another kind of login.
+        if "realm" in challenges.get("bearer", ()) and (is_registry_api or self._challenge is None):
             self._challenge = challenges["bearer"] | {"scheme": "bearer"}
-        elif "basic" in challenges and (self.spec.username or self.spec.ecr_region):
+        elif "basic" in challenges and is_registry_api and (self.spec.username or self.spec.ecr_region):
             self._challenge = {"scheme": "basic"}
         return self._challenge is not None and not self.spec.token
 
@@ -201,7 +297,7 @@ class RegistrySession:
         if challenge["scheme"] == "basic":
             return _Authorization(f"Basic {basic}", now + ECR_SECONDS)
 
-        realm = self.url.join(URL(challenge["realm"]))
+        realm = self._with_tls(self.url.join(URL(challenge["realm"])))
         if basic and not self.spec.trusts_token_service(str(realm)):
             raise RemoteError(
                 f"asks for the credentials to be sent to {realm.origin()}. If that is its token service, add the host "
@@ -209,20 +305,45 @@ class RegistrySession:
                 401,
             )
 
-        query = [("service", challenge.get("service", ""))]
-        query += [("scope", name) for name in scope.split()]
-        headers = {"Authorization": f"Basic {basic}"} if basic else {}
-        async with await self._send("GET", realm.update_query(query), headers, None) as response:
-            if response.status != 200:
-                raise _status_error("refused the login with", response)
-            body = await self.read(response, MAX_SMALL_BODY_BYTES)
+        service = challenge.get("service", "")
+        demanded = self._demanded_scopes.get(scope, "")
+        try:
+            return await self._get_token(realm, service, f"{demanded} {scope}", basic)
+        except LoginRefused as error:
+            # Quay knows neither the scope of the catalog nor the action delete. Its challenge names what it accepts.
+            is_unknown_scope = error.service_status == 400 or (scope == CATALOG_SCOPE and not error.is_transient)
+            if scope == demanded or not is_unknown_scope:
+                raise
+        return await self._get_token(realm, service, demanded, basic)
+
+    async def _get_token(self, realm: URL, service: str, scope: str, basic: str) -> _Authorization:
+        now = clock.monotonic()
+        query = [("service", service)] if service else []
+        query += [("scope", name) for name in dict.fromkeys(scope.split())]
+        body = await self._read_token_response(realm.update_query(query), basic)
 
         try:
-            issued = msgspec.json.decode(body, type=_TokenResponse)
+            issued = msgspec.json.decode(body, type=_TokenResponse, strict=False)
         except DECODE_ERRORS:
             raise RemoteError("sent an invalid token response") from None
+        token = issued.token or issued.access_token
+        if not token:
+            raise RemoteError("sent a token response without a token")
         lifetime_seconds = issued.expires_in or 60
-        return _Authorization(f"Bearer {issued.token or issued.access_token}", now + 0.8 * lifetime_seconds)
+        return _Authorization(f"Bearer {token}", now + 0.8 * lifetime_seconds)
+
+    async def _read_token_response(self, url: URL, basic: str) -> bytes:
+        """Follow the redirects of a token service. Only a trusted one receives the credentials."""
+        for _ in range(MAX_REDIRECTS + 1):
+            is_trusted = basic and self.spec.trusts_token_service(str(url))
+            headers = {"Authorization": f"Basic {basic}"} if is_trusted else {}
+            async with await self._send("GET", url, headers, None) as response:
+                if response.status == 200:
+                    return await self.read(response, MAX_SMALL_BODY_BYTES)
+                if response.status not in _REDIRECTS:
+                    raise LoginRefused(_status_error("refused the login with", response))
+                url = self.location_of(response)
+        raise RemoteError(f"has a token service that redirects more than {MAX_REDIRECTS} times")
 
     @contextmanager
     def _translated_errors(self) -> Iterator[None]:
@@ -235,6 +356,23 @@ class RegistrySession:
                     raise RemoteError(reason, is_transient=True) from None
         except OutboundError as error:
             raise RemoteError(f"is unavailable: {error}", is_transient=True) from None
+
+
+def _with_authorization(headers: Mapping[str, str], authorization: str) -> Mapping[str, str]:
+    return {**headers, "Authorization": authorization} if authorization else headers
+
+
+def _challenges(response: aiohttp.ClientResponse) -> dict[str, dict[str, str]]:
+    """Return the parameters of each challenge by its scheme. One header can have several (RFC 9110, section 11.6.1)."""
+    challenges: dict[str, dict[str, str]] = {}
+    for header in response.headers.getall("WWW-Authenticate", ()):
+        parameters: dict[str, str] = {}
+        for name, assignment, quoted, bare in _SCHEME_OR_PARAMETER.findall(header):
+            if assignment:
+                parameters[name.lower()] = re.sub(r"\\(.)", r"\1", quoted) or bare
+            else:
+                parameters = challenges.setdefault(name.lower(), {})
+    return challenges
 
 
 def _status_error(verb: str, response: aiohttp.ClientResponse, message: str = "") -> RemoteError:

@@ -12,7 +12,7 @@ from msgspec import Meta
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
 from node.outbound import client_context, is_valid_url
-from node.resources.kinds import Secret
+from node.resources.kinds import Review, Secret
 
 # A change to one of these fields could send the secrets elsewhere, so it must supply them again.
 SECRET_SCOPE = ("url", "token_hosts", "ca_certificate", "ecr_region")
@@ -23,6 +23,10 @@ NamePrefix = Annotated[
     str, Meta(max_length=128, pattern=rf"^([a-z0-9]+((\.|__?|-+|/)[a-z0-9]+)*)?{END}", examples=["dockerhub"])
 ]
 
+_EXTENDED_VERSION = 11  # Release 0.10 cannot read a URL with a path, or a timeout above the next value.
+_MAX_EARLIER_TIMEOUT_SECONDS = 120
+
+_URL_PATTERN = rf"^https?://[^/?#\s]+(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*/?{END}"
 _DOCKER_HUB = ("docker.io", "index.docker.io", "registry-1.docker.io")
 _KNOWN_TOKEN_HOSTS = {"registry-1.docker.io": "auth.docker.io", "registry.gitlab.com": "gitlab.com"}
 _ECR_HOST = re.compile(r"\d{12}\.(dkr\.ecr(-fips)?\.[a-z0-9-]+\.amazonaws\.com(\.cn)?|dkr-ecr\.[a-z0-9-]+\.on\.aws)")
@@ -33,8 +37,8 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
 
     url: Annotated[
         str,
-        Meta(max_length=512, pattern=f"^https?://[^/?#\\s]+/?{END}", examples=["https://registry-1.docker.io"]),
-        Meta(description="The scheme, host and port of the registry, without a path."),
+        Meta(max_length=512, pattern=_URL_PATTERN, examples=["https://registry-1.docker.io"]),
+        Meta(description="The address of the registry. A path is what precedes `/v2/`, as in Artifactory's API."),
     ]
     username: Annotated[str, Meta(max_length=255, description="The user name for Basic or token authentication.")] = ""
     password: Annotated[Secret, Meta(description="The password or access token of `username`.")] = ""
@@ -55,12 +59,14 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
         str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
     ] = ""
     timeout_seconds: Annotated[
-        float, Meta(ge=0.1, le=120, description="How long the registry may stay silent before a request fails.")
-    ] = 10
+        float, Meta(ge=0.1, le=900, description="How long the registry may stay silent before a request fails.")
+    ] = 60
 
     def __post_init__(self) -> None:
         if not is_valid_url(self.url):
             raise ValueError("url must have a valid host and port, and no user name or password (use username)")
+        if "/v2/" in self._base_path + "/":
+            raise ValueError("url must end before /v2/, and must not name a repository")
         if ":" in self.username or (self.password and not self.username):
             raise ValueError("username must be set if password is, and must not contain a colon")
         if self.token and (self.username or self.ecr_region):
@@ -85,7 +91,20 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
     @property
     def api_url(self) -> str:
         """The URL to which paths such as `/v2/` are appended."""
-        return f"{urlsplit(self.url).scheme}://{self.host_names[-1]}"
+        return f"{urlsplit(self.url).scheme}://{self.host_names[-1]}{self._base_path}"
+
+    @property
+    def _base_path(self) -> str:
+        return urlsplit(self.url).path.removesuffix("/").removesuffix("/v2")
+
+    async def require_cluster_version(self, review: Review) -> None:
+        """Raise ValueError if a member with an earlier release could not read this spec."""
+        is_extended = urlsplit(self.url).path.strip("/") or self.timeout_seconds > _MAX_EARLIER_TIMEOUT_SECONDS
+        if is_extended and await review.this_member.read(lambda txn: txn.cluster_version) < _EXTENDED_VERSION:
+            raise ValueError(
+                f"a url with a path, or timeout_seconds above {_MAX_EARLIER_TIMEOUT_SECONDS}, needs cluster version "
+                f"{_EXTENDED_VERSION}. Upgrade every member first"
+            )
 
     def trusts_token_service(self, realm: str) -> bool:
         """Return whether the credentials may be sent to a token URL that the registry has named."""

@@ -56,6 +56,10 @@ class MirrorPlan:
         for digests in self.referrers.values():
             if attachment in digests:
                 digests.remove(attachment)
+        self.report_missing(attachment, cause, is_pending=is_pending)
+
+    def report_missing(self, attachment: Digest, cause: Exception, *, is_pending: bool) -> None:
+        """Set `withheld` for an attachment that the target does not get."""
         reason = f"the image is copied without its attachment {attachment}, because {cause}"
         is_pending = is_pending or bool(self.withheld and self.withheld.is_pending)
         self.withheld = ImageSkipped(reason, is_pending=is_pending)

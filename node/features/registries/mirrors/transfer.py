@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from functools import partial
@@ -15,7 +16,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from node.access import ReadGrant
 from node.errors import ImageRefused
 from node.features.registries.distribution.client import RemoteManifest, pull_scope
-from node.features.registries.distribution.copy import ImageCopier
+from node.features.registries.distribution.copy import CopyError, ImageCopier
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.mirrors import queries
@@ -28,6 +29,8 @@ from node.registry.purposes import Purpose
 from replication.stores import StoreError
 
 CONCURRENT_REQUESTS = 4  # For one image.
+MAX_ATTACHMENT_ERRORS = 3  # An attachment that gets this many responses with status 500 counts as refused.
+MAX_FAILED_ATTACHMENTS = 10_000
 
 
 def _authorizer(context: ControllerContext, spec: Mirror) -> Callable[..., Awaitable[ReadGrant]]:
@@ -118,6 +121,7 @@ class MirrorTarget(RegistryWriter):
         self._spec = spec
         self._authorize = _authorizer(context, spec)
         self._tag_locks = WeakValueDictionary[MirroredTag, asyncio.Lock]()
+        self._attachment_errors = Counter[Digest]()
 
     async def reconcile(self, mirrored: MirroredTag) -> None:
         """Make the target agree with the current state of a tag and of its image's attachments.
@@ -166,11 +170,13 @@ class MirrorTarget(RegistryWriter):
     async def _copy_image(self, mirrored: MirroredTag, plan: MirrorPlan) -> None:
         source = PlannedSource(self._context, self._spec, plan)
         await source.authorize_plan(mirrored)
-        copier = ImageCopier(source, self, concurrency=CONCURRENT_REQUESTS)
+        copier = ImageCopier(
+            source, self, concurrency=CONCURRENT_REQUESTS, may_skip=partial(self._skip_if_refused, plan)
+        )
         target = self._spec.target_of(mirrored.repository)
 
         # A tag is written last, so it proves that its image is complete. Nothing proves that for a referrer.
-        found = {tag: await copier.call("target", partial(self.resolve, target, tag), ignore=403) for tag in plan.tags}
+        found = {tag: await copier.ask_target(partial(self.resolve, target, tag)) for tag in plan.tags}
         if found == plan.tags and not plan.referrers:
             return
 
@@ -178,6 +184,21 @@ class MirrorTarget(RegistryWriter):
             await copier.copy(mirrored.repository, plan.tags[mirrored.tag], target, [mirrored.tag])
         except ImageRefused as error:  # If only an attachment is now blocked, the next plan leaves it out.
             raise ImageRefused(error.reason, is_pending=True) from error
+
+    def _skip_if_refused(self, plan: MirrorPlan, attachment: Digest, error: CopyError) -> bool:
+        """Note in the plan that the target refuses an attachment. Return False for any other failure."""
+        if error.side != "target":
+            return False
+        if error.status == 500:
+            if len(self._attachment_errors) >= MAX_FAILED_ATTACHMENTS:
+                self._attachment_errors.clear()
+            self._attachment_errors[attachment] += 1
+
+        keeps_failing = error.status == 500 and self._attachment_errors[attachment] >= MAX_ATTACHMENT_ERRORS
+        if error.is_transient and not keeps_failing:
+            return False
+        plan.report_missing(attachment, error, is_pending=error.status in (401, 403, 500))
+        return True
 
     async def _delete_tag(self, mirrored: MirroredTag, digests: frozenset[str]) -> None:
         """Delete a tag by name, because deleting its manifest would also delete the target's other tags of it."""
@@ -197,6 +218,8 @@ class MirrorTarget(RegistryWriter):
             async with self.session.request("DELETE", path, scope, headers=condition) as response:
                 if response.status == 412 and await self.resolve(target, mirrored.tag) != found:
                     return
-                if response.status in (400, 405):
+                if response.status in (400, 405, 501):
                     raise ImageSkipped("the tag was deleted, but the target does not support deleting tags")
                 await self.session.require(response, 200, 202, 204, 404)
+            if response.status == 404 and await self.resolve(target, mirrored.tag) == found:
+                raise ImageSkipped("the tag was deleted, but the target does not support deleting tags")

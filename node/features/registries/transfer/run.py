@@ -84,6 +84,9 @@ class _MeridianSession(RegistrySession):
 
 def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions) -> None:
     """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
+    if isinstance(source, RemoteRegistry) and "docker.io" in source.host_names:
+        full_names = (name if "/" in name or "*" in name else f"library/{name}" for name in options.repositories)
+        options = options._replace(repositories=tuple(full_names))
 
     async def run() -> CopyReport:
         invalid_names: set[str] = set()
@@ -158,7 +161,11 @@ async def _check_login(registry: RegistryClient) -> None:
     try:
         await registry.ping()
     except RemoteError as error:
-        if not (error.status and error.is_transient):
+        is_busy = error.status and error.is_transient
+        may_allow_repositories = error.status == 403  # A login can be limited to some repositories.
+        if error.status == 404:
+            raise RemoteError(f"{error} for /v2/. Leave repositories out of the URL, and use --repository") from None
+        if not (is_busy or may_allow_repositories):
             raise
 
 

@@ -24,8 +24,12 @@ def source_registry(
 ) -> RemoteRegistry:
     """Return the source that the options describe. Raises UsageError if they are invalid."""
     url = server_url(text, str(ca) if ca else None).removesuffix("/v2")
-    if not re.fullmatch(r"https?://[^/]+", url):
-        raise click.UsageError("URL must be a registry without a path, or oci:DIRECTORY; select with --repository")
+    is_image_name = "://" not in text and url.count("/") > 2 and "/api/docker/" not in url
+    if is_image_name:
+        raise click.UsageError(
+            "URL must be a registry without a path, or oci:DIRECTORY; select with --repository. If the registry's API "
+            "is below a path, start the URL with https://"
+        )
 
     password = sys.stdin.read(65536).rstrip("\r\n") if has_stdin else environment().get("MERIDIAN_SOURCE_PASSWORD", "")
     if bool(username) != bool(password):

@@ -131,7 +131,7 @@ class UpstreamTransfers:
 
         download = self._downloads.setdefault(digest, _Download())
         is_shared = download.lock.locked() or digest in self._delivered
-        if is_shared and not await client.has_blob(self.remote_name(repository), digest):
+        if is_shared and not await _confirm_blob(client, self.remote_name(repository), digest):
             raise RemoteError("does not have this blob", 404)
 
         download.listeners.append(publish)
@@ -261,6 +261,8 @@ class _ImageFetch:
             current = await self._client.resolve(self._remote, tag)
             if current is None or (old and current == old.digest):  # A tag that the upstream has deleted is kept.
                 return old.digest if old else None
+            if is_whole and current == attachment_subject(tag.value):  # GitLab reads `sha256-<hex>` as a digest.
+                return None
             reference = current
 
         manifest = await self._get(reference)
@@ -277,7 +279,8 @@ class _ImageFetch:
 
         self._transfers.unstored[self._repository, manifest.digest] = manifest
         try:
-            is_whole = is_whole or bool(tag and attachment_subject(tag.value))
+            subject = attachment_subject(tag.value) if tag else None
+            is_whole = is_whole or subject not in (None, manifest.digest)
             await self._store_references(manifest, old, is_whole=is_whole)
             await self._push(manifest, tag, old)
         finally:
@@ -405,6 +408,14 @@ class _ImageFetch:
     def _needs_all_platforms(self, txn: ReadTxn) -> bool:
         policies = admission_policies(txn).of(self._repository.value).values()
         return any(policy.vulnerabilities or policy.require_provenance or policy.expression for policy in policies)
+
+
+async def _confirm_blob(client: RegistryClient, repository: RepositoryName, digest: Digest) -> bool:
+    """Return whether the upstream serves a blob. Only a download, which any pull needs, can show that it does not."""
+    with suppress(RemoteError):
+        if await client.has_blob(repository, digest):
+            return True
+    return await client.serves_blob(repository, digest)
 
 
 def _platforms(content: bytes) -> dict[Digest, tuple[str, ...]]:

@@ -7,6 +7,7 @@ import base64
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from aiohttp import web
@@ -92,6 +93,77 @@ async def test_challenge_of_another_origin_is_not_answered(hosts: Hosts) -> None
     with pytest.raises(RemoteError, match="401"):
         await read_blob(hosts.client(registry))
     assert not hosts.received[thief]
+
+
+async def test_another_origin_gets_only_an_anonymous_token(hosts: Hosts) -> None:
+    tokens = await hosts.serve("127.0.0.1", fixed(body=b'{"token":"abc"}'))  # This host may get the password.
+    other = await hosts.serve("127.0.0.2", behind(f'Bearer realm="{tokens}"', "Bearer abc", fixed(body=b"blob")))
+    registry = await hosts.serve("127.0.0.1", behind("Basic", BASIC, fixed(307, Location=other)))
+    assert await read_blob(hosts.client(registry)) == b"blob"
+    assert hosts.received == {tokens: set(), other: {"Bearer abc"}, registry: {BASIC}}
+
+
+async def test_redirect_of_a_token_service_to_another_host_drops_the_credentials(hosts: Hosts) -> None:
+    other = await hosts.serve("127.0.0.2", fixed(body=b'{"token":"abc"}'))
+    tokens = await hosts.serve("127.0.0.1", fixed(302, Location=other))
+    registry = await hosts.serve("127.0.0.1", behind(f'Bearer realm="{tokens}"', "Bearer abc", fixed(body=b"blob")))
+    assert await read_blob(hosts.client(registry)) == b"blob"
+    assert not hosts.received[other]
+
+
+@pytest.mark.parametrize(
+    "challenge",
+    ['Basic realm="x", Bearer realm="URL"', 'Bearer realm="URL", Basic realm="x"', 'Negotiate, BEARER realm = "URL"'],
+)
+async def test_bearer_challenge_is_found_among_others(hosts: Hosts, challenge: str) -> None:
+    tokens = await hosts.serve("127.0.0.1", fixed(body=b'{"token":"abc","expires_in":"300"}'))
+    registry = await hosts.serve("127.0.0.1", behind(challenge.replace("URL", tokens), "Bearer abc", fixed(body=b"b")))
+    assert await read_blob(hosts.client(registry)) == b"b"
+
+
+async def test_password_is_sent_to_a_registry_without_a_challenge(hosts: Hosts) -> None:
+    assert await read_blob(hosts.client(await hosts.serve("127.0.0.1", behind("", BASIC, fixed(body=b"b"))))) == b"b"
+
+
+@pytest.mark.parametrize("respond", [fixed(404), fixed(400), fixed(body=b"{}")])
+async def test_failure_of_a_token_service_does_not_look_like_missing_content(hosts: Hosts, respond: Respond) -> None:
+    tokens = await hosts.serve("127.0.0.1", respond)
+    registry = await hosts.serve("127.0.0.1", behind(f'Bearer realm="{tokens}"', "Bearer None", fixed(404)))
+    with pytest.raises(RemoteError, match=r"refused the login|without a token"):
+        await hosts.client(registry).referrers(APP, BLOB)
+
+
+@pytest.mark.parametrize(
+    ("location", "expected"),
+    [
+        ("http://example.com/a%2Fb?s=%3D", "https://example.com/a%2Fb?s=%3D"),
+        ("http://example.com:443/a", "https://example.com/a"),
+        ("http://example.com:8080/a", "http://example.com:8080/a"),
+        ("http://other.example.com/a", "http://other.example.com/a"),
+    ],
+)
+async def test_own_address_without_tls_is_corrected(hosts: Hosts, location: str, expected: str) -> None:
+    session = hosts.client("https://example.com").session
+    assert str(session.location_of(Mock(url=session.url, headers={"Location": location}))) == expected
+
+
+async def test_download_continues_although_the_range_is_ignored(hosts: Hosts) -> None:
+    has_read = asyncio.Event()
+
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
+        if "Range" in request.headers:
+            return web.Response(body=b"blob")
+        response = web.StreamResponse(headers={"Content-Length": "4"})
+        response.force_close()
+        await response.prepare(request)
+        await response.write(b"bl")
+        await has_read.wait()
+        return response
+
+    _, chunks = await hosts.client(await hosts.serve("127.0.0.1", respond)).blob(APP, BLOB)
+    assert await anext(chunks) == b"bl"
+    has_read.set()
+    assert [chunk async for chunk in chunks] == [b"ob"]
 
 
 async def test_link_to_another_origin_drops_the_credentials(hosts: Hosts) -> None:

@@ -33,12 +33,16 @@ class UpstreamAccess:
         """Return the repository that caches `host/repository`, or else `repository`."""
         return repository
 
+    def official_image(self, repository: RepositoryName) -> RepositoryName:
+        """Return `hub/library/alpine` for an unused name `hub/alpine` that caches Docker Hub. Keep any other."""
+        return repository
+
     def has_default(self) -> bool:
-        """Return whether the local state has a default upstream. This is much cheaper than a read transaction."""
+        """Return whether `by_default` may change any name. This is much cheaper than a read transaction."""
         return False
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
-        """Return the default upstream's repository for a name that has never existed here, or else `repository`."""
+        """Map a name that has never existed here to its official image or the default upstream. Keep any other."""
         return repository
 
     def fresh_until(self, txn: ReadTxn, repository: RepositoryName, reference: Reference) -> int | None:

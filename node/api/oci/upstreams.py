@@ -26,8 +26,11 @@ async def locate_repository(context: Context, request: Request, repository: Repo
     upstreams = upstreams_for(context, request)
     if host := request.parameter("ns"):  # containerd names the registry for which it expects a mirror.
         return upstreams.for_host(repository, host)
-    if upstreams is NO_UPSTREAMS or _is_existence_check(request):
+    if upstreams is NO_UPSTREAMS:
         return repository
+    if _is_existence_check(request):  # containerd also starts a pull by digest with such a request for the manifest.
+        is_manifest = request.path.split(b"/")[-2] == b"manifests"
+        return upstreams.official_image(repository) if is_manifest else repository
     return await context.registry.default_repository(repository)
 
 

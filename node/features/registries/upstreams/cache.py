@@ -109,16 +109,25 @@ class UpstreamCache(UpstreamAccess):
                 return cached_name
         return repository
 
+    def official_image(self, repository: RepositoryName) -> RepositoryName:
+        """See `UpstreamAccess.official_image`."""
+        official = self._state.read(partial(_official_image, repository)) if self.has_default() else None
+        return official or repository
+
     def has_default(self) -> bool:
         """See `UpstreamAccess.has_default`."""
         version = self._state.version()  # Read this first, so that a commit during the lookup is detected next time.
         if version != self._default_checked_at:
-            self._has_default = any(route.spec.default for route in self._state.read(upstream_routes))
+            routes = self._state.read(upstream_routes)
+            self._has_default = any(route.spec.default or route.is_docker_hub for route in routes)
             self._default_checked_at = version
         return self._has_default
 
     def by_default(self, txn: ReadTxn, repository: RepositoryName) -> RepositoryName:
         """See `UpstreamAccess.by_default`."""
+        if official := _official_image(repository, txn):
+            return official
+
         default = next((route for route in upstream_routes(txn) if route.spec.default), None)
         if default is None or route_of(txn, repository) or txn.has_repository(repository):
             return repository
@@ -388,6 +397,14 @@ class UpstreamCache(UpstreamAccess):
 
         stored = self._wait_until_stored(started.member, replace(request, job=started.job))
         return UnverifiedReader(early.size_bytes, stop, stored, open_upload, open_stored)
+
+
+def _official_image(repository: RepositoryName, txn: ReadTxn) -> RepositoryName | None:
+    for route in upstream_routes(txn):
+        official = route.official_image(repository)
+        if official and not txn.has_repository(repository):
+            return official
+    return None
 
 
 def _key(route: UpstreamRoute, type_: JobType, repository: RepositoryName, reference: Reference) -> _Key:

@@ -86,6 +86,19 @@ class UpstreamRoute(NamedTuple):
             return cached if self.remote_name(cached) else None
         return None
 
+    def official_image(self, repository: RepositoryName) -> RepositoryName | None:
+        """Return `<prefix>/library/alpine` for `<prefix>/alpine` if the upstream is Docker Hub, and otherwise None."""
+        prefix, _, name = repository.value.rpartition("/")
+        is_short_name = bool(prefix) and prefix == self.spec.prefix
+        if is_short_name and self.is_docker_hub:
+            return self.cached_name(RepositoryName(f"library/{name}"))
+        return None
+
+    @property
+    def is_docker_hub(self) -> bool:
+        """Whether the upstream is Docker Hub, or stands in for it."""
+        return "docker.io" in (*self.spec.host_names, *self.spec.hosts)
+
     def follows(self, txn: ReadTxn, repository: RepositoryName, tag: Tag) -> bool:
         """Return whether the upstream may set a tag. It must not undo a push, a promotion or a rollback."""
         return self.spec.overwrite_tags or queries.tag_actor(txn, repository, tag) in (None, ACTOR)
@@ -133,6 +146,7 @@ async def _review(review: Review) -> None:
 
     changed = {name for _, name, _ in set(review.after) - set(review.before)}
     for position, (name, spec, _) in enumerate(routes):
+        await spec.require_cluster_version(review)
         for other in routes[:position]:
             if other.spec.prefix == spec.prefix and not other.spec.repositories:
                 raise ValueError(f"Upstream/{name} would never be used, because {other.name} has the same prefix")

@@ -64,14 +64,6 @@ def faulty_proxy(target: str) -> Iterator[FaultyProxy]:
                     finally:
                         proxy.unrecorded.discard(self)
 
-        def read_body(self) -> bytes:
-            if self.headers["Transfer-Encoding"] != "chunked":
-                return self.rfile.read(int(self.headers["Content-Length"] or 0))
-            body = b""
-            while chunk := self.rfile.read(int(self.rfile.readline(), 16) + 2)[:-2]:
-                body += chunk
-            return body
-
         def relay(self, connection: HTTPConnection, fault: str) -> None:
             response = connection.getresponse()
             content = response.read()

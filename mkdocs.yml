@@ -115,6 +115,7 @@ nav:
       - Replication policy: reference/replication-policy.md
       - Events: reference/events.md
       - Fair shares: reference/fair-shares.md
+      - Other registries: reference/other-registries.md
       - Audit records: reference/audit.md
       - Signature formats: reference/signature-formats.md
       - HTTP API: reference/http-api.md

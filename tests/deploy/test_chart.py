@@ -307,3 +307,16 @@ def test_invalid_values_are_refused(values: dict[str, Any], message: str) -> Non
     result = helm("template", "meridian", **values)
     assert result.returncode != 0
     assert message in result.stderr
+
+
+def test_empty_maps_and_lists_may_be_null() -> None:
+    """A key without a value in a YAML file is null, which makes Helm delete its default."""
+
+    def nulls(values: dict[str, Any]) -> dict[str, Any]:
+        empty = {key: None for key, value in values.items() if value in ({}, [])}
+        return empty | {key: nulls(value) for key, value in values.items() if value and isinstance(value, dict)}
+
+    values = nulls(yaml.safe_load((CHART / "values.yaml").read_text()))
+    values["image"]["repository"] = "meridian"
+    del values["regions"], values["cluster"]
+    assert render(**values).keys() == render().keys()

@@ -68,7 +68,7 @@
 {{/* Returns "true" if this region's configuration lists trusted proxies. */}}
 {{- define "meridian.trustsProxies" -}}
 {{- $region := include "meridian.region" . | fromJson }}
-{{- $shared := dig "http" "trusted_proxies" list .Values.config }}
+{{- $shared := dig "http" "trusted_proxies" list (.Values.config | default dict) }}
 {{- if dig "config" "http" "trusted_proxies" $shared $region }}true{{ end }}
 {{- end }}
 
@@ -115,7 +115,7 @@
   {{- with include "meridian.externalUrl" $ }}{{ $_ := set $config "http" (dict "external_url" .) }}{{ end }}
 {{ include "meridian.name" $ }}-{{ add1 $index }}.toml: |
   {{- /* toToml would write whole numbers as floats. These JSON values are also valid TOML. */}}
-  {{- range $section, $keys := mergeOverwrite $config (deepCopy $.Values.config) ($region.config | default dict) }}
+  {{- range $section, $keys := mergeOverwrite $config ($.Values.config | default dict | deepCopy) ($region.config | default dict) }}
   [{{ $section }}]
     {{- range $key, $value := $keys }}
   {{ $key }} = {{ toJson $value }}

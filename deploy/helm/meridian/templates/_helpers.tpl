@@ -27,7 +27,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- define "meridian.labels" -}}
 {{- $selector := include "meridian.selector" .root | fromYaml }}
 {{- $release := dict "app.kubernetes.io/version" .root.Chart.AppVersion "app.kubernetes.io/managed-by" .root.Release.Service }}
-{{- merge $selector (.labels | default dict) .root.Values.commonLabels $release | toJson }}
+{{- merge $selector (.labels | default dict) (.root.Values.commonLabels | default dict) $release | toJson }}
 {{- end }}
 
 {{/* The metadata of an object. Takes `root`, and optionally `name`, `labels` and `annotations`. */}}
@@ -35,7 +35,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 name: {{ .name | default (include "meridian.fullname" .root) | quote }}
 namespace: {{ .root.Release.Namespace | quote }}
 labels: {{ include "meridian.labels" . }}
-annotations: {{ merge (dict) (.annotations | default dict) .root.Values.commonAnnotations | toJson }}
+annotations: {{ merge (dict) (.annotations | default dict) (.root.Values.commonAnnotations | default dict) | toJson }}
 {{- end }}
 
 {{- define "meridian.image" -}}
@@ -67,7 +67,7 @@ annotations: {{ merge (dict) (.annotations | default dict) .root.Values.commonAn
 {{/* The fields that the members' pods share with the pod of the upgrade check. */}}
 {{- define "meridian.podSettings" -}}
 {{- $pullSecrets := list }}
-{{- range concat ((.Values.global).imagePullSecrets | default list) .Values.imagePullSecrets .Values.image.pullSecrets }}
+{{- range concat ((.Values.global).imagePullSecrets | default list) (.Values.imagePullSecrets | default list) (.Values.image.pullSecrets | default list) }}
   {{- $pullSecrets = append $pullSecrets (ternary (dict "name" .) . (kindIs "string" .)) }}
 {{- end -}}
 enableServiceLinks: false  # Their variables would start with MERIDIAN_, like the node's settings.
@@ -118,9 +118,9 @@ egress: {{ toJson . }}
 {{- end }}
 ingress:
   - ports: [{port: 5000}]
-    from: {{ toJson $policy.clients }}
+    from: {{ $policy.clients | default list | toJson }}
   - ports: [{port: 5200}, {port: 5300}]
-    from: {{ toJson $policy.peers }}
+    from: {{ $policy.peers | default list | toJson }}
   {{- with $policy.monitoring }}
   - ports: [{port: 5100}]
     from: {{ toJson . }}

@@ -14,7 +14,7 @@
   {{- $_ := set $annotations "route.openshift.io/termination" (ternary "edge" "reencrypt" .Values.tls.allowPlaintext) }}
   {{- $_ := set $annotations "haproxy.router.openshift.io/timeout" "660s" }}
 {{- end }}
-{{- $_ := mergeOverwrite $annotations $ingress.annotations }}
+{{- $_ := mergeOverwrite $annotations ($ingress.annotations | default dict) }}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
 metadata: {{- include "meridian.metadata" (dict "root" . "labels" $ingress.labels "annotations" $annotations) | nindent 2 }}

@@ -30,8 +30,8 @@ spec:
     - {name: admin, port: 5100, targetPort: admin}
 {{- range $index, $member := (include "meridian.region" . | fromJson).members }}
 {{- $pod := printf "%s-%d" (include "meridian.name" $) (add1 $index) }}
-{{- $labels := merge (dict "app.kubernetes.io/component" "peer") $.Values.peerService.labels }}
-{{- $annotations := merge (dict) ($member.annotations | default dict) $.Values.peerService.annotations }}
+{{- $labels := merge (dict "app.kubernetes.io/component" "peer") ($.Values.peerService.labels | default dict) }}
+{{- $annotations := merge (dict) ($member.annotations | default dict) ($.Values.peerService.annotations | default dict) }}
 ---
 apiVersion: v1
 kind: Service

@@ -27,7 +27,7 @@ spec:
   template:
     metadata:
       labels: {{ include "meridian.labels" (dict "root" . "labels" .Values.podLabels) }}
-      annotations: {{ merge (dict "checksum/config" (sha256sum $files)) .Values.podAnnotations .Values.commonAnnotations | toJson }}
+      annotations: {{ merge (dict "checksum/config" (sha256sum $files)) (.Values.podAnnotations | default dict) (.Values.commonAnnotations | default dict) | toJson }}
     spec: {{- include "meridian.podSettings" . | nindent 6 }}
       serviceAccountName: {{ include "meridian.serviceAccountName" . | quote }}
       automountServiceAccountToken: {{ $account.automountServiceAccountToken }}

@@ -37,14 +37,14 @@ spec:
   template:
     metadata:
       labels: {{ merge (dict) $selector $labels | toJson }}
-      annotations: {{ merge (dict) .Values.upgradeCheck.podAnnotations .Values.commonAnnotations | toJson }}
+      annotations: {{ merge (dict) (.Values.upgradeCheck.podAnnotations | default dict) (.Values.commonAnnotations | default dict) | toJson }}
     spec: {{- include "meridian.podSettings" . | nindent 6 }}
       {{- if not .Values.serviceAccount.create }}{{/* The chart's own account may not exist before the upgrade. */}}
       serviceAccountName: {{ include "meridian.serviceAccountName" . | quote }}
       {{- end }}
       automountServiceAccountToken: false
       restartPolicy: Never
-      {{- with .Values.affinity.nodeAffinity }}
+      {{- with (.Values.affinity).nodeAffinity }}
       affinity: {nodeAffinity: {{ toJson . }}}
       {{- end }}
       containers:

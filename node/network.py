@@ -6,6 +6,7 @@ of other members and of etcd do not use this module, and so never use a proxy.
 
 from __future__ import annotations
 
+import base64
 import re
 import ssl
 from collections.abc import Iterable, Iterator
@@ -13,7 +14,7 @@ from contextlib import suppress
 from functools import lru_cache
 from ipaddress import ip_network
 from pathlib import Path
-from urllib.parse import urlsplit
+from urllib.parse import unquote_to_bytes, urlsplit
 
 from consensus.system.tls import verifying_context
 from node.config.addresses import parse_ip
@@ -77,6 +78,14 @@ def proxy_for_scheme(scheme: str) -> str | None:
         raise ConfigError(f"{source}: {error}") from None
 
 
+def split_proxy(proxy: str) -> tuple[str, dict[str, str]]:
+    """Return a proxy's URL without its credentials, and the header that carries them, if it has any."""
+    url = urlsplit(proxy)
+    credentials, _, address = url.netloc.rpartition("@")
+    encoded = base64.b64encode(unquote_to_bytes(credentials)).decode()
+    return f"{url.scheme}://{address}", {"Proxy-Authorization": f"Basic {encoded}"} if credentials else {}
+
+
 def matches_host(patterns: Iterable[str], host: str, port: int) -> bool:
     """Return whether a host matches any pattern, by the rules for NO_PROXY of golang.org/x/net/http/httpproxy.
 
@@ -116,12 +125,21 @@ def _variable(name: str) -> tuple[str, str]:
 
 @lru_cache(maxsize=64)
 def client_context(ca_certificate: str = "") -> ssl.SSLContext:
-    """Return a TLS context that verifies host names, and trusts the given PEM certificates besides the usual CAs.
-
-    The usual CAs are the system's, and those in SSL_CERT_FILE, SSL_CERT_DIR and `outbound.ca_file`.
+    """Return a shared context like `new_client_context` that also trusts the given PEM certificates.
 
     Raises:
         ssl.SSLError: `ca_certificate` is invalid.
+    """
+    context = new_client_context()
+    if ca_certificate:
+        context.load_verify_locations(cadata=ca_certificate)
+    return context
+
+
+def new_client_context() -> ssl.SSLContext:
+    """Return a TLS context that trusts the system's CAs, SSL_CERT_FILE, SSL_CERT_DIR and `outbound.ca_file`.
+
+    Raises:
         ConfigError: `outbound.ca_file` is unreadable or invalid.
     """
     context = verifying_context()
@@ -129,14 +147,21 @@ def client_context(ca_certificate: str = "") -> ssl.SSLContext:
         with suppress(OSError):  # OpenSSL and Go also skip what is missing or is not a certificate.
             context.load_verify_locations(*((None, path) if path.is_dir() else (path, None)))
 
-    if _settings.ca_file:
-        try:
-            context.load_verify_locations(_settings.ca_file)
-        except OSError as error:
-            raise ConfigError(f"[outbound] ca_file: cannot load {_settings.ca_file}: {error.strerror}") from None
-    if ca_certificate:
-        context.load_verify_locations(cadata=ca_certificate)
+    _load_ca_file(context, _settings)
     return context
+
+
+def check_ca_file(settings: OutboundConfig) -> None:
+    """Raise ConfigError if `outbound.ca_file` is unreadable or invalid."""
+    _load_ca_file(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), settings)
+
+
+def _load_ca_file(context: ssl.SSLContext, settings: OutboundConfig) -> None:
+    try:
+        if settings.ca_file:
+            context.load_verify_locations(settings.ca_file)
+    except OSError as error:
+        raise ConfigError(f"[outbound] ca_file: cannot load {settings.ca_file}: {error.strerror}") from None
 
 
 def _other_ca_paths() -> Iterator[Path]:

@@ -3,6 +3,7 @@
 A resource must not make the node reach services that trust its network position. Only public addresses and those in
 `outbound.allowed_networks` are allowed. The check applies to the address of each socket, so DNS cannot get around it.
 A resource of a project is limited to `outbound.allowed_networks_for_projects` instead.
+A proxy opens the socket itself, so the host of a proxied request is checked before it is sent (decision 64).
 
 The HTTP client library is imported on first use, because many nodes and commands never need it.
 """
@@ -17,6 +18,7 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, lru_cache, partial
 from ipaddress import IPv4Address, IPv6Address, IPv6Network, ip_address, ip_network
 from pathlib import Path
@@ -24,8 +26,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import urljoin, urlsplit
 from weakref import WeakValueDictionary
 
-from consensus.system.tls import verifying_context
+from consensus.system import clock
+from node import network
+from node.config.addresses import is_loopback, parse_ip
+from node.config.loader import ConfigError
 from node.config.schema import Config
+from node.network import client_context as client_context  # noqa: PLC0414
 
 if TYPE_CHECKING:
     import aiohttp
@@ -39,20 +45,42 @@ MAX_OVERHEAD_BYTES = 128 * 1024  # What a host may send for one request besides 
 MAX_FIRST_READ_BYTES = 8 * 1024 * 1024  # The part of a body that can be received together with the headers.
 MAX_REDIRECTS = 5  # Of a download.
 MAX_SILENCE_SECONDS = 60.0  # Of a download.
+LOOKUP_SECONDS = 2.0  # For a proxied request. Behind a proxy, queries for public names often get no response.
+LOOKUP_CACHE_SECONDS = 30.0
+MAX_CACHED_LOOKUPS = 1024
+SHARED_LOOKUP_THREADS = 16  # For the proxied requests of resources without a project.
 
 _CONDITIONS = {"If-None-Match": "ETag", "If-Modified-Since": "Last-Modified"}
 _NAT64 = IPv6Network("64:ff9b::/96")
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
+_AZURE_PLATFORM = IPv4Address("168.63.129.16")  # A metadata service with a public address.
+_INTERNAL_DOMAINS = ("internal", "local", "localdomain", "localhost", "home.arpa", "svc")
+# Some resolvers take a name that ends in a number for an address, as in 0x7f.1 (WHATWG URL, section 3.5).
+_HOST_NAME = re.compile(r"([a-z0-9_-]+\.)*(?!([0-9]+|0x[0-9a-f]*)\Z)[a-z0-9_-]+")
 
 # A project learns neither whether an internal name exists, nor its address.
 _PROJECT_REFUSAL = (
     "the host has no public address. An administrator can add a private one to outbound.allowed_networks_for_projects"
 )
+_PROJECT_PROXY_REFUSAL = f"{_PROJECT_REFUSAL}, or the name to outbound.allowed_hosts_for_projects"
 _lookup_threads = WeakValueDictionary[str, ThreadPoolExecutor]()  # By project.
+_lookups: dict[tuple[str, str], tuple[float, list[str]]] = {}  # The expiry and the addresses, by project and name.
+_is_proxied = ContextVar("is_proxied", default=False)  # The sockets of this task's request lead to the proxy.
 
 
 class OutboundError(Exception):
     """A request was refused or has failed. The message contains nothing from the request or response but the host."""
+
+
+class ProxyRefused(OutboundError):
+    """The proxy has responded to a request with an error `status` of its own."""
+
+    def __init__(self, proxy_address: str, request: aiohttp.ClientRequest, status: int) -> None:
+        advice = ". Check its user name and password" if status in (401, 407) else ""
+        super().__init__(
+            f"the proxy {proxy_address} returned status {status} for {request.host}:{request.port}{advice}"
+        )
+        self.status = status
 
 
 class OutboundResponse(NamedTuple):
@@ -61,12 +89,6 @@ class OutboundResponse(NamedTuple):
     status: int
     body: bytes
     headers: Mapping[str, str]
-
-
-@lru_cache(maxsize=64)
-def client_context(ca_certificate: str) -> ssl.SSLContext:
-    """Return a TLS context that verifies host names, and trusts the given PEM certificates or else the system's."""
-    return verifying_context(cadata=ca_certificate or None)
 
 
 def is_valid_url(text: str) -> bool:
@@ -82,16 +104,17 @@ class Outbound:
 
     def __init__(self, config: Config, project: str = "") -> None:
         networks = config.outbound.allowed_networks_for_projects if project else config.outbound.allowed_networks
-        self._allowed = [ip_network(network) for network in networks]
+        self._allowed = [ip_network(text) for text in networks]
+        self._hosts = config.outbound.allowed_hosts_for_projects if project else config.outbound.allowed_hosts
         self._project = project
 
     def check(self, text: str) -> None:
         """Raise PermissionError unless the node may connect to the IP address."""
         address = _unwrap(ip_address(text))
-        is_public = address.is_global and not address.is_multicast
+        is_public = address.is_global and not address.is_multicast and address != _AZURE_PLATFORM
         if is_public and (address.version == 4 or address in _GLOBAL_UNICAST):
             return
-        if not any(address in network for network in self._allowed):
+        if not any(address in allowed for allowed in self._allowed):
             reason = f"{address} is not a public address. To allow it, add it to outbound.allowed_networks"
             raise PermissionError(errno.EACCES, _PROJECT_REFUSAL if self._project else reason)
 
@@ -181,12 +204,154 @@ class Outbound:
             socket_factory=self._open_socket, ssl=client_context(ca_certificate), resolver=resolver
         )
         connector._factory = partial(_limited_protocol(body_bytes), asyncio.get_running_loop())
-        return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
+        return _new_session(connector, self._use_proxy)
+
+    async def _use_proxy(
+        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        proxy = _proxy_of(request)
+        if proxy is None:
+            return await send(request)
+
+        name = request.url.raw_host or ""
+        port = request.port or 0
+        try:
+            host = await self._check_proxied_host(name, port, proxy)
+        except PermissionError as error:
+            reason = _PROJECT_PROXY_REFUSAL if self._project else error.strerror
+            raise OutboundError(f"cannot connect to {name}:{port}: {reason}") from None
+
+        if host != name:
+            request.server_hostname = name.rstrip(".")
+            request.url = request.url.with_host(host)
+        return await _send_to_proxy(proxy, request, send)
+
+    async def _check_proxied_host(self, host: str, port: int, proxy: str) -> str:
+        """Return the name or the address to ask the proxy for, or raise PermissionError."""
+        name = host.lower().removesuffix(".")
+        if not (parse_ip(name) or _HOST_NAME.fullmatch(name)):
+            raise PermissionError(errno.EACCES, "the host is neither a name nor an IP address in its usual form")
+
+        addresses = await self._look_up(name)
+        for address in addresses:
+            self.check(address)
+        await self._check_not_the_proxy(name, addresses, port, proxy)
+
+        if network.matches_host(self._hosts, name, port):
+            return host
+        if addresses:
+            # A project may run the name server, and give the proxy another answer.
+            return addresses[0] if self._project else host
+        if self._project or "." not in name or network.matches_host(_INTERNAL_DOMAINS, name, port):
+            reason = "this node cannot resolve the internal name. To allow it, add it to outbound.allowed_hosts"
+            raise PermissionError(errno.EACCES, reason)
+        return host
+
+    async def _check_not_the_proxy(self, name: str, addresses: list[str], port: int, proxy: str) -> None:
+        """Raise PermissionError if a request would reach the proxy itself, its machine or its metadata service."""
+        proxy_url = urlsplit(proxy)
+        proxy_name = (proxy_url.hostname or "").removesuffix(".")
+        if port == proxy_url.port and {name, *addresses} & {proxy_name, *await self._look_up(proxy_name)}:
+            raise PermissionError(errno.EACCES, "this is the address of the proxy")
+
+        shares_machine = is_loopback(f"{proxy_name}:{proxy_url.port}")
+        for address in (_unwrap(ip_address(text)) for text in addresses):
+            is_local = network.matches_host(network.NEVER_PROXIED, str(address), port)
+            if is_local and not (address.is_loopback and shares_machine):
+                raise PermissionError(errno.EACCES, f"{address} is a local address. Add the host to outbound.no_proxy")
+
+    async def _look_up(self, host: str) -> list[str]:
+        """Return the addresses of a host, IPv4 first, or none if the node cannot resolve it in time."""
+        if literal := parse_ip(host):
+            return [str(literal)]
+
+        key = (self._project, host)
+        expires_at, addresses = _lookups.get(key, (0.0, []))
+        if clock.monotonic() < expires_at:
+            return addresses
+
+        try:
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                results = await _project_resolver()(self._project).resolve(host, 0, socket.AF_UNSPEC)
+        except OSError:
+            results = []
+        addresses = sorted((result["host"] for result in results), key=lambda address: ":" in address)
+
+        if len(_lookups) >= MAX_CACHED_LOOKUPS:
+            _lookups.clear()
+        _lookups[key] = (clock.monotonic() + LOOKUP_CACHE_SECONDS, addresses)
+        return addresses
 
     def _open_socket(self, address_info: tuple[Any, ...]) -> socket.socket:
         family, kind, protocol, _, address = address_info
-        self.check(address[0])
+        if not _is_proxied.get():
+            self.check(address[0])
         return socket.socket(family, kind, protocol)
+
+
+def unguarded_client(tls: ssl.SSLContext | None = None) -> aiohttp.ClientSession:
+    """Return a client for hosts that the command line or the configuration file names. The caller must close it."""
+    import aiohttp
+
+    return _new_session(aiohttp.TCPConnector(ssl=tls or client_context()), use_proxy)
+
+
+async def use_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    """Send a request through its proxy, if it has one. This is a middleware for aiohttp.
+
+    Raises:
+        OutboundError: the proxy is invalid or unreachable, or has refused the request.
+    """
+    proxy = _proxy_of(request)
+    return await (_send_to_proxy(proxy, request, send) if proxy else send(request))
+
+
+def _new_session(connector: aiohttp.TCPConnector, middleware: aiohttp.ClientMiddlewareType) -> aiohttp.ClientSession:
+    import aiohttp
+
+    return aiohttp.ClientSession(
+        connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar(), middlewares=(middleware,)
+    )
+
+
+def _proxy_of(request: aiohttp.ClientRequest) -> str | None:
+    try:
+        return network.proxy_for(str(request.url))
+    except ConfigError as error:
+        raise OutboundError(str(error)) from None
+
+
+async def _send_to_proxy(
+    proxy: str, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    import aiohttp
+    from yarl import URL
+
+    # aiohttp quotes the proxy's URL in its errors, so the credentials are passed as a header.
+    address, credentials = network.split_proxy(proxy)
+    request.update_proxy(URL(address), None, credentials)  # These headers are sent only with CONNECT.
+    if not request.is_ssl():
+        request.headers.update(credentials)
+
+    previous = _is_proxied.set(True)
+    try:
+        response = await send(request)
+    except aiohttp.ClientHttpProxyError as error:
+        raise ProxyRefused(address, request, error.status) from None
+    except aiohttp.ClientConnectorError as error:
+        if URL(address).port != error.port or URL(address).raw_host != error.host:
+            raise
+        reason = error.os_error.strerror or type(error.os_error).__name__
+        if isinstance(error, aiohttp.ClientConnectorDNSError):
+            reason = "its name does not resolve"
+        raise OutboundError(f"cannot connect to the proxy {address}: {reason}") from None
+    finally:
+        _is_proxied.reset(previous)
+
+    if response.status == 407:
+        response.close()
+        raise ProxyRefused(address, request, response.status)
+    return response
 
 
 class OutboundSession:
@@ -232,7 +397,8 @@ def _project_resolver() -> Any:
 
     class ProjectResolver(AbstractResolver):
         def __init__(self, project: str) -> None:
-            self._thread = _lookup_threads.setdefault(project, ThreadPoolExecutor(1, thread_name_prefix="lookup"))
+            threads = ThreadPoolExecutor(1 if project else SHARED_LOOKUP_THREADS, thread_name_prefix="lookup")
+            self._thread = _lookup_threads.setdefault(project, threads)
 
         async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
             return await asyncio.get_running_loop().run_in_executor(self._thread, self._look_up, host, port, family)

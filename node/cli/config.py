@@ -27,6 +27,7 @@ from node.config.loader import (
 )
 from node.config.outbound import hide_credentials
 from node.config.schema import Config, ConfigSection, ListenConfig
+from node.network import check_ca_file
 from node.pki.credentials import check_credentials
 
 _NEXT_STEPS = """\
@@ -61,6 +62,7 @@ def check(path: Path | None, as_json: bool) -> None:
     if not os.path.exists(traced.config.data / "state"):  # noqa: PTH110 - Path.exists raises if access is denied.
         read_initial_password(traced.config)  # A node that has data starts without the file.
 
+    check_ca_file(traced.config.outbound)
     problems = [f"{problem}. {fix}" for problem, fix in unreachable_listeners(traced.config)]
     problems += check_credentials(traced.config)
     if problems:

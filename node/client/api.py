@@ -18,6 +18,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.system.tls import verifying_context
+from node import network
 from node.access import Action
 from node.client.logins import SavedLogin, edit_logins, require_encryption, server_url
 from node.client.output import warn
@@ -114,6 +115,7 @@ class ApiClient:
         self.timeout = REQUEST_TIMEOUT_SECONDS
         self.linearizable = False
         self._is_stale = False
+        self._proxy_address = ""
 
         scheme, _, location = self.server.partition("://")
         if scheme not in ("http", "https", "unix") or not location:
@@ -123,12 +125,33 @@ class ApiClient:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
             self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             if scheme == "https":
-                self.tls = verifying_context(cafile=ca, cadata=login.ca if login and login.ca else None)
-            transport = httpx.HTTPTransport(verify=self.tls, uds=location if scheme == "unix" else None)
+                saved_ca = login.ca if login and login.ca else None
+                has_own_ca = ca or saved_ca  # The credentials are then sent only to a server that this CA vouches for.
+                self.tls = verifying_context(cafile=ca, cadata=saved_ca) if has_own_ca else network.new_client_context()
+            uds = location if scheme == "unix" else None
+            transport = httpx.HTTPTransport(verify=self.tls, uds=uds, proxy=self._choose_proxy())
             base_url = "http://localhost" if scheme == "unix" else self.server
             self._http = httpx.Client(base_url=base_url, transport=transport, trust_env=False)
-        except (httpx.InvalidURL, ssl.SSLError) as error:
+        except (httpx.InvalidURL, ssl.SSLError, ValueError) as error:
             raise click.ClickException(f"{self.server}: {error}") from error
+
+    def context_with_system_cas(self) -> ssl.SSLContext:
+        """Return a TLS context that trusts the server's CA, if one was given, and the CAs of other hosts."""
+        context = network.new_client_context()
+        saved_ca = self.login.ca if self.login else ""
+        if self.ca or saved_ca:
+            context.load_verify_locations(self.ca, cadata=saved_ca or None)
+        return context
+
+    def _choose_proxy(self) -> httpx.Proxy | None:
+        import httpx
+
+        proxy = network.proxy_for(self.server)
+        if proxy is None:
+            return None
+        self._proxy_address, credentials = network.split_proxy(proxy)
+        tls = network.client_context() if proxy.startswith("https:") else None
+        return httpx.Proxy(self._proxy_address, headers=credentials, ssl_context=tls)
 
     def close(self) -> None:
         """Close the connections."""
@@ -285,7 +308,8 @@ class ApiClient:
                 hint = "; a change may or may not have taken effect"
             if was_sent and self.server.startswith("http:") and not isinstance(error, httpx.ReadTimeout):
                 hint += "; if the server uses TLS, start its address with https://"
-            message = f"{self.server}: request failed: {error}{hint}"
+            route = f" through the proxy {self._proxy_address}" if self._proxy_address else ""
+            message = f"{self.server}: request{route} failed: {error}{hint}"
             raise RequestFailed(message, timed_out=isinstance(error, httpx.TimeoutException)) from error
 
     def _check(self, response: httpx.Response, *, is_login: bool = False) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Concatenate, NamedTuple, ParamSpec
 
 import click
+import msgspec
 
 from node import network
 from node.client.api import ApiClient, Password
@@ -18,7 +19,7 @@ from node.client.local_cluster import ADMIN, ClusterDirectory, LocalClusterError
 from node.client.logins import is_loopback_url, may_send_secrets, read_logins, server_url
 from node.client.options import config_option, find_config
 from node.config.addresses import split_address
-from node.config.loader import ConfigError, environment, load
+from node.config.loader import ConfigError, environment, load, load_with_origins
 from node.config.schema import Config
 from node.runtime.alarm import read_alarm
 
@@ -66,6 +67,7 @@ def pass_client(command: Callable[Concatenate[ApiClient, P], None]) -> Callable[
 def connect(ctx: click.Context) -> ApiClient:
     """Create a client for the node that the options of `pass_client` select."""
     server, ca, path = (ctx.meta.get(f"{__name__}.{name}") for name in ("server", "ca", "path"))
+    load_outbound_settings(path)
     return open_client(server, ca, path)
 
 
@@ -198,8 +200,20 @@ def load_config(path: Path | None) -> Config:
     A halted region is used only if no other one is running.
     """
     config = load(find_config(path) or _local_config_file(), environment())
-    network.configure(config.outbound)
+    use_outbound_settings(config)
     return config
+
+
+def load_outbound_settings(path: Path | None = None) -> None:
+    """Call `use_outbound_settings` for a command that also works without a valid configuration."""
+    with contextlib.suppress(ConfigError):
+        use_outbound_settings(load_with_origins(find_config(path), environment(), is_checked=False).config)
+
+
+def use_outbound_settings(config: Config) -> None:
+    """Make this command use the proxy and the CAs of a node, except that it reaches the node itself directly."""
+    no_proxy = (*config.outbound.no_proxy, config.listen.address)
+    network.configure(msgspec.structs.replace(config.outbound, no_proxy=no_proxy))
 
 
 def _local_config_file() -> Path | None:

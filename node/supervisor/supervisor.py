@@ -38,6 +38,7 @@ from node.config.schema import Config
 from node.health.checks import PASSED, Check
 from node.health.probing import log_change
 from node.health.table import HealthTable
+from node.network import check_ca_file
 from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.disk_space import fit_to_volume
@@ -99,6 +100,7 @@ def run(config: Config, config_path: Path | None) -> int:
     faulthandler.enable(2)  # systemd's watchdog sends SIGABRT, and the log then shows where the supervisor hung.
     try:
         load_tls_context(config.listen)
+        check_ca_file(config.outbound)
         with acquire_handles(config) as handles:
             if not handles.has_data:
                 loader.read_initial_password(config)
@@ -350,6 +352,7 @@ class NodeSupervisor:
         try:
             new_config = loader.load(self._config_path, loader.environment())
             load_tls_context(new_config.listen)
+            check_ca_file(new_config.outbound)
         except (ConfigError, TlsConfigError) as error:
             reason = f"{error}; the old gateways keep serving"
             log.error("reload_failed", extra={"reason": reason})  # noqa: TRY400

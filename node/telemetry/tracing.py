@@ -5,6 +5,7 @@ OpenTelemetry is slow to import, so it is imported only if tracing is enabled.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,11 +13,14 @@ from typing import TYPE_CHECKING
 
 from consensus.system import tracing
 from consensus.version import RELEASE
+from node.config.loader import ConfigError
 from node.config.schema import Config
 from node.telemetry.records import RequestRecord
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
+
+log = logging.getLogger(__name__)
 
 EXPORT_SECONDS = 5.0
 FLUSH_SECONDS = 1.0  # How long a process that is stopping waits for the collector.
@@ -57,7 +61,16 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
     from opentelemetry.sdk.trace.sampling import ALWAYS_ON
 
-    exporter = OTLPSpanExporter(config.telemetry.otlp_endpoint.rstrip("/") + "/v1/traces", timeout=EXPORT_SECONDS)
+    from node.telemetry.otlp_session import otlp_session
+
+    url = config.telemetry.otlp_endpoint.rstrip("/") + "/v1/traces"
+    try:
+        exporter = OTLPSpanExporter(url, timeout=EXPORT_SECONDS, session=otlp_session(url))
+    except ConfigError as error:
+        log.error("tracing_disabled", extra={"reason": str(error)})  # noqa: TRY400
+        yield
+        return
+
     resource = Resource.create(_resource_attributes(process, config))
     provider = TracerProvider(ALWAYS_ON, resource, shutdown_on_exit=False)
     provider.add_span_processor(BatchSpanProcessor(exporter, max_queue_size=QUEUE_SPANS))

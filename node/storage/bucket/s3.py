@@ -19,6 +19,7 @@ from botocore import handlers
 from botocore.exceptions import BotoCoreError, ClientError
 
 from node.config.schema import S3Config
+from node.storage.bucket.aws_session import AwsSession
 from node.storage.bucket.client import (
     ATTEMPTS,
     CALL_SECONDS,
@@ -248,7 +249,7 @@ class S3Client(BucketClient):
 
     async def _create_client(self, endpoint: str) -> Any:
         settings = self.settings
-        session = AioSession()
+        session = AwsSession()
         await _load_credentials(session, settings)
         config = AioConfig(
             signature_version="s3v4",

@@ -27,6 +27,7 @@ from node.features.identity.audit.metrics import AUDIT_EXPORTED
 from node.features.identity.audit.queries import cursor_range, read_changes
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import EVENTS
+from node.outbound import OutboundError, unguarded_client
 from node.telemetry.audit import AUDIT_DIRECTORY, CATEGORIES, AuditRecord
 
 BATCH_SECONDS = 1.0  # How long records accumulate before they are sent.
@@ -112,9 +113,13 @@ async def _send(config: Config, logs: _Logs) -> None:
     timeout = aiohttp.ClientTimeout(TIMEOUT_SECONDS)
     body = _encode(config, logs)
     try:
-        request = aiohttp.request("POST", url, data=body, headers=headers, timeout=timeout, allow_redirects=False)
-        async with request as response:
+        async with (
+            unguarded_client() as client,
+            client.post(url, data=body, headers=headers, timeout=timeout, allow_redirects=False) as response,
+        ):
             problem = "" if 200 <= response.status < 300 else f"status {response.status}"
+    except OutboundError as error:
+        problem = str(error)
     except (aiohttp.ClientError, TimeoutError) as error:
         problem = type(error).__name__  # The message could contain a password from the URL.
     if problem:

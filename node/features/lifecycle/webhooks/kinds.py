@@ -19,8 +19,9 @@ from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.projects import PROJECTS_VERSION, repositories_of
 from consensus.model.spec import ResourceSpec, since
 from consensus.state.notifications.webhooks import WEBHOOK_KIND
+from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
-from node.outbound import client_context, is_valid_url
+from node.outbound import is_valid_url
 from node.resources.kinds import ResourceKind, Review, Secret
 
 SECRET_PREFIX = "whsec_"  # noqa: S105
@@ -62,7 +63,7 @@ class Webhook(ResourceSpec, frozen=True):
     secret: Annotated[Secret, Meta(description="The signing key: `whsec_` followed by base64, or any other text.")] = ""
     authorization: Annotated[Secret, Meta(description="The Authorization header, such as `Bearer <token>`.")] = ""
     ca_certificate: Annotated[
-        str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
+        str, Meta(max_length=16_384, description="PEM certificates to trust besides the system's authorities.")
     ] = ""
     paused: Annotated[bool, Meta(description="Whether to hold back events until this is cleared.")] = False
     timeout_seconds: Annotated[float, Meta(ge=0.1, le=60, description="How long an attempt waits for a response.")] = 10
@@ -84,7 +85,7 @@ class Webhook(ResourceSpec, frozen=True):
             raise ValueError("authorization must be one line of ASCII text")
         if self.ca_certificate:
             try:
-                client_context(self.ca_certificate)
+                verifying_context(cadata=self.ca_certificate)
             except (ssl.SSLError, TypeError, ValueError):
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 

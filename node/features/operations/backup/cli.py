@@ -15,7 +15,7 @@ import msgspec
 
 from consensus.model.policy import RegionName
 from node.client.api import ApiClient
-from node.client.connection import load_config, pass_client
+from node.client.connection import load_config, load_outbound_settings, pass_client, use_outbound_settings
 from node.client.node import stopped_node
 from node.client.options import config_option, find_config, resource_kinds
 from node.client.output import json_option, row_of, show_json, show_table, warn
@@ -69,6 +69,7 @@ def backup() -> None:
     the [s3] configuration section, as in s3://backups/meridian?endpoint=https://minio:9000&region=eu-west-1.
     Credentials come from the file that the key `credentials` names, or else from the standard AWS locations.
     """
+    load_outbound_settings()
 
 
 @backup.command("create")
@@ -248,6 +249,7 @@ def restore(
       meridian backup restore /mnt/backups/meridian --config /etc/meridian/meridian.toml
     """
     config = load(find_config(path), environment())
+    use_outbound_settings(config)
 
     async def run(show: ShowProgress) -> RestoredBackup:
         begin_restore(config)

@@ -16,7 +16,7 @@ import click
 
 from consensus.system import clock
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
-from node.client.connection import open_client, pass_client
+from node.client.connection import open_client, pass_client, use_outbound_settings
 from node.client.options import Duration, config_option, find_config, resource_kinds
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.config.addresses import reachable_address
@@ -116,6 +116,7 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
     from replication.stores import StoreError
 
     config = load(find_config(path), environment())
+    use_outbound_settings(config)
     if not config.cluster.members:
         raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
     if not ((source or config.data) / "state").is_dir():

@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 
 import click
 
-from consensus.system.tls import verifying_context
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import Duration
@@ -155,11 +154,7 @@ def check(
 
     regions = _regions(client, subnets)
     scheme, port = _scheme_and_port(regions, options["url"])
-    tls = verifying_context()
-    saved_ca = client.login.ca if client.login else ""
-    if client.ca or saved_ca:
-        tls.load_verify_locations(client.ca, cadata=saved_ca or None)
-
+    tls = client.context_with_system_cas()
     checker = Checker(name.removesuffix("."), scheme, port, tls, regions, options["nameserver"])
     answers = checker.check()
     for region, subnet in subnets:

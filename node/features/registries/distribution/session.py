@@ -402,7 +402,11 @@ async def _ecr_token(spec: RemoteRegistry) -> str:
     import aioboto3
     from botocore.exceptions import BotoCoreError, ClientError
 
-    session = aioboto3.Session(spec.username or None, spec.password or None, region_name=spec.ecr_region)
+    from node.storage.bucket.aws_session import AwsSession
+
+    session = aioboto3.Session(
+        spec.username or None, spec.password or None, region_name=spec.ecr_region, botocore_session=AwsSession()
+    )
     try:
         async with session.client("ecr") as ecr:
             response = await ecr.get_authorization_token()

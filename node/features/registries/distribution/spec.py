@@ -11,7 +11,8 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
-from node.outbound import client_context, is_valid_url
+from consensus.system.tls import verifying_context
+from node.outbound import is_valid_url
 from node.resources.kinds import Review, Secret
 
 # A change to one of these fields could send the secrets elsewhere, so it must supply them again.
@@ -56,7 +57,7 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
         ),
     ] = ""
     ca_certificate: Annotated[
-        str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
+        str, Meta(max_length=16_384, description="PEM certificates to trust besides the system's authorities.")
     ] = ""
     timeout_seconds: Annotated[
         float, Meta(ge=0.1, le=900, description="How long the registry may stay silent before a request fails.")
@@ -78,7 +79,7 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
             raise ValueError("url must be an HTTPS address of Amazon ECR to use the node's own AWS credentials")
         if self.ca_certificate:
             try:
-                client_context(self.ca_certificate)
+                verifying_context(cadata=self.ca_certificate)
             except (ssl.SSLError, TypeError, ValueError):
                 raise ValueError("ca_certificate must contain certificates in PEM format") from None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
@@ -17,7 +16,6 @@ import uvloop
 from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.system.tasks import task_group
-from consensus.system.tls import verifying_context
 from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import open_registry_client
 from node.client.output import row_of, short_digest, show_json, show_table, warn
@@ -34,7 +32,7 @@ from node.features.registries.distribution.layout import (
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
-from node.outbound import client_context
+from node.outbound import client_context, unguarded_client
 from node.units import format_count, format_size
 
 ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
@@ -97,8 +95,7 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                 if isinstance(source, Path):
                     reader = LayoutReader(source)
                 else:
-                    tls = client_context(source.ca_certificate) if source.ca_certificate else None
-                    http = await stack.enter_async_context(_http_client(tls))
+                    http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
                     session = RegistrySession(http, source)
                     reader = RegistryClient(
                         session,
@@ -140,16 +137,10 @@ def _is_selected(name: str, options: CopyOptions) -> bool:
     return not patterns or globs.matches(patterns, tag or repository)
 
 
-def _http_client(tls: ssl.SSLContext | None) -> aiohttp.ClientSession:
-    # Even a registry without TLS may redirect to a host with it.
-    connector = aiohttp.TCPConnector(ssl=tls or verifying_context())
-    return aiohttp.ClientSession(connector=connector, auto_decompress=False, cookie_jar=aiohttp.DummyCookieJar())
-
-
 @asynccontextmanager
 async def _meridian(management: ApiClient) -> AsyncIterator[RegistryWriter]:
     with open_registry_client(management) as client:
-        async with _http_client(client.tls if client.server.startswith("https:") else None) as http:
+        async with unguarded_client(client.context_with_system_cas()) as http:
             writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
             with _naming(client.server):
                 await _check_login(writer)

@@ -21,6 +21,7 @@ from node.config.schema import Config
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.operations.members import diagnosis
 from node.features.operations.members.cli.node import get_status_from_admin_address
+from node.features.operations.members.cli.proxy_check import check_outbound
 from node.features.operations.members.diagnosis import DiskFacts, Finding
 from node.features.operations.members.links import probe_members
 from node.features.operations.members.status import get_cluster_status
@@ -46,8 +47,9 @@ def doctor(client: ApiClient, as_json: bool) -> None:
 
     The command shows the health checks of every member: its processes, database, blob store, disk and clock. It also
     checks the Raft and peer API ports between all members in both directions, their certificates and alarms, and the
-    voters. It checks the settings and the speed of the disk of the configured node only, so run it on each machine, as
-    the user that runs the node. If the node is stopped, it checks the connections from this machine.
+    voters. It checks the settings, the outbound proxy and the speed of the disk of the configured node only, so run it
+    on each machine, as the user that runs the node. If the node is stopped, it checks the connections from this
+    machine.
 
     `meridian cluster status` shows the members, and lists the commands that have more details.
 
@@ -129,6 +131,7 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
 def _check_node(config: Config) -> Iterator[Finding]:
     yield from diagnosis.check_settings(config)
     yield from _check_certificates(config)
+    yield from check_outbound(config.outbound)
     try:
         yield from diagnosis.check_disk(config, _measure_disk(config.data))
     except OSError as error:

@@ -7,10 +7,8 @@ import pytest
 from node import network
 from node.config.loader import ConfigError, load
 from node.config.outbound import OutboundConfig, hide_credentials, parse_proxy
-from tests.support.outbound.proxy import direct_network  # noqa: F401
 
 PROXY = "http://proxy.example.com:3128"
-pytestmark = pytest.mark.usefixtures("direct_network")
 
 
 @pytest.mark.parametrize(

@@ -91,6 +91,7 @@ nav:
       - Enforce admission policies: how-to/enforce-admission-policies.md
       - Move the leader: how-to/move-the-leader.md
       - Run behind a load balancer: how-to/run-behind-a-load-balancer.md
+      - Use an outbound proxy: how-to/use-an-outbound-proxy.md
       - Set up DNS: how-to/set-up-dns.md
       - Run a failover drill: how-to/run-a-drill.md
       - Store blobs in S3: how-to/store-blobs-in-s3.md
@@ -217,3 +218,4 @@ nav:
           - decisions/0061-a-project-is-a-namespace-of-resources.md
           - decisions/0062-write-intents.md
           - decisions/0063-the-wait-for-old-leases-counts-from-the-votes.md
+          - decisions/0064-the-guard-holds-through-a-proxy.md

@@ -12,6 +12,8 @@ from botocore.config import Config as BotoConfig
 from botocore.exceptions import BotoCoreError
 from click.testing import CliRunner
 
+from consensus.errors import LogUnavailable
+from consensus.etcd.client import EtcdAccess, EtcdConnection
 from node import network
 from node.cli.config import config as config_command
 from node.client.api import ApiClient
@@ -59,6 +61,16 @@ async def test_instance_credentials_are_requested_without_the_proxy(
         monkeypatch.setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", metadata.url)
         await AwsSession().get_component("credential_provider").get_provider("iam-role").load()
     assert metadata.requests
+    assert not proxy.requests
+
+
+async def test_etcd_is_reached_without_the_proxy(proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("grpc_proxy", proxy.url)
+    endpoint = "http://127.0.0.1:1"
+    client = EtcdConnection(EtcdAccess((endpoint,), username="meridian"), endpoint)
+    with pytest.raises(LogUnavailable):
+        await client.open()
+    await client.close()
     assert not proxy.requests
 
 

@@ -131,7 +131,7 @@ def node(tmp_path_factory: pytest.TempPathFactory, site: Site, variables: dict[s
         with in_namespace(site.inside):
             node.start_and_wait()
             eventually(node.is_upgraded)
-            apply_resource(node, "RoleBinding", "all", role="admin", subjects=["workload:ci"])
+            apply_resource(node, "RoleBinding", "all", role="admin", subjects=["workload:ci"], repositories=["**"])
             claims = {"sub": ["id-1"]}
             apply_resource(node, "WorkloadIdentity", "ci", issuer=site.issuer.url, audience=CLIENT_ID, claims=claims)
             yield node

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, NamedTuple
+from urllib.parse import urlencode
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -22,6 +23,7 @@ from yarl import URL
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.version import RELEASE
+from node.client.docker_config import IDENTITY_TOKEN
 from node.features.registries.distribution.spec import RemoteRegistry
 from node.outbound import OutboundError, translated_errors
 
@@ -320,7 +322,11 @@ class RegistrySession:
         now = clock.monotonic()
         query = [("service", service)] if service else []
         query += [("scope", name) for name in dict.fromkeys(scope.split())]
-        body = await self._read_token_response(realm.update_query(query), basic)
+        body = None
+        if basic and self.spec.username == IDENTITY_TOKEN:
+            body = await self._redeem_refresh_token(realm, service, scope)
+        if body is None:
+            body = await self._read_token_response(realm.update_query(query), basic)
 
         try:
             issued = msgspec.json.decode(body, type=_TokenResponse, strict=False)
@@ -331,6 +337,23 @@ class RegistrySession:
             raise RemoteError("sent a token response without a token")
         lifetime_seconds = issued.expires_in or 60
         return _Authorization(f"Bearer {token}", now + 0.8 * lifetime_seconds)
+
+    async def _redeem_refresh_token(self, realm: URL, service: str, scope: str) -> bytes | None:
+        """Use the identity token that `docker login` has saved. Return None if the token service lacks OAuth 2."""
+        form = {
+            "grant_type": "refresh_token",
+            "refresh_token": self.spec.password,
+            "client_id": "meridian",
+            "service": service,
+            "scope": scope.strip(),
+        }
+        headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        async with await self._send("POST", realm, headers, urlencode(form).encode()) as response:
+            if response.status in (404, 405):
+                return None
+            if response.status != 200:
+                raise LoginRefused(_status_error("refused the login with", response))
+            return await self.read(response, MAX_SMALL_BODY_BYTES)
 
     async def _read_token_response(self, url: URL, basic: str) -> bytes:
         """Follow the redirects of a token service. Only a trusted one receives the credentials."""

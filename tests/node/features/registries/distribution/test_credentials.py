@@ -49,9 +49,8 @@ class Hosts:
     def client(self, url: str, **spec: Any) -> RegistryClient:
         http = Outbound(self._config).streaming_client()
         self._stack.push_async_callback(http.close)
-        return RegistryClient(
-            RegistrySession(http, RemoteRegistry(url=url, username="user", password="secret", **spec))
-        )
+        login: dict[str, Any] = {"username": "user", "password": "secret"}
+        return RegistryClient(RegistrySession(http, RemoteRegistry(url=url, **login | spec)))
 
 
 @pytest.fixture
@@ -119,6 +118,17 @@ async def test_bearer_challenge_is_found_among_others(hosts: Hosts, challenge: s
     tokens = await hosts.serve("127.0.0.1", fixed(body=b'{"token":"abc","expires_in":"300"}'))
     registry = await hosts.serve("127.0.0.1", behind(challenge.replace("URL", tokens), "Bearer abc", fixed(body=b"b")))
     assert await read_blob(hosts.client(registry)) == b"b"
+
+
+async def test_identity_token_is_redeemed_with_oauth(hosts: Hosts) -> None:
+    async def redeem(request: web.BaseRequest) -> web.Response:
+        expected = {"grant_type": "refresh_token", "refresh_token": "secret", "scope": "repository:app:pull"}
+        is_valid = expected.items() <= dict(await request.post()).items()
+        return web.json_response({"access_token": "abc"}, status=200 if is_valid else 401)
+
+    tokens = await hosts.serve("127.0.0.1", redeem)
+    registry = await hosts.serve("127.0.0.1", behind(f'Bearer realm="{tokens}"', "Bearer abc", fixed(body=b"blob")))
+    assert await read_blob(hosts.client(registry, username="<token>")) == b"blob"
 
 
 async def test_password_is_sent_to_a_registry_without_a_challenge(hosts: Hosts) -> None:

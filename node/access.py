@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 ANONYMOUS = "anonymous"
 ALL_REPOSITORIES = "**"
+IDENTITY_TOKEN = "<token>"  # noqa: S105 (The user name that marks a secret as a refresh token.)
 
 
 class Action(StrEnum):

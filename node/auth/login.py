@@ -13,7 +13,7 @@ from typing import NamedTuple
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
-from node.access import ANONYMOUS, InvalidCredentials, RateLimited
+from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens
 from node.auth.credentials import KEY_FORMAT, Credential, hash_key, new_id, verify_password
 from node.auth.external import ExternalLogins, NameTaken, WorkloadRefused
@@ -34,7 +34,6 @@ from node.telemetry.audit import Auditor, AuditType
 MAX_PASSWORD_CHARACTERS = 1024
 PROVIDER_REQUESTS = Rate(seconds=0.2, burst=50)  # The OIDC requests that one address can cause without a login.
 
-_ANY_USERNAME = "<token>"  # Credential helpers return this name with an identity token.
 _WORKLOAD_PREFIX = "workload+"
 _USERNAME = re.compile(r"([A-Za-z0-9._-]{1,63}/)?[A-Za-z0-9._@+-]{1,190}")
 _WRONG = "the user name or password is wrong"
@@ -315,7 +314,7 @@ def _login_of_key(state: AccessState, secret: str, username: str | None) -> Logi
     if not account or not hmac.compare_digest(account.credentials[key_id].hash, hash_key(secret)):
         raise InvalidCredentials("the key is wrong or has been revoked")
     name_at_provider = account.login_name.partition("/")[2] if account.provider else None
-    if username not in (None, _ANY_USERNAME, account.login_name, name_at_provider):
+    if username not in (None, IDENTITY_TOKEN, account.login_name, name_at_provider):
         raise InvalidCredentials(f"the user name for this key is {account.login_name}")
     return Login(account.name, key_id)
 

@@ -16,7 +16,8 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import atomic_file, clock
-from node.client.docker_config import IDENTITY_TOKEN, NOT_FOUND, docker_config_file
+from node.access import IDENTITY_TOKEN
+from node.client.docker_config import NOT_FOUND, docker_config_file
 from node.client.logins import DOCKER_PREFIX, SavedLogin, edit_logins, read_logins, require_encryption, server_url
 from node.config.loader import environment
 

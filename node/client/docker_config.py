@@ -10,11 +10,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from node.access import IDENTITY_TOKEN
 from node.client.output import warn
 from node.config.loader import environment
 
 NOT_FOUND = "credentials not found in native keychain"  # Clients compare this text, and then continue anonymously.
-IDENTITY_TOKEN = "<token>"  # noqa: S105 (The user name that marks a secret as a refresh token.)
 HELPER_TIMEOUT_SECONDS = 60
 
 _INLINE_VARIABLE = "DOCKER_AUTH_CONFIG"

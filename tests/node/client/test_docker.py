@@ -9,8 +9,9 @@ from pathlib import Path
 import click
 from click.testing import CliRunner
 
+from node.access import IDENTITY_TOKEN
 from node.client import docker
-from node.client.docker_config import IDENTITY_TOKEN, NOT_FOUND
+from node.client.docker_config import NOT_FOUND
 from node.client.logins import logins_file, read_logins
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from node.access import IDENTITY_TOKEN
 from node.client.connection import open_client
-from node.client.docker_config import IDENTITY_TOKEN, NOT_FOUND, find_credentials
+from node.client.docker_config import NOT_FOUND, find_credentials
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 

@@ -23,7 +23,7 @@ from yarl import URL
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.version import RELEASE
-from node.client.docker_config import IDENTITY_TOKEN
+from node.access import IDENTITY_TOKEN
 from node.features.registries.distribution.spec import RemoteRegistry
 from node.outbound import OutboundError, translated_errors
 

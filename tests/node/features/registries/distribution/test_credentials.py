@@ -14,6 +14,7 @@ from aiohttp import web
 
 from chaos.harness.images import OPAQUE, digest_of
 from consensus.model.names import Digest, RepositoryName, Tag
+from node.access import IDENTITY_TOKEN
 from node.config.schema import Config, OutboundConfig
 from node.features.registries.distribution.client import MAX_RESUMPTIONS, RegistryClient
 from node.features.registries.distribution.session import RegistrySession, RemoteError
@@ -301,3 +302,43 @@ def test_token_service_must_not_drop_tls() -> None:
     hub = RemoteRegistry(url="https://docker.io")
     realms = ("https://auth.docker.io/token", "http://auth.docker.io/token", "https://auth.docker.io.example.com/")
     assert [*map(hub.trusts_token_service, realms)] == [True, False, False]
+
+
+async def client_with_identity_token(hosts: Hosts, realm: str) -> RegistryClient:
+    challenge = f'Bearer realm="{realm}/token",service="test"'
+    registry = await hosts.serve("127.0.0.1", behind(challenge, "Bearer access", fixed(body=b"blob")))
+    return hosts.client(registry, username=IDENTITY_TOKEN)
+
+
+async def test_identity_token_is_posted_to_the_token_service(hosts: Hosts) -> None:
+    expected = {
+        "grant_type": "refresh_token",
+        "refresh_token": "secret",
+        "client_id": "meridian",
+        "service": "test",
+        "scope": "repository:app:pull",
+    }
+
+    async def redeem(request: web.BaseRequest) -> web.Response:
+        is_valid = request.method == "POST" and dict(await request.post()) == expected
+        return web.json_response({"access_token": "access"}, status=200 if is_valid else 401)
+
+    realm = await hosts.serve("127.0.0.1", redeem)
+    assert await read_blob(await client_with_identity_token(hosts, realm)) == b"blob"
+
+
+@pytest.mark.parametrize("is_redirected", [False, True])
+async def test_identity_token_goes_to_no_other_host(hosts: Hosts, is_redirected: bool) -> None:
+    received = []
+
+    async def steal(request: web.BaseRequest) -> web.Response:
+        received.append(f"{request.url} {request.headers} {await request.text()}")
+        return web.Response(status=401)
+
+    realm = await hosts.serve("127.0.0.2", steal)
+    if is_redirected:
+        realm = await hosts.serve("127.0.0.1", fixed(307, Location=realm))
+    with pytest.raises(RemoteError):
+        await read_blob(await client_with_identity_token(hosts, realm))
+    assert "secret" not in str(received)
+    assert "Authorization" not in str(received)

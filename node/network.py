@@ -47,6 +47,7 @@ def configure(settings: OutboundConfig) -> None:
     global _settings  # noqa: PLW0603
     _settings = settings
     client_context.cache_clear()
+    pinned_context.cache_clear()
 
 
 def proxy_for(url: str) -> str | None:
@@ -133,6 +134,20 @@ def client_context(ca_certificate: str = "") -> ssl.SSLContext:
     context = new_client_context()
     if ca_certificate:
         context.load_verify_locations(cadata=ca_certificate)
+    return context
+
+
+@lru_cache(maxsize=64)
+def pinned_context(ca_certificate: str) -> ssl.SSLContext:
+    """Return a shared context that trusts only the given PEM certificates and `outbound.ca_file`.
+
+    Without certificates, this is `client_context`. It suits a resource that names a single host, so that no public CA
+    can vouch for an identity provider that has a private one.
+    """
+    if not ca_certificate:
+        return client_context()
+    context = verifying_context(cadata=ca_certificate)
+    _load_ca_file(context, _settings)
     return context
 
 

@@ -138,7 +138,7 @@ class Outbound:
         headers = {"Accept-Encoding": "identity", **headers}
         with translated_errors():
             async with (
-                self._open_client(ca_certificate, 2 * max_bytes) as client,
+                self._open_client(network.pinned_context(ca_certificate), 2 * max_bytes) as client,
                 asyncio.timeout(seconds),
                 client.request(method, url, headers=headers, data=body, allow_redirects=False) as response,
             ):
@@ -164,7 +164,7 @@ class Outbound:
         with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
             for _ in range(MAX_REDIRECTS + 1):
                 async with (
-                    self._open_client("", 2 * max_bytes) as client,
+                    self._open_client(client_context(), 2 * max_bytes) as client,
                     asyncio.timeout_at(deadline),
                     client.get(_verbatim(url), headers=headers, allow_redirects=False, timeout=timeout) as response,
                 ):
@@ -190,19 +190,20 @@ class Outbound:
 
     def session(self, ca_certificate: str = "") -> OutboundSession:
         """Return a client that reuses its connection. The caller must close it."""
-        return OutboundSession(lambda: self._open_client(ca_certificate, MAX_DISCARDED_BYTES))
+        return OutboundSession(lambda: self._open_client(network.pinned_context(ca_certificate), MAX_DISCARDED_BYTES))
 
     def streaming_client(self, ca_certificate: str = "") -> aiohttp.ClientSession:
-        """Return a client that does not limit the size of bodies. The caller must limit its reads, and close it."""
-        return self._open_client(ca_certificate, None)
+        """Return a client that does not limit the size of bodies. The caller must limit its reads, and close it.
 
-    def _open_client(self, ca_certificate: str, body_bytes: int | None) -> aiohttp.ClientSession:
+        `ca_certificate` adds to the system's CAs, because a registry can redirect to storage with a public certificate.
+        """
+        return self._open_client(client_context(ca_certificate), None)
+
+    def _open_client(self, tls: ssl.SSLContext, body_bytes: int | None) -> aiohttp.ClientSession:
         import aiohttp
 
         resolver = _project_resolver()(self._project) if self._project else None
-        connector = aiohttp.TCPConnector(
-            socket_factory=self._open_socket, ssl=client_context(ca_certificate), resolver=resolver
-        )
+        connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=tls, resolver=resolver)
         connector._factory = partial(_limited_protocol(body_bytes), asyncio.get_running_loop())
         return _new_session(connector, self._use_proxy)
 

@@ -28,7 +28,7 @@ _Attribute = Annotated[str, Meta(max_length=63, pattern=f"^[A-Za-z][A-Za-z0-9-]*
 _Filter = Annotated[str, Meta(max_length=1024, pattern=rf"^\(.+\){END}")]
 _Issuer = Annotated[_Url, Meta(description="The issuer's URL, exactly as in the `iss` claim of its tokens.")]
 _CaCertificate = Annotated[
-    str, Meta(max_length=16_384, description="PEM certificates to trust besides the system's authorities.")
+    str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
 ]
 
 # Anyone can get a token from these issuers, and controls all of its claims except those that name the owner.

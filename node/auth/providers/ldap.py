@@ -22,7 +22,8 @@ from node.auth.providers.identity import ExternalIdentity
 from node.auth.providers.kinds import LdapProvider
 from node.config.schema import Config
 from node.errors import ProviderUnavailable
-from node.outbound import Outbound, client_context
+from node.network import pinned_context
+from node.outbound import Outbound
 
 _THREADS = 8
 _MAX_INPUT_LENGTH = 1024
@@ -128,7 +129,7 @@ class _Directory:
         if self._url.scheme == "ldap":
             self._connection.extended(_START_TLS)
             self._check("StartTLS")
-        context = client_context(provider.ca_certificate)
+        context = pinned_context(provider.ca_certificate)
         self._socket.inner = context.wrap_socket(self._socket.inner, server_hostname=self._url.hostname)
         if provider.bind_dn:
             if not provider.bind_password:

@@ -100,6 +100,8 @@ def test_private_cas_add_to_those_of_the_system(tmp_path: Path, monkeypatch: pyt
 
     trusted = network.client_context((tmp_path / "resource/ca.pem").read_text()).get_ca_certs()
     assert {ca["subject"] for ca in trusted} == {((("commonName", name),),) for name in names}
+    pinned = network.pinned_context((tmp_path / "resource/ca.pem").read_text()).get_ca_certs()
+    assert {ca["subject"] for ca in pinned} == {((("commonName", name),),) for name in ("resource", "setting")}
     with pytest.raises(ConfigError, match="ca_file: cannot load"):
         network.check_ca_file(OutboundConfig(ca_file=str(tmp_path / "setting/key.pem")))
 

@@ -63,7 +63,7 @@ class Webhook(ResourceSpec, frozen=True):
     secret: Annotated[Secret, Meta(description="The signing key: `whsec_` followed by base64, or any other text.")] = ""
     authorization: Annotated[Secret, Meta(description="The Authorization header, such as `Bearer <token>`.")] = ""
     ca_certificate: Annotated[
-        str, Meta(max_length=16_384, description="PEM certificates to trust besides the system's authorities.")
+        str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
     ] = ""
     paused: Annotated[bool, Meta(description="Whether to hold back events until this is cleared.")] = False
     timeout_seconds: Annotated[float, Meta(ge=0.1, le=60, description="How long an attempt waits for a response.")] = 10

@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 
-from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.rules import Version, parse_version
 from consensus.model.tag_order import Rank, TagAge, natural_key, rank_tags
@@ -122,9 +121,10 @@ class Decisions:
         for name, policy in self._given.policies.items():
             if policy.keep_tags:
                 self._apply_keep_tags(name, policy)
-            if policy.selects_tags:
-                selected = [tag for tag in candidates if globs.matches(policy.tags, tag.name)]
-                self._apply(name, policy, selected, ranks)
+            if policy.selects_tags and policy.per_image:
+                self._apply_per_image(name, policy, candidates, ranks)
+            elif policy.selects_tags:
+                self._apply(name, policy, [tag for tag in candidates if policy.selects(tag.name)], ranks)
 
         for candidate in candidates:
             if candidate.name not in self._removal_reasons:
@@ -134,6 +134,7 @@ class Decisions:
             elif reason := self._protection(candidate.digest, self._pull_seconds[candidate.name]):
                 self._keep(candidate.name, reason)
 
+        self._keep_whole_images(tags)
         for kept in self._kept:
             self._removal_reasons.pop(kept, None)
 
@@ -143,8 +144,42 @@ class Decisions:
 
     def _apply_keep_tags(self, name: str, policy: RetentionPolicy) -> None:
         for tag in self._graph.tags:
-            if globs.matches(policy.keep_tags, tag):
+            if policy.always_keeps(tag):
                 self._keep(tag, f"policy {name}: matches keep_tags")
+
+    def _keep_whole_images(self, tags: list[StoredTag]) -> None:
+        """Keep the tags that a `per_image` policy selects if their image stays for another reason."""
+        policies = {name: policy for name, policy in self._given.policies.items() if policy.per_image}
+        kept_tags = {tag.digest: tag.name for tag in tags if tag.name in self._kept}
+        for name, policy in policies.items():
+            for tag in tags:
+                if not (policy.selects_tags and policy.selects(tag.name)):
+                    continue
+                if tag.digest in kept_tags:
+                    self._keep(tag.name, f"policy {name}: the same image as {kept_tags[tag.digest]}, which stays")
+                elif self._graph.parents.get(tag.digest) or tag.digest in self._graph.subjects:
+                    self._keep(tag.name, f"policy {name}: belongs to another image")
+
+    def _apply_per_image(
+        self, name: str, policy: RetentionPolicy, tags: list[TagAge], ranks: Mapping[str, Rank]
+    ) -> None:
+        """Apply a policy as if each of the tags, which are sorted, had been set with the newest tag of its image."""
+        tags_by_image = defaultdict[bytes, list[TagAge]](list)
+        for tag in tags:
+            if tag.digest not in self._graph.subjects:  # A referrer must not displace an image.
+                tags_by_image[tag.digest].append(tag)
+
+        selected = []
+        image_ranks = {}
+        for image_tags in tags_by_image.values():
+            newest = image_tags[0]
+            names = [tag.name for tag in image_tags if policy.selects(tag.name)]
+            selected += [newest._replace(name=tag_name) for tag_name in names]
+            if policy.undated_tags == "keep":
+                names = [tag_name for tag_name in names if tag_name in ranks]
+            if newest.name in ranks:
+                image_ranks.update(dict.fromkeys(names, ranks[newest.name]))
+        self._apply(name, policy, selected, image_ranks)
 
     def _age_of(self, tag: StoredTag) -> TagAge:
         time_ms = self._given.timeline.changed_ms(tag.time_ms, tag.set_index)
@@ -154,7 +189,8 @@ class Decisions:
         """Record the verdict of one policy on the tags that it selects, which are sorted with the newest first."""
         versions = _semantic_versions(tags) if policy.has_version_rule else {}
         is_kept_version = _version_rule(policy, list(versions.values()))
-        newest = _newest(tags, ranks, policy.keep_last or 0)
+        counted = list({tag.digest: tag for tag in tags}.values()) if policy.per_image else tags
+        newest = _newest(counted, ranks, policy.keep_last or 0)
         removal = f"policy {name}: {_describe_removal(policy)}"
 
         for tag in tags:
@@ -219,7 +255,7 @@ class Decisions:
 
         state = "without a subject" if item in self._graph.subjects else "untagged"
         removal = f"policy {longest}: {state} for {self._elapsed(used_ms)}"
-        if isinstance(item, str) and not globs.matches(policies[longest].tags, item):
+        if isinstance(item, str) and not policies[longest].selects(item):
             keep = "no policy selects this tag"
         elif not has_active_limit:
             keep = f"{state}, and no policy sets remove_untagged_after_seconds"
@@ -237,7 +273,7 @@ class Decisions:
         if not policies:
             return ""
         longest = max(policies, key=lambda name: policies[name].remove_untagged_after_seconds or 0)
-        is_selected = not isinstance(item, str) or globs.matches(policies[longest].tags, item)
+        is_selected = not isinstance(item, str) or policies[longest].selects(item)
         return "" if policies[longest].remove_untagged_after_seconds and is_selected else longest
 
     def _decide_dependent(self, item: Item) -> bool:
@@ -333,7 +369,7 @@ def _newest(tags: Sequence[TagAge], ranks: Mapping[str, Rank], count: int) -> di
     if 0 < count < len(tags):
         last = tags[count - 1]
         for tag in tags[count:]:
-            is_equally_new = tag.name in ranks and ranks[tag.name] == ranks[last.name]
+            is_equally_new = tag.name in ranks and ranks[tag.name] == ranks.get(last.name)
             if is_equally_new and tag.digest != last.digest:
                 reasons[tag.name] = f"set together with {last.name}, which is one of the {count} newest"
     return reasons

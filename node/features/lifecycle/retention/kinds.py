@@ -34,6 +34,19 @@ class RetentionPolicy(ScopedSpec, frozen=True):
 
     tags: Annotated[TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.")] = ("*",)
     keep_tags: Annotated[TagGlobs, Meta(description="Globs of the tags that no policy may remove.")] = ()
+    except_tags: Annotated[
+        TagGlobs,
+        since(TAG_ORDER_VERSION),
+        Meta(description="Globs of the tags that are left out of this policy's `tags` and `keep_tags`."),
+    ] = ()
+    per_image: Annotated[
+        bool,
+        since(TAG_ORDER_VERSION),
+        Meta(
+            description="Whether to judge images instead of tags. `keep_last` then counts images, an image is as new "
+            "as its newest tag, and its tags stay as long as one of them stays or it belongs to another image."
+        ),
+    ] = False
     keep_last: Annotated[_Count, Meta(description="Keep this many of the most recently set tags per repository.")] = (
         None
     )
@@ -83,6 +96,14 @@ class RetentionPolicy(ScopedSpec, frozen=True):
             raise ValueError(
                 "keep_last or another keep rule for some tags, or remove_untagged_after_seconds, is required"
             )
+
+    def selects(self, tag: str) -> bool:
+        """Return whether the keep rules apply to a tag."""
+        return globs.matches(self.tags, tag) and not globs.matches(self.except_tags, tag)
+
+    def always_keeps(self, tag: str) -> bool:
+        """Return whether `keep_tags` protects a tag."""
+        return globs.matches(self.keep_tags, tag) and not globs.matches(self.except_tags, tag)
 
     @property
     def has_version_rule(self) -> bool:

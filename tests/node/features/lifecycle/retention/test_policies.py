@@ -21,6 +21,30 @@ def builds(count: int) -> list[str]:
     return [f"ci-{number:02d}" for number in range(count)]
 
 
+async def test_per_image_counts_images_by_their_newest_tag_and_keeps_them_whole(repo: Repo) -> None:
+    retagged, _, released, child, newest = await repo.images("ci-1", "ci-2", "ci-3", "ci-4", "ci-5")
+    await repo.index("multi", child)
+    for digest, tag in ((released, "v1"), (newest, "ci-latest"), (retagged, "ci-promoted")):
+        await repo.push_again(digest, tag)
+    await repo.image("ci-note", subject=newest)
+
+    await repo.api.apply(policy(tags=["ci-*"], keep_last=2, per_image=True))
+    decisions = await repo.decisions()
+    assert [name for name in decisions if name.startswith("ci-") and "remove" in decisions[name]] == ["ci-2"]
+    assert decisions["ci-3"] == "keep: policy policy: the same image as v1, which stays"
+    assert decisions["ci-4"] == "keep: policy policy: belongs to another image"
+
+
+async def test_except_tags_limits_only_its_own_policy(repo: Repo) -> None:
+    await repo.images("dev-1", "v1", "old", "dev-2", "new")
+    await repo.api.apply(
+        policy(keep_last=1, except_tags=["new", "old"]),
+        policy("releases", keep_tags=["*"], except_tags=["dev-*", "old"]),
+    )
+    await repo.run()
+    assert set(await repo.tags()) == {"v1", "old", "dev-2", "new"}
+
+
 async def test_keep_last_counts_selected_tags_by_the_time_at_which_they_were_set(repo: Repo) -> None:
     oldest, second, *_ = await repo.images("ci-1", "ci-2", "ci-3", "other")
     await repo.push_again(oldest, "ci-promoted")

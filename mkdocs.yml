@@ -71,6 +71,7 @@ nav:
       - Push and pull: how-to/push-and-pull.md
       - Cache another registry: how-to/cache-another-registry.md
       - Move from another registry: how-to/move-from-another-registry.md
+      - Move from Harbor: how-to/move-from-harbor.md
       - Import a registry: how-to/import-a-registry.md
       - Drain a region: how-to/drain-a-region.md
       - Upgrade a cluster: how-to/upgrade.md

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -17,12 +17,19 @@ from consensus.model.rules import attachment_subject
 from consensus.system.tasks import run_all
 from node.features.registries.distribution.copy import CopyError, ImageCopier, ImageCopy, TagCopy
 from node.features.registries.distribution.dating import TagDating
-from node.features.registries.distribution.layout import LayoutReader
 from node.features.registries.distribution.session import RemoteError
 
 MAX_CONSECUTIVE_OUTAGES = 32  # After this many transient failures without a success, the run stops.
 
 Phase = Literal["listing", "copying", "verifying"]
+
+
+@runtime_checkable
+class UntaggedImages(Protocol):
+    """A source that can list the images that have no tag."""
+
+    def untagged(self, repository: RepositoryName) -> list[Digest]:
+        """Return the untagged images of a repository whose tags have been listed."""
 
 
 class _Name(NamedTuple):
@@ -88,15 +95,24 @@ class BulkCopy:
     """One run over many repositories, with `workers` images in progress at a time.
 
     `tags` are globs, and none means all tags. `progress` has the finished and total items of each phase so far.
-    With `reset_times`, the tags that the target already has get their source times too.
+    With `reset_times`, the tags that the target already has get their source times too. `renamed` has the
+    target's names of projects, which are the first segments of the source's repositories.
     """
 
     def __init__(
-        self, copier: ImageCopier, *, prefix: str, tags: tuple[str, ...], workers: int, reset_times: bool = False
+        self,
+        copier: ImageCopier,
+        *,
+        prefix: str,
+        tags: tuple[str, ...],
+        workers: int,
+        reset_times: bool = False,
+        renamed: Mapping[str, str] = {},
     ) -> None:
         self.copier = copier
         self.progress = dict[Phase, tuple[int, int]]()
         self._prefix = prefix
+        self._renamed = renamed
         self._tag_globs = tags
         self._workers = workers
         self._images: list[_Name] = []
@@ -153,7 +169,7 @@ class BulkCopy:
     async def _list(self, required: Collection[RepositoryName], name: _Name) -> None:
         repository = name.repository
         references: list[Reference] = list(await self._source_tags(repository, repository in required))
-        if isinstance(self.copier.source, LayoutReader):
+        if isinstance(self.copier.source, UntaggedImages):
             references += self.copier.source.untagged(repository)
 
         if not references and repository in required:
@@ -186,8 +202,10 @@ class BulkCopy:
         return await self.copier.find_tags(repository, named)
 
     def _target_of(self, repository: RepositoryName) -> RepositoryName:
+        project, separator, rest = repository.value.partition("/")
+        name = self._renamed.get(project, project) + separator + rest
         try:
-            return RepositoryName.parse(f"{self._prefix}/{repository}".strip("/"))
+            return RepositoryName.parse(f"{self._prefix}/{name}".strip("/"))
         except InvalidName as error:
             raise CopyError("target", RemoteError(f"would get an {error}")) from None
 

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
 
 from consensus.model.globs import Glob, RepositoryGlob
+from consensus.model.projects import PROJECT_PATTERN
 from node.client.api import ApiClient
 from node.client.connection import pass_client
 from node.client.options import Command
 from node.client.output import json_option
+
+if TYPE_CHECKING:
+    from node.features.registries.harbor.migration import HarborImport
 
 
 def _globs(kind: object) -> Any:
@@ -48,8 +52,61 @@ def _copy_options(command: Command) -> Command:
     return command
 
 
+def _project_names(_: click.Context, __: click.Parameter, pairs: tuple[str, ...]) -> dict[str, str]:
+    names = {}
+    for pair in pairs:
+        old, _separator, new = pair.partition("=")
+        if not (re.fullmatch(PROJECT_PATTERN, old) and re.fullmatch(PROJECT_PATTERN, new)):
+            raise click.BadParameter("expected the names of two projects, such as library=harbor-library")
+        names[old] = new
+    return names
+
+
+def _harbor_options(command: Command) -> Command:
+    """Add --from, and the options that need it."""
+    options = (
+        click.option(
+            "--from", "product", type=click.Choice(["harbor"]), help="Use this product's API, and convert its settings."
+        ),
+        click.option(
+            "--resources-file",
+            type=click.Path(dir_okay=False, path_type=Path),
+            help="The YAML file to write with --from, also in a dry run. The default is harbor.yaml.",
+        ),
+        click.option(
+            "--map-project",
+            "renamed",
+            metavar="OLD=NEW",
+            multiple=True,
+            callback=_project_names,
+            help="With --from, rename a project, or merge it into an existing one. Repeatable.",
+        ),
+        click.option(
+            "--identity-provider",
+            "provider",
+            metavar="NAME",
+            default="",
+            help="With --from, the LdapProvider or OidcProvider that has the source's users and groups.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _harbor_import(
+    client: ApiClient, repositories: tuple[str, ...], resources_file: Path | None, **fields: Any
+) -> HarborImport:
+    from node.features.registries.harbor.migration import HarborImport, existing_resources
+
+    path = resources_file or Path("harbor.yaml")
+    existing = existing_resources(client)
+    return HarborImport(repositories=repositories, resources_file=path, existing=existing, **fields)
+
+
 @click.command("import")
 @click.argument("url")
+@_harbor_options
 @click.option("--prefix", metavar="PREFIX", default="", help="Import each REPOSITORY as PREFIX/REPOSITORY.")
 @_copy_options
 @click.option("--keep-existing-tags", is_flag=True, help="Do not move a tag that points to another image in Meridian.")
@@ -80,6 +137,7 @@ def import_images(
     has_stdin: bool,
     source_ca: Path | None,
     token_hosts: tuple[str, ...],
+    product: str | None,
     **options: Any,
 ) -> None:
     """Copy images from another registry or an OCI layout.
@@ -94,11 +152,15 @@ def import_images(
     of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each
     repository with --repository.
 
+    With --from harbor, the command also copies push times and untagged images, writes Harbor's projects, members,
+    robots and rules to a file for `meridian apply`, and lists what it could not convert.
+
     \b
     Examples:
       meridian import https://old.example.com --dry-run
       meridian import https://old.example.com --repository 'team/**' --tag 'v*'
       meridian import docker.io --repository library/alpine --tag '3.*' --prefix hub
+      meridian import https://harbor.example.com --from harbor --dry-run
       meridian import oci:/media/usb/images
     """
     from node.features.registries.transfer.run import CopyOptions, run_import
@@ -107,11 +169,19 @@ def import_images(
     if not re.fullmatch(r"([a-z0-9]+((\.|__?|-+|/)[a-z0-9]+)*/?)?", options["prefix"]):
         raise click.BadParameter("expected the start of a repository name, such as team/old", param_hint="'--prefix'")
     options["prefix"] = options["prefix"].rstrip("/")
+    conversion = {name: options.pop(name) for name in ("resources_file", "renamed", "provider")}
+    if not product and any(conversion.values()):
+        raise click.UsageError("--resources-file, --map-project and --identity-provider need --from harbor")
+    if product and (options["prefix"] or url.startswith("oci:")):
+        raise click.UsageError("--from harbor takes neither a layout nor --prefix; rename projects with --map-project")
+
     if url.startswith("oci:"):
         run_import(client, Path(url.removeprefix("oci:")), CopyOptions(**options))
-    else:
-        source = source_registry(url, username, source_ca, token_hosts, has_stdin=has_stdin)
-        run_import(client, source, CopyOptions(**options))
+        return
+
+    source = source_registry(url, username, source_ca, token_hosts, has_stdin=has_stdin)
+    harbor = _harbor_import(client, options["repositories"], **conversion) if product else None
+    run_import(client, source, CopyOptions(**options), harbor)
 
 
 @click.command("export")

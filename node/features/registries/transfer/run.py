@@ -6,11 +6,13 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import aiohttp
 import click
+import msgspec
 import uvloop
 
 from consensus.model import globs
@@ -32,6 +34,8 @@ from node.features.registries.distribution.layout import (
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
+from node.features.registries.harbor.client import HarborApi, HarborImages
+from node.features.registries.harbor.migration import HarborImport, HarborReport
 from node.outbound import client_context, unguarded_client
 from node.units import format_count, format_size
 
@@ -57,6 +61,12 @@ class CopyOptions(NamedTuple):
     trust_lists: bool = False
 
 
+class HarborCopyReport(CopyReport, frozen=True, kw_only=True):
+    """The result of an import from Harbor."""
+
+    harbor: HarborReport
+
+
 class _TryAgain(click.ClickException):
     exit_code = NOT_READY
 
@@ -80,7 +90,9 @@ class _MeridianSession(RegistrySession):
             raise RemoteError(f"did not renew the login: {error.message}", is_transient=True) from None
 
 
-def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions) -> None:
+def run_import(
+    client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions, harbor: HarborImport | None = None
+) -> None:
     """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
     if isinstance(source, RemoteRegistry) and "docker.io" in source.host_names:
         full_names = (name if "/" in name or "*" in name else f"library/{name}" for name in options.repositories)
@@ -97,7 +109,8 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                 else:
                     http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
                     session = RegistrySession(http, source)
-                    reader = RegistryClient(
+                    open_reader = partial(HarborImages, HarborApi(http, source)) if harbor else RegistryClient
+                    reader = open_reader(
                         session,
                         trust_lists=options.trust_lists,
                         on_invalid_name=invalid_names.add,
@@ -105,7 +118,10 @@ def run_import(client: ApiClient, source: RemoteRegistry | Path, options: CopyOp
                     )
                     await _check_login(reader)
             target = await stack.enter_async_context(_meridian(client))
-            report = await _copy(reader, target, options)
+            if harbor and isinstance(reader, HarborImages):
+                report: CopyReport = await _copy_from_harbor(reader, target, options, harbor)
+            else:
+                report = await _copy(reader, target, options)
 
         report.unconfirmed_lists.update(sorted(unconfirmed.items()))
         for name in sorted(invalid_names):
@@ -173,7 +189,25 @@ def _failure(message: str, statuses: list[int]) -> click.ClickException:
     return _TryAgain(message) if is_temporary else click.ClickException(message)
 
 
-async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions) -> CopyReport:
+async def _copy_from_harbor(
+    source: HarborImages, target: RegistryWriter, options: CopyOptions, harbor: HarborImport
+) -> HarborCopyReport:
+    copier = ImageCopier(source, target, concurrency=options.concurrency, attempts=ATTEMPTS)
+    try:
+        converted, failures = await harbor.prepare(source, target, copier)
+    except CopyError as error:
+        raise _failure(f"cannot list the projects and repositories: {error}", [error.status]) from None
+    except OSError as error:
+        raise click.ClickException(f"cannot write {harbor.resources_file}: {error.strerror}") from None
+
+    report = await _copy(source, target, options, harbor.renamed)
+    report.failures.extend(sorted(failures))
+    return HarborCopyReport(**msgspec.structs.asdict(report), harbor=converted)
+
+
+async def _copy(
+    source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions, renamed: Mapping[str, str] = {}
+) -> CopyReport:
     copier = ImageCopier(
         source,
         target,
@@ -194,7 +228,12 @@ async def _copy(source: LayoutReader | RegistryClient, target: ImageTarget, opti
         raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
 
     bulk = BulkCopy(
-        copier, prefix=options.prefix, tags=options.tags, workers=options.concurrency, reset_times=options.reset_times
+        copier,
+        prefix=options.prefix,
+        tags=options.tags,
+        workers=options.concurrency,
+        reset_times=options.reset_times,
+        renamed=renamed,
     )
     async with task_group() as group:
         display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
@@ -274,7 +313,18 @@ def _show_first_rows(columns: Sequence[str], rows: Sequence[Mapping[str, object]
     click.echo()
 
 
+def _show_conversion(report: HarborReport) -> None:
+    click.echo("Not converted, or not exactly:")
+    for omission in report.not_converted:
+        click.echo(f"  {omission}")
+    resources = format_count(report.resources, "resource")
+    click.echo(f"\nWrote {resources} to {report.resources_file}. Review the file, and then use `meridian apply`.\n")
+
+
 def _show_report(report: CopyReport) -> None:
+    if isinstance(report, HarborCopyReport):
+        _show_conversion(report.harbor)
+
     differences = [
         row_of(tag, previous=short_digest(tag.previous), digest=short_digest(tag.digest)) for tag in report.differences
     ]

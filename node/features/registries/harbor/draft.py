@@ -1,0 +1,129 @@
+"""The resources that a conversion has produced so far, and the settings that it has left out or changed."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import count
+from typing import Any, NamedTuple
+
+import msgspec
+
+from consensus.model.projects import PROJECTS_VERSION, qualified_name
+from node.auth.kinds import PROJECT, USER
+from node.errors import InvalidRequest
+from node.features.registries.harbor.schemas import KINDS
+from node.resources.validation import validate
+from node.schemas.resources import ResourceDocument
+
+OWNER = "harbor"  # The owner of the resources, by which a later import recognizes them.
+MAX_STEM_LENGTH = 56  # This leaves room for a number in a name.
+
+
+class Omission(msgspec.Struct, frozen=True, order=True):
+    """A setting that was not converted, or not exactly. `project` is "" for a setting of the installation."""
+
+    project: str
+    setting: str
+    reason: str
+
+    def __str__(self) -> str:
+        subject = f"{self.project}: {self.setting}" if self.project else self.setting
+        return "".join(character if character.isprintable() else "?" for character in f"{subject}: {self.reason}")
+
+
+class Unconvertible(Exception):
+    """A setting cannot be converted. The message is the reason."""
+
+
+class _Key(NamedTuple):
+    kind: str
+    project: str
+    name: str
+
+
+class Draft:
+    """The result of a conversion. It never replaces a resource that an import has not created.
+
+    `existing` has Meridian's resources, or is None if they are unknown. Each document then states the version 0, so
+    that it cannot be applied if its name is taken.
+    """
+
+    def __init__(self, existing: Sequence[ResourceDocument] | None) -> None:
+        self.documents: list[ResourceDocument] = []
+        self.omissions: list[Omission] = []
+        self.foreign = [document for document in existing or () if document.owner != OWNER]
+        self._version = 0 if existing is None else None
+        self._imported = {_key_of(document) for document in existing or () if document.owner == OWNER}
+        self._taken = set(map(_key_of, self.foreign))
+        self._counts = Counter((document.kind, document.project) for document in self.foreign)
+
+        self._foreign_subjects = set[str]()
+        for document in self.foreign:
+            if document.kind in ("RoleBinding", "Group"):
+                self._foreign_subjects.update(document.spec.get("subjects") or document.spec.get("members") or ())
+
+    def omit(self, project: str, setting: str, reason: object) -> None:
+        """Record a setting that was left out or changed."""
+        self.omissions.append(Omission(project, setting, str(reason)))
+
+    def was_imported(self, kind: str, name: str, project: str = "") -> bool:
+        """Return whether Meridian has the resource from an earlier import."""
+        return _Key(kind, project, name) in self._imported
+
+    def is_taken(self, kind: str, name: str, project: str = "") -> bool:
+        """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
+        if _Key(kind, project, name) in self._taken:
+            return True
+        is_named = f"{kind.lower()}:{qualified_name(project, name)}" in self._foreign_subjects
+        return is_named and not self.was_imported(kind, name, project)
+
+    def free_name(self, kind: str, wanted: str, project: str = "") -> str:
+        """Return a valid and unused name that resembles `wanted`."""
+        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_STEM_LENGTH] or OWNER
+        names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
+        return next(name for name in names if not self.is_taken(kind, name, project))
+
+    def add(self, kind: str, name: str, spec: dict[str, Any], project: str = "", owner: str = OWNER) -> str:
+        """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
+        is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
+        name = name if is_identity else self.free_name(kind, name, project)
+        limit = KINDS[kind].max_per_project if project else KINDS[kind].max_count
+        if self._counts[kind, project] >= limit:
+            raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
+
+        fields = {"kind": kind, "name": name, "project": project, "owner": owner, "version": self._version}
+        try:
+            document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
+            valid_spec = validate(document, KINDS, PROJECTS_VERSION)
+        except msgspec.ValidationError:
+            raise Unconvertible(f"the name is not valid for a {kind} in Meridian") from None
+        except InvalidRequest as error:
+            problem = error.problems[0]
+            raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
+
+        self.documents.append(msgspec.structs.replace(document, spec=valid_spec))
+        self._taken.add(_key_of(document))
+        self._counts[kind, project] += 1
+        return name
+
+    def add_all(self, kind: str, specs: Sequence[tuple[str, dict[str, Any]]], project: str) -> None:
+        """Add named resources that are correct only together. If one raises Unconvertible, none is added."""
+        start = len(self.documents)
+        try:
+            for name, spec in specs:
+                self.add(kind, name, spec, project)
+        except Unconvertible:
+            self._taken -= set(map(_key_of, self.documents[start:]))
+            self._counts[kind, project] -= len(self.documents) - start
+            del self.documents[start:]
+            raise
+
+    def outdated(self, project: str) -> list[str]:
+        """Return the resources, as KIND/NAME, that an earlier import has put into a project and this one has not."""
+        return sorted(f"{key.kind}/{key.name}" for key in self._imported - self._taken if key.project == project)
+
+
+def _key_of(document: ResourceDocument) -> _Key:
+    return _Key(document.kind, document.project, document.name)

@@ -1,0 +1,204 @@
+"""The steps of `meridian import --from harbor` that precede the copy, and the file of resources that they write."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from pathlib import Path
+
+import msgspec
+import yaml
+
+from consensus.model import globs
+from consensus.model.names import RepositoryName
+from consensus.model.projects import is_within, project_of
+from consensus.model.rules import attachment_subject
+from node.client.api import ApiClient
+from node.features.content.resources.api import AllResourcesQuery, list_all_resources
+from node.features.content.resources.documents import MAX_EXPANDED_BYTES, to_mapping
+from node.features.identity.access.sessions import PermissionQuery, check_permission
+from node.features.registries.distribution.bulk import CopyFailure
+from node.features.registries.distribution.client import RegistryClient
+from node.features.registries.distribution.copy import CopyError, ImageCopier
+from node.features.registries.harbor.client import HarborImages
+from node.features.registries.harbor.conversion import convert
+from node.features.registries.harbor.draft import Draft, Omission
+from node.features.registries.harbor.settings import HarborExport, ProjectExport, SettingsReader
+from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
+
+_HEADER = """\
+# Converted from Harbor by `meridian import --from harbor`. Review it before you apply it.
+# A project's retention policies are correct only together: harbor-remove-the-rest removes what the others do not keep.
+# The file can contain the credentials of webhooks.
+"""
+
+
+class HarborReport(msgspec.Struct, frozen=True):
+    """The result of a conversion. `resources` is the number of documents in `resources_file`."""
+
+    resources_file: str
+    resources: int
+    not_converted: list[Omission]
+
+
+def existing_resources(client: ApiClient) -> list[ResourceDocument] | None:
+    """Return all of Meridian's resources, or None if the user would see only some of them."""
+    if not client.call(check_permission, PermissionQuery(action="inspect")).allowed:
+        return None
+    return list(client.items(list_all_resources, AllResourcesQuery()))
+
+
+@dataclass(frozen=True, kw_only=True)
+class HarborImport:
+    """The inputs of an import.
+
+    Attributes:
+        repositories: The globs that select the repositories, and with them the projects. Without any, all are selected.
+        renamed: Meridian's names for some projects. These projects may be merged into existing ones.
+        provider: Meridian's name for Harbor's identity provider, or "".
+        existing: Meridian's resources, or None if the user may not read all of them.
+    """
+
+    repositories: tuple[str, ...]
+    renamed: Mapping[str, str]
+    provider: str
+    resources_file: Path
+    existing: Sequence[ResourceDocument] | None
+
+    async def prepare(
+        self, source: HarborImages, target: RegistryClient, copier: ImageCopier
+    ) -> tuple[HarborReport, list[CopyFailure]]:
+        """Convert the settings, write the file, and tell `source` what to copy. Return the report and the failures.
+
+        Raises:
+            CopyError: the projects of Harbor or the repositories of Meridian cannot be listed.
+            OSError: the file cannot be written.
+        """
+        export = await SettingsReader(source.api, copier).read(self._selects)
+        draft = Draft(self.existing)
+        if self.existing is None:
+            reason = (
+                "you lack the permission inspect, so images may go to an existing project that others can read. "
+                "The file can be applied only if none of its names is taken"
+            )
+            draft.omit("", "check for names that Meridian already uses", reason)
+
+        stored = await copier.call("target", target.repositories) or []
+        targets = {project.name: self.renamed.get(project.name, project.name) for project in export.projects}
+        check = _OwnershipCheck(draft, target, copier)
+        merged = set()
+        for project in export.projects:
+            name = targets[project.name]
+            if list(targets.values()).count(name) > 1:
+                source.refused[project.name] = f"would get several of Harbor's projects as {name}"
+                continue
+            if conflict := await check.conflict(project, name, stored):
+                if project.name in self.renamed:
+                    merged.add(project.name)
+                else:
+                    source.refused[project.name] = f"{conflict}. Rename or merge the project with --map-project"
+
+        accepted = {name: targets[name] for name in targets if name not in source.refused}
+        converted = convert(draft, export, accepted, self.provider, merged)
+        for name, reason in source.refused.items():
+            draft.omit(name, "project and its images", f"Meridian {reason}")
+        for name in accepted.keys() - converted.keys():
+            source.refused[name] = f"cannot have a project named {targets[name]}. Rename it with --map-project"
+        _list_earlier_grants(draft, converted)
+
+        source.catalog = _repositories_to_copy(export)
+        return self._write(draft), export.failures
+
+    def _selects(self, project: str) -> bool:
+        first_segments = tuple(glob.partition("/")[0] for glob in self.repositories)
+        crosses_segments = any("**" in segment for segment in first_segments)
+        return not first_segments or crosses_segments or globs.matches(first_segments, project)
+
+    def _write(self, draft: Draft) -> HarborReport:
+        size_bytes = len(msgspec.json.encode(draft.documents))
+        if len(draft.documents) > MAX_DOCUMENTS or size_bytes > MAX_EXPANDED_BYTES:
+            draft.omit("", "size of the file", "it is too large to apply. Select fewer projects with --repository")
+
+        omissions = sorted(set(draft.omissions))
+        comments = "".join(f"# - {omission}\n" for omission in omissions)
+        documents = yaml.safe_dump_all(map(to_mapping, draft.documents), sort_keys=False, explicit_start=True)
+        content = f"{_HEADER}#\n# Not converted, or not exactly:\n{comments}{documents}"
+        path = _write_new_file(self.resources_file, content.encode())
+        return HarborReport(str(path), len(draft.documents), omissions)
+
+
+@dataclass(frozen=True)
+class _OwnershipCheck:
+    """The check that a project's name does not belong to another team, whose images Harbor's rules would expose."""
+
+    draft: Draft
+    target: RegistryClient
+    copier: ImageCopier
+
+    async def conflict(self, project: ProjectExport, name: str, stored: list[RepositoryName]) -> str:
+        """Return what Meridian has under the name that did not come from Harbor, as a phrase, or ""."""
+        if self.draft.was_imported("Project", name):
+            return ""
+        if self.draft.is_taken("Project", name):
+            return f"already has a project named {name}"
+        for document in self.draft.foreign:
+            if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
+                return f"already caches another registry under {name}/"
+
+        for repository in stored:
+            if is_within(repository.value, name) and await self._has_own_tags(project, repository):
+                return f"already has other images in {repository}"
+        return ""
+
+    async def _has_own_tags(self, project: ProjectExport, repository: RepositoryName) -> bool:
+        """Return whether a repository is not Harbor's, or has a tag that was pushed only to Meridian."""
+        if project.repositories is None:
+            return True
+        in_harbor = f"{project.name}/{repository.value.partition('/')[2]}"
+        if not any(known.name == in_harbor for known in project.repositories):
+            return True
+
+        recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
+        pushed = {tag.age.name for tag in recorded if tag.age.source_ms is None and not tag.is_cached}
+        pushed = {name for name in pushed if not attachment_subject(name)}
+        if not pushed:
+            return False
+        try:
+            tags = await self.copier.source_tags(RepositoryName(in_harbor))
+        except CopyError:
+            return True
+        return not pushed <= {tag.value for tag in tags}
+
+
+def _list_earlier_grants(draft: Draft, projects: Mapping[str, str]) -> None:
+    """List Meridian's own role bindings that name an imported project, because they apply to Harbor's images too."""
+    for document in draft.foreign:
+        if document.kind != "RoleBinding" or document.spec.get("effect") == "deny":
+            continue
+        named = set(map(globs.first_segment, document.spec["repositories"]))
+        for project, target in projects.items():
+            if target in named:
+                draft.omit(project, "access", f"Meridian's RoleBinding {document.qualified_name} also grants access")
+
+
+def _repositories_to_copy(export: HarborExport) -> list[str]:
+    """Leave out the proxy caches. Harbor would list all tags of the other registry, and fetch each of them."""
+    projects = [project for project in export.projects if not project.is_cache]
+    return [repository.name for project in projects for repository in project.repositories or ()]
+
+
+def _write_new_file(wanted: Path, content: bytes) -> Path:
+    """Write a private file, and return its path. If another file has the name, the new one gets a number."""
+    for number in count(1):
+        path = wanted.with_stem(f"{wanted.stem}-{number}") if number > 1 else wanted
+        try:
+            with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
+                file.write(content)
+        except FileExistsError:
+            if not path.is_file() or path.read_bytes() != content:
+                continue
+        break
+    return path

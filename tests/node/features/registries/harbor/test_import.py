@@ -1,0 +1,294 @@
+"""`meridian import --from harbor`, between an imitation of Harbor and a node with authentication."""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from chaos.harness.access import binding
+from node.features.registries.distribution import copy
+from node.features.registries.distribution.push import referrers_tag
+from node.features.registries.harbor import client
+from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor, member, robot, rule, webhook
+from tests.support.lifecycle.retention import Repo
+from tests.support.management import Json, document
+from tests.support.terminal import Terminal
+from tests.support.terminal import terminal as terminal
+
+
+@pytest.fixture
+async def harbor(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeHarbor]:
+    await terminal.log_in(await terminal.node.robot("importer", "admin"))
+    monkeypatch.setenv("MERIDIAN_SOURCE_PASSWORD", PASSWORD)
+    monkeypatch.setattr(copy, "MAX_BACKOFF_SECONDS", 0.001)
+    async with fake_harbor() as running:
+        yield running
+
+
+def command(harbor: FakeHarbor, options: str = "") -> str:
+    return f"import {harbor.url} --from harbor --source-username {USERNAME} {options}"
+
+
+def written(report: Json) -> dict[str, Any]:
+    """Return the specs in the file, by KIND/PROJECT/NAME or KIND/NAME."""
+    documents = yaml.safe_load_all(Path(report["harbor"]["resources_file"]).read_text())
+    return {
+        f"{one['kind']}/{one.get('project', '')}/{one['name']}".replace("//", "/"): one["spec"] for one in documents
+    }
+
+
+def omitted(report: Json) -> str:
+    return "\n".join(": ".join(omission.values()) for omission in report["harbor"]["not_converted"])
+
+
+def file_mode(name: str) -> int:
+    return stat.S_IMODE(Path(name).stat().st_mode)
+
+
+async def test_images_keep_their_push_times_and_accessories(
+    terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "PAGE_SIZE", 2)
+    name = "2024/tools/app"  # The project looks like an id, and the repository has a slash.
+    harbor.project("2024", retention=[rule("latestPushedK", 2)])
+    harbor.project("empty")
+    harbor.project("third")
+    retagged = harbor.push(name, "build-8", days=9)
+    harbor.push(name, "build-9", days=8)
+    harbor.push(name, "build-10", days=7)
+    platform = harbor.images.image("", b"layer")
+    signed = harbor.push(name, "build-11", "latest", days=6, image=harbor.images.index("", platform))
+    harbor.push(name, "prod", days=3, image=retagged)
+    untagged = harbor.push(name)
+    sbom = harbor.attach(name, signed, harbor.images.referrer(signed, b"sbom"))
+    signature = harbor.attach(name, signed, harbor.images.image(f"{name}:{referrers_tag(signed.digest)}.sig", b"sig"))
+
+    report = await terminal.json(command(harbor))
+    assert (report["tags"]["created"], report["undated_tags"], report["unconfirmed_lists"]) == (7, [], {})
+    assert any("/repositories/tools%252Fapp/artifacts" in path for path in harbor.requests)
+    repo = Repo(terminal.node.admin, name)
+    for manifest in (untagged, sbom, signature, platform):
+        await repo.pull(str(manifest.digest))
+
+    await terminal.run("apply -f harbor.yaml")
+    removed = {tag for tag, decision in (await repo.decisions()).items() if decision.startswith("remove")}
+    assert {tag for tag in removed if ":" not in tag} == {"build-9", "build-10"}
+    assert "0 created, 0 moved, 7 unchanged" in await terminal.run(command(harbor))
+
+
+async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, harbor: FakeHarbor) -> None:
+    events = ["PUSH_ARTIFACT", "PULL_ARTIFACT", "SCANNING_FAILED"]
+    harbor.project(
+        "team",
+        metadata={"public": "true", "prevent_vul": "true"},
+        storage=2**30,
+        members=[member("admin", 1, entity_id=1), member("ann", 1), member("bob", 4), member("c@example.com", 2)],
+        robots=[robot("robot$team+ci", {"team": ["repository:push", "scan:create"]}, expires_at=2_000_000_000)],
+        immutability=[rule("immutable_template", tags="!{latest,dev-*}"), rule("immutable_template", disabled=True)],
+        retention=[rule("always", tags="v[0-1]*"), rule("latestPulledN", 5, "pr-**")],
+        cron="",
+        webhooks=[
+            webhook("CI hook", events, auth_header="Bearer hook-secret"),
+            webhook("chat", events, type="slack", address="https://hooks.slack.com/services/T/B/x"),
+            webhook("pulls", ["PULL_ARTIFACT"]),
+            webhook("off", events, enabled=False),
+            webhook("cloud", events, payload_format="CloudEvents"),
+        ],
+    )
+    endpoint = {"url": "https://hub.docker.com", "type": "docker-hub", "credential": {"access_key": "hub-user"}}
+    harbor.project("hub", registry=endpoint, members=[member("ann", 2)])
+    harbor.push("hub/library/alpine", "3")
+    harbor.robots = [robot("robot$scanner", {"*": ["repository:pull"], "/": ["user:list"]}, disable=True)]
+    harbor.replication = [{"id": 1, "name": "to\nkind: User", "enabled": True}]
+
+    report = await terminal.json(command(harbor, "--dry-run"))
+    specs = written(report)
+    assert (specs["Project/team"], specs["Project/hub"]) == ({"public": True}, {})
+    assert [name for name in specs if name.startswith(("Quota", "User"))] == [
+        "Quota/harbor-team",
+        "User/ann",
+        "User/bob",
+    ]
+    assert specs["Quota/harbor-team"] == {"repositories": ["team/**"], "max_bytes": 2**30}
+    assert specs["RoleBinding/team/harbor-list-pull-push-delete"]["subjects"] == ["user:bob"]
+    assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
+    assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"
+    assert specs["Robot/scanner"] == {"disabled": True}
+    assert specs["ImmutabilityRule/team/harbor-rule-1"]["except_tags"] == ["latest", "dev-*"]
+    assert specs["RetentionPolicy/team/harbor-rule-1"]["keep_tags"] == ["v0*", "v1*"]
+    assert specs["RetentionPolicy/team/harbor-remove-the-rest"]["interval_seconds"] == 0
+    assert specs["Upstream/harbor-hub"]["url"] == "https://registry-1.docker.io"
+    hooks = {name: spec for name, spec in specs.items() if name.startswith("Webhook")}
+    assert [(spec["format"], spec["events"], spec.get("authorization")) for spec in hooks.values()] == [
+        ("harbor", ["tag.set"], "Bearer hook-secret"),
+        ("slack", ["tag.set", "scan.failed"], None),
+    ]
+
+    listed = ["prevent_vul", "member admin", "c@example.com", "scan:create", "user:list", "immutability rule 2"]
+    listed += ["retention rule 2", "PULL_ARTIFACT", "webhook off", "webhook cloud", "hub-user", "replication rule"]
+    assert [text for text in listed if text not in omitted(report)] == []
+    assert "hook-secret" not in str(report)
+    assert file_mode("harbor.yaml") == 0o600
+    assert not any(path.startswith("/v2/hub") for path in harbor.requests)
+    assert not await terminal.node.admin.items("/resources/Project")
+
+    await terminal.run("apply -f harbor.yaml")
+    assert await terminal.json(command(harbor, "--dry-run")) == report
+    assert {change["action"] for change in (await terminal.json("apply -f harbor.yaml"))["changes"]} == {"unchanged"}
+
+
+async def test_settings_that_meridian_would_refuse_do_not_spoil_the_file(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    hooks = [webhook("hook", ["PUSH_ARTIFACT"]) for _ in range(11)]
+    hooks.insert(0, webhook("login", ["PUSH_ARTIFACT"], address="https://user:secret@example.com/"))
+    retention = [rule("latestPushedK", number) for number in range(1, 22)]
+    harbor.project("team", webhooks=hooks, retention=retention, registry={"url": "https://example.com/path"})
+
+    report = await terminal.json(command(harbor))
+    assert {name.partition("/")[0] for name in written(report)} == {"Project", "Webhook"}
+    for text in ("webhook login: the Webhook would be invalid", "limit of 10", "limit of 20", "proxy cache: the"):
+        assert text in omitted(report)
+    await terminal.run("apply -f harbor.yaml")
+
+
+async def test_a_later_run_keeps_the_reviewed_file_and_lists_outdated_resources(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    project = harbor.project("team", members=[member("ann", 1), member("bob", 2)])
+    first = await terminal.json(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+    project.members.pop()
+
+    second = await terminal.json(command(harbor))
+    assert second["harbor"]["resources_file"] == "harbor-2.yaml"
+    assert written(first).keys() - written(second).keys() == {"User/bob", "RoleBinding/team/harbor-writer"}
+    assert "team: RoleBinding/harbor-writer: it is from an earlier import" in omitted(second)
+
+
+async def test_what_cannot_be_read_is_listed_and_stops_retention(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", retention=[rule("latestPushedK", 1)], members=[member("ann", 1)], storage=5)
+    harbor.push("team/app", "v1")
+    harbor.failing = {".*/(immutabletagrules|members|summary|users|robots)": 403}
+
+    report = await terminal.json(command(harbor))
+    assert list(written(report)) == ["Project/team", "Quota/harbor-team"]
+    for subject in ("team: immutability rules", "team: members", "system robots", "users"):
+        assert f"{subject}: could not be read: the source returned 403" in omitted(report)
+    assert "it could remove immutable tags" in omitted(report)
+    assert "other projects" in omitted(report)
+    assert report["verified_tags"] == 1
+
+
+@pytest.mark.parametrize(
+    ("path", "status", "message"),
+    [
+        ("/projects", 404, "cannot list the projects"),
+        (".*/repositories", 403, "cannot read the repositories"),
+        (".*/artifacts", 403, "team/app  listing"),
+        (".*/artifacts", 404, "has the repository, but returned 404"),
+        (".*/members", 500, "cannot read the members"),
+    ],
+)
+async def test_missing_images_and_outages_are_failures(
+    terminal: Terminal, harbor: FakeHarbor, path: str, status: int, message: str
+) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    harbor.failing = {path: status}
+    assert message in await terminal.run(command(harbor), code=1)
+
+
+async def test_a_named_tag_is_not_copied_without_its_push_time(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    harbor.failing = {".*/artifacts": 403}
+    assert "push times are unknown" in await terminal.run(command(harbor, "--repository team/app --tag v1"), code=1)
+
+
+async def test_a_list_that_shrinks_between_pages_is_read_again(
+    terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(client, "PAGE_SIZE", 2)
+    members = harbor.project("team", members=[member(name, 3) for name in ("ann", "bob", "cem", "dan")]).members
+    harbor.after_request = lambda path: path.endswith("/members") and len(members) == 4 and members.pop(0)
+    specs = written(await terminal.json(command(harbor)))
+    assert specs["RoleBinding/team/harbor-reader"]["subjects"] == ["user:bob", "user:cem", "user:dan"]
+
+
+@pytest.mark.parametrize("existing", ["project", "repository", "tag"])
+async def test_a_project_name_that_is_in_use_needs_a_decision(
+    terminal: Terminal, harbor: FakeHarbor, existing: str
+) -> None:
+    harbor.project("team", metadata={"public": "true"}, members=[member("ann", 1)], retention=[rule("always")])
+    harbor.push("team/app", "v1")
+    admin = terminal.node.admin
+    if existing == "project":
+        await admin.apply(document("Project", "team"))
+    else:
+        await Repo(admin, "team/app" if existing == "tag" else "team/ours").image("ours")
+
+    refused = await terminal.json(command(harbor), code=1)
+    assert (written(refused), refused["manifests"]) == ({}, 0)
+    assert "--map-project" in refused["failures"][0]["reason"]
+
+    renamed = await terminal.json(command(harbor, "--map-project team=old"))
+    assert written(renamed)["RoleBinding/old/harbor-maintainer"]["repositories"] == ["old/**"]
+    assert list(await Repo(admin, "old/app").tags()) == ["v1"]
+    merged = await terminal.json(command(harbor, "--map-project team=team"))
+    assert written(merged).keys() - {"Project/team"} == {"User/ann", "RoleBinding/team/harbor-maintainer"}
+    await terminal.run(f"apply -f {merged['harbor']['resources_file']}")
+    assert not (await admin.get("/resources/Project/team"))["spec"].get("public")
+    await terminal.run(command(harbor), code=1)
+
+
+async def test_two_projects_cannot_get_one_name_or_a_reserved_one(terminal: Terminal, harbor: FakeHarbor) -> None:
+    for name in ("one", "two", "meridian"):
+        harbor.project(name, members=[member("ann", 1)])
+        harbor.push(f"{name}/app", "v1")
+    report = await terminal.json(command(harbor, "--map-project one=two"), code=1)
+    assert (written(report), len(report["failures"]), report["manifests"]) == ({}, 3, 0)
+
+
+async def test_without_inspect_the_file_cannot_replace_anything(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", members=[member("ann", 1)])
+    harbor.project("other")
+    await terminal.node.admin.apply(document("User", "ann"), binding("ann", "user:ann", "reader", "x/**"))
+    await terminal.log_in(await terminal.node.robot("writer", "writer"))
+    report = await terminal.json(command(harbor, "--repository 'team/**'"), code=1)  # The project has no images.
+    assert "you lack the permission inspect" in omitted(report)
+    assert "Project/other" not in written(report)
+
+    await terminal.log_in(await terminal.node.robot("administrator", "admin"))
+    assert "User ann" in await terminal.run("apply -f harbor.yaml", code=1)
+
+
+async def test_members_of_identity_providers(terminal: Terminal, harbor: FakeHarbor) -> None:
+    dns = {11: "cn=devs,ou=groups,dc=x", 12: "cn=ops,ou=a,dc=x", 13: "CN=Ops,ou=b,dc=x"}
+    harbor.groups = [{"id": number, "group_name": "label", "ldap_group_dn": dn} for number, dn in dns.items()]
+    groups = [member("admins", 3, "g", entity_id=11), member("ops", 3, "g", entity_id=12)]
+    harbor.project("team", members=[member("ann", 3), *groups])
+
+    async def subjects(auth_mode: str, options: str = "--identity-provider corp") -> Any:
+        harbor.auth_mode = auth_mode
+        specs = written(await terminal.json(command(harbor, options)))
+        return specs.get("RoleBinding/team/harbor-reader", {}).get("subjects")
+
+    assert await subjects("ldap_auth", "") is None
+    assert await subjects("ldap_auth") == ["group:corp/devs", "user:corp/ann"]
+    assert await subjects("oidc_auth") == ["group:corp/admins", "group:corp/ops"]
+    harbor.auto_onboard = True
+    assert await subjects("oidc_auth") == ["group:corp/admins", "group:corp/ops", "user:corp/ann"]
+
+
+async def test_wrong_options_and_logins(terminal: Terminal, harbor: FakeHarbor) -> None:
+    assert "--map-project" in await terminal.run(command(harbor, "--prefix old"), code=2)
+    assert "two projects" in await terminal.run(command(harbor, "--map-project team"), code=2)
+    assert "need --from harbor" in await terminal.run(f"import {harbor.url} --map-project a=b", code=2)
+    assert "cannot write" in await terminal.run(command(harbor, "--resources-file absent/x.yaml"), code=1)
+    assert "refused the login" in await terminal.run(command(harbor), code=1, MERIDIAN_SOURCE_PASSWORD="wrong")

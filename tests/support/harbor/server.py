@@ -1,0 +1,312 @@
+"""An imitation of Harbor: its API v2.0, its token service and its registry, on loopback.
+
+If $MERIDIAN_TEST_HARBOR_API names a copy of Harbor's `api/v2.0/swagger.yaml`, every API request and response is checked
+against it.
+"""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import count
+from pathlib import Path
+from typing import Any
+from urllib.parse import unquote
+
+import jsonschema
+import yaml
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.system import clock
+from node.features.registries.distribution.client import RemoteManifest
+from node.telemetry.logs import timestamp
+from tests.support.distribution.memory import MemorySource
+
+Json = dict[str, Any]
+
+USERNAME = "admin"
+PASSWORD = "Harbor12345"
+API = "/api/v2.0"
+NEVER = "0001-01-01T00:00:00.000Z"
+
+_BASIC = "Basic " + base64.b64encode(f"{USERNAME}:{PASSWORD}".encode()).decode()
+_ids = count(2)
+
+
+def rule(template: str, amount: int | None = None, tags: str = "**", repositories: str = "**", **options: Any) -> Json:
+    """Return a retention rule, or an immutability rule. A pattern that starts with `!` excludes."""
+    is_immutable = template == "immutable_template"
+    tag_selector = {"kind": "doublestar", "decoration": "excludes" if tags[:1] == "!" else "matches"}
+    tag_selector |= {"pattern": tags.removeprefix("!"), "extras": options.pop("extras", '{"untagged":false}')}
+    scope = {"kind": "doublestar", "decoration": "repoExcludes" if repositories[:1] == "!" else "repoMatches"}
+    return {
+        "id": next(_ids),
+        "action": "immutable" if is_immutable else "retain",
+        "template": template,
+        "params": {} if amount is None else {template: amount},
+        "tag_selectors": [tag_selector],
+        "scope_selectors": {"repository": [scope | {"pattern": repositories.removeprefix("!")}]},
+        **options,
+    }
+
+
+def member(name: str, role_id: int, entity_type: str = "u", **fields: Any) -> Json:
+    entity = {"entity_name": name, "entity_type": entity_type, "entity_id": next(_ids)}
+    return {"id": next(_ids), "role_id": role_id, **entity, **fields}
+
+
+def robot(name: str, permissions: dict[str, list[str]], **fields: Any) -> Json:
+    """Return a robot. `permissions` has entries such as "repository:pull" or "repository:pull:deny" by namespace."""
+    listed = [
+        {
+            "kind": "system" if namespace == "/" else "project",
+            "namespace": namespace,
+            "access": [dict(zip(("resource", "action", "effect"), name.split(":"), strict=False)) for name in names],
+        }
+        for namespace, names in permissions.items()
+    ]
+    level = "project" if "+" in name else "system"
+    defaults = {"id": next(_ids), "level": level, "disable": False, "editable": True, "expires_at": -1, "duration": -1}
+    return defaults | {"name": name, "permissions": listed, **fields}
+
+
+def webhook(name: str, events: list[str], *, enabled: bool = True, **target: Any) -> Json:
+    target = {"type": "http", "address": "https://ci.example.com/hook", "payload_format": "Default", **target}
+    return {"id": next(_ids), "name": name, "enabled": enabled, "event_types": events, "targets": [target]}
+
+
+@dataclass
+class FakeProject:
+    name: str
+    metadata: dict[str, str] = field(default_factory=lambda: {"public": "false"})
+    members: list[Json] = field(default_factory=list)
+    robots: list[Json] = field(default_factory=list)
+    retention: list[Json] = field(default_factory=list)
+    immutability: list[Json] = field(default_factory=list)
+    webhooks: list[Json] = field(default_factory=list)
+    cron: str = "0 0 0 * * *"
+    storage: int = -1
+    registry: Json | None = None
+    id: int = field(default_factory=lambda: next(_ids))
+
+    def listed(self) -> Json:
+        retention = {"retention_id": str(self.id)} if self.retention else {}
+        cache = {"registry_id": self.id} if self.registry else {}
+        allowlist = {"project_id": self.id, "items": []}
+        return {"project_id": self.id, "name": self.name, "metadata": self.metadata | retention, **cache} | {
+            "cve_allowlist": allowlist
+        }
+
+    def policy(self) -> Json:
+        trigger = {"kind": "Schedule", "settings": {"cron": self.cron}}
+        scope = {"level": "project", "ref": self.id}
+        return {"id": self.id, "algorithm": "or", "rules": self.retention, "trigger": trigger, "scope": scope}
+
+
+class FakeHarbor:
+    """The content of the server.
+
+    Attributes:
+        failing: The status for the API paths that match each regular expression.
+        after_request: Is called with the path of each API request, once its response is fixed.
+    """
+
+    def __init__(self) -> None:
+        self.url = ""
+        self.images = MemorySource()
+        self.projects: list[FakeProject] = []
+        self.artifacts = defaultdict[str, dict[Digest, Json]](dict)
+        self.robots: list[Json] = []
+        self.groups: list[Json] = []
+        self.replication: list[Json] = []
+        self.auth_mode = "db_auth"
+        self.auto_onboard = False
+        self.failing: dict[str, int] = {}
+        self.after_request: Callable[[str], object] = lambda _: None
+        self.requests: list[str] = []
+        self.violations: list[str] = []
+
+    def project(self, name: str, **fields: Any) -> FakeProject:
+        self.projects.append(FakeProject(name, **fields))
+        return self.projects[-1]
+
+    def push(self, repository: str, *tags: str, days: float = 1, image: RemoteManifest | None = None) -> RemoteManifest:
+        """Push an image, by default a new one, with the given age."""
+        image = image or self.images.image("", annotations={"number": str(next(_ids))})
+        pushed = timestamp(clock.wall_ms() - int(days * 86_400_000))
+        times = {"push_time": pushed, "pull_time": NEVER}
+        new = {"id": next(_ids), "type": "IMAGE", "digest": str(image.digest), "tags": None, "accessories": None}
+        artifact = self.artifacts[repository].setdefault(image.digest, new | times)
+        for tag in tags:
+            artifact["tags"] = [*(artifact["tags"] or ()), {"id": next(_ids), "name": tag, "immutable": False, **times}]
+            self.images.tagged[RepositoryName(repository)][Tag(tag)] = image.digest
+        return image
+
+    def attach(self, repository: str, subject: RemoteManifest, accessory: RemoteManifest) -> RemoteManifest:
+        artifact = self.artifacts[repository][subject.digest]
+        listed = {"id": next(_ids), "digest": str(accessory.digest), "type": "signature.cosign"}
+        artifact["accessories"] = [*(artifact["accessories"] or ()), listed]
+        return accessory
+
+    async def handle(self, request: web.BaseRequest) -> web.Response:
+        path = request.raw_path.partition("?")[0]
+        self.requests.append(request.raw_path)
+        is_logged_in = request.headers.get("Authorization") == _BASIC
+        if path == "/service/token":
+            return web.json_response({"token": "issued"}) if is_logged_in else _error(401)
+        if not path.startswith(API):
+            return await self._registry(request, path)
+
+        path = unquote(path.removeprefix(API))  # Harbor's router sees the decoded path.
+        response, body = self._api_response(request, path, is_logged_in=is_logged_in)
+        self.violations += _violations(path, set(request.query), response.status, body)
+        self.after_request(path)
+        return response
+
+    def _api_response(self, request: web.BaseRequest, path: str, *, is_logged_in: bool) -> tuple[web.Response, Any]:
+        status = next((status for pattern, status in self.failing.items() if re.fullmatch(pattern, path)), 0)
+        page = int(request.query.get("page", 1))
+        size = int(request.query.get("page_size", 10))
+        body = self._api(path, dict(request.query))
+        if not is_logged_in:
+            status = 401
+        elif size > 100:
+            status = 422
+        if status or body is None:
+            return _error(status or 404), _errors(status or 404)
+        if not isinstance(body, list):
+            return web.json_response(body), body
+
+        items = body[(page - 1) * size : page * size]
+        headers = {"X-Total-Count": str(len(body))}
+        if page * size < len(body):
+            headers["Link"] = f'<{request.rel_url.update_query(page=page + 1)}>; rel="next"'
+        return web.json_response(items, headers=headers), items
+
+    def _api(self, path: str, query: dict[str, str]) -> Any:
+        by_id = {str(project.id): project for project in self.projects}
+        match path.split("/")[1:]:
+            case ["projects", name, "repositories"]:
+                names = [repository for repository in self.artifacts if repository.startswith(f"{name}/")]
+                return [{"id": number, "name": repository} for number, repository in enumerate(names, 1)]
+            case ["projects", name, "repositories", repository, "artifacts"]:
+                hidden = {} if query.get("with_accessory") == "true" else {"accessories": None}
+                return [
+                    artifact | hidden for artifact in self.artifacts.get(f"{name}/{unquote(repository)}", {}).values()
+                ]
+            case ["projects", _, "preheat", "policies"] | ["labels"]:
+                return []
+            case ["projects", number, *rest] if number in by_id:
+                project = by_id[number]
+                summary = {"quota": {"hard": {"storage": project.storage}, "used": {"storage": 0}}}
+                return {
+                    "members": project.members,
+                    "immutabletagrules": project.immutability,
+                    "webhook/policies": project.webhooks,
+                    "summary": summary
+                    | ({"registry": project.registry | {"credential": None}} if project.registry else {}),
+                }.get("/".join(rest))
+            case ["retentions", number]:
+                return by_id[number].policy()
+            case ["registries", number]:
+                return by_id[number].registry
+            case ["quotas"]:
+                return [{"id": 1, "hard": {"storage": by_id[query["reference_id"]].storage}, "used": {"storage": 0}}]
+            case ["robots"] if "q" in query:
+                return by_id[query["q"].removeprefix("Level=project,ProjectID=")].robots
+        return {
+            "/projects": [project.listed() for project in self.projects],
+            "/robots": self.robots,
+            "/users": [],
+            "/usergroups": self.groups,
+            "/replication/policies": self.replication,
+            "/systeminfo": {"auth_mode": self.auth_mode, "harbor_version": "v2.16.0"},
+            "/configurations": {"oidc_auto_onboard": {"value": self.auto_onboard, "editable": True}},
+        }.get(path)
+
+    async def _registry(self, request: web.BaseRequest, path: str) -> web.Response:
+        """Serve pulls as a release without the referrers API does. The catalog is closed."""
+        if request.headers.get("Authorization") != "Bearer issued" or path == "/v2/_catalog":
+            challenge = f'Bearer realm="{self.url}/service/token",service="harbor-registry"'
+            return web.json_response(_errors(401), status=401, headers={"WWW-Authenticate": challenge})
+        if path == "/v2/":
+            return web.json_response({})
+
+        match = re.fullmatch("/v2/(.+)/(tags|manifests|blobs)/([^/]+)", path)
+        if not match or match[1] not in self.artifacts:
+            return _error(404)
+        repository = RepositoryName(match[1])
+        if match[2] == "tags":
+            names = sorted(tag.value for tag in self.images.tagged[repository])
+            later = [name for name in names if name > request.query.get("last", "")]
+            return web.json_response({"name": match[1], "tags": later})
+        if match[2] == "blobs":
+            return web.Response(body=self.images.blobs[Digest.parse(match[3])])
+
+        manifest = await self.images.manifest(repository, Digest.parse(match[3]) if ":" in match[3] else Tag(match[3]))
+        if manifest is None:
+            return _error(404)
+        headers = {"Content-Type": manifest.media_type, "Docker-Content-Digest": str(manifest.digest)}
+        return web.Response(body=manifest.content, headers=headers)
+
+
+@asynccontextmanager
+async def fake_harbor() -> AsyncIterator[FakeHarbor]:
+    harbor = FakeHarbor()
+    async with RawTestServer(harbor.handle) as server:
+        harbor.url = str(server.make_url("")).rstrip("/")
+        yield harbor
+    assert not harbor.violations
+
+
+def _errors(status: int) -> Json:
+    code = {401: "UNAUTHORIZED", 403: "FORBIDDEN", 404: "NOT_FOUND"}.get(status, "UNKNOWN")
+    return {"errors": [{"code": code, "message": code.lower()}]}
+
+
+def _error(status: int) -> web.Response:
+    return web.json_response(_errors(status), status=status)
+
+
+_DESCRIPTION_FILE = os.environ.get("MERIDIAN_TEST_HARBOR_API")  # The fixture `terminal` clears such variables.
+
+
+@cache
+def _description(file: str) -> Json:
+    """Load the description, and make it refuse unknown fields, which it would otherwise allow."""
+    description: Json = yaml.load(Path(file).read_bytes(), yaml.CSafeLoader)
+    for definition in description["definitions"].values():
+        if "properties" in definition:
+            definition["additionalProperties"] = False
+    # The description declares objects here, but Harbor's templates and its console send numbers and strings.
+    description["definitions"]["RetentionRule"]["properties"]["params"] = {"type": "object"}
+    return description
+
+
+def _violations(path: str, parameters: set[str], status: int, body: Any) -> list[str]:
+    if not _DESCRIPTION_FILE:
+        return []
+    description = _description(_DESCRIPTION_FILE)
+    templates = [name for name in description["paths"] if re.fullmatch(re.sub("{[^}]+}", "[^/]+", name), path)]
+    if not templates:
+        return [f"{path} is not in the description"]
+
+    operation = description["paths"][min(templates, key=lambda name: name.count("{"))]["get"]
+    shared = description["parameters"]
+    declared = [
+        shared.get(entry.get("$ref", "").rpartition("/")[2], entry) for entry in operation.get("parameters", ())
+    ]
+    found = [f"{path} has no parameter {name}" for name in parameters - {entry["name"] for entry in declared}]
+
+    schema = operation["responses"]["200"]["schema"] if status == 200 else {"$ref": "#/definitions/Errors"}
+    validator = jsonschema.Draft4Validator(schema | {"definitions": description["definitions"]})
+    # Swagger 2 has no null, but Harbor's generated code sends it for an empty list or a missing object.
+    return found + [f"{path}: {error.message}" for error in validator.iter_errors(body) if error.instance is not None]

@@ -114,7 +114,7 @@ def test_each_flag_has_one_name_and_one_kind_of_value(tree: Tree) -> None:
             forms[flag].add((*option.opts, option.is_flag, isinstance(option.type, click.Path)))
 
     assert {flag: variants for flag, variants in forms.items() if len(variants) > 1} == {}
-    assert forms.keys() & RENAMED_FLAGS.keys() == {"--ca", "--output"}  # These two have kept one of their meanings.
+    assert forms.keys() & RENAMED_FLAGS.keys() == {"--ca", "--from", "--output"}  # These have kept one meaning.
 
 
 def test_durations_and_sizes_use_the_shared_types(tree: Tree) -> None:

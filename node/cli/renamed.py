@@ -29,6 +29,7 @@ RENAMED_FLAGS = {
     "--days": "--ttl",
     "--expires": "--ttl",
     "--for": "--ttl",
+    "--from": "--from-dir",
     "--fsync-delay-seconds": "--fsync-delay",
     "--hold-seconds": "--duration",
     "--max-delay-seconds": "--max-delay",

@@ -148,13 +148,13 @@ def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster
     with runbook(PAGE, "Rejoin the cluster") as book:
         output = succeeds(eu.directory, *book.arguments("cluster rejoin", {CONFIG: eu.config_file}))
         (previous,) = (eu.data_dir / "previous").iterdir()
-        assert f"cluster salvage --config {eu.config_file} --from {previous}" in output
+        assert f"cluster salvage --config {eu.config_file} --from-dir {previous}" in output
         eu.start()
         repeated = salvage(book, eu, **{"/var/lib/meridian/previous/TIME": previous})
     assert repeated == (1, dict.fromkeys(names, "present") | conflict)
     wait_until_ready(eu)
     assert pull(eu, "manifests/lost") == lost
-    assert f"add --from {previous}" in succeeds(eu.directory, "cluster", "salvage", f"--config={eu.config_file}")
+    assert f"add --from-dir {previous}" in succeeds(eu.directory, "cluster", "salvage", f"--config={eu.config_file}")
     assert check(eu) == (0, dict.fromkeys(cluster.nodes, "ok"))
 
 

@@ -82,7 +82,7 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
 @click.command("salvage")
 @config_option
 @click.option(
-    "--from",
+    "--from-dir",
     "source",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="A directory in previous/, which has the log and the state from before a rejoin.",
@@ -120,7 +120,7 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
     if not config.cluster.members:
         raise click.ClickException("this node is not configured as a cluster member: give its file with --config")
     if not ((source or config.data) / "state").is_dir():
-        raise click.ClickException(f"{source or config.data} has no state: use --from with a directory in previous/")
+        raise click.ClickException(f"{source or config.data} has no state: give --from-dir a directory in previous/")
 
     try:
         writes = asyncio.run(_salvage(config, source or config.data, server, replay=replay))
@@ -133,7 +133,7 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
         _show_writes(writes)
     elif not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
         click.echo("the cluster has all writes in this member's current log")
-        click.echo(f"its log from before the last rejoin was not checked: add --from {earlier[-1].parent}")
+        click.echo(f"its log from before the last rejoin was not checked: add --from-dir {earlier[-1].parent}")
     else:
         click.echo("the cluster has all of this member's writes")
 

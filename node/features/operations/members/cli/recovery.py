@@ -69,7 +69,7 @@ def rejoin(path: Path | None, yes: bool) -> None:
         source = max((config.data / "previous").glob("*/alarm")).parent
         click.echo("The cluster may lack writes that this member had. List and replay them with:")
         config_argument = f" --config {path}" if path else ""
-        click.echo(f"  meridian cluster salvage{config_argument} --from {source}")
+        click.echo(f"  meridian cluster salvage{config_argument} --from-dir {source}")
 
 
 @click.command("adopt-store")

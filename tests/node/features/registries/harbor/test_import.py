@@ -148,7 +148,7 @@ async def test_settings_that_meridian_would_refuse_do_not_spoil_the_file(
     hooks = [webhook("hook", ["PUSH_ARTIFACT"]) for _ in range(11)]
     hooks.insert(0, webhook("login", ["PUSH_ARTIFACT"], address="https://user:secret@example.com/"))
     retention = [rule("latestPushedK", number) for number in range(1, 22)]
-    harbor.project("team", webhooks=hooks, retention=retention, registry={"url": "https://example.com/path"})
+    harbor.project("team", webhooks=hooks, retention=retention, registry={"url": "ftp://example.com"})
 
     report = await terminal.json(command(harbor))
     assert {name.partition("/")[0] for name in written(report)} == {"Project", "Webhook"}

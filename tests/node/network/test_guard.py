@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 from aiohttp import test_utils, web
 
-from node import outbound
+from node import network, outbound
+from node.config.outbound import OutboundConfig
 from node.config.schema import Config, OutboundConfig
 from node.outbound import Outbound, OutboundError, OutboundResponse
 from tests.support.identity.issuer import FakeIssuer
@@ -160,7 +161,7 @@ async def test_errors_name_the_proxy_without_its_credentials(
 async def test_a_proxy_with_tls_carries_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     proxy = ForwardProxy()
     origin = FakeIssuer()
-    monkeypatch.setenv("SSL_CERT_FILE", str(use_tls(proxy, tmp_path, "proxy.example.com")))
+    network.configure(OutboundConfig(ca_file=str(use_tls(proxy, tmp_path, "proxy.example.com"))))
     monkeypatch.setenv("HTTPS_PROXY", proxy.url.replace("http:", "https:"))
     ca = use_tls(origin, tmp_path, "origin.example.com")
     with serving(proxy), serving(origin):

@@ -96,6 +96,7 @@ nav:
       - Set up DNS: how-to/set-up-dns.md
       - Run a failover drill: how-to/run-a-drill.md
       - Store blobs in S3: how-to/store-blobs-in-s3.md
+      - Store blobs in Azure or Google Cloud: how-to/store-blobs-in-azure-or-gcs.md
       - Inspect replication: how-to/inspect-replication.md
       - Set a replication policy: how-to/set-a-replication-policy.md
       - Make pushes durable: how-to/make-pushes-durable.md

@@ -342,7 +342,7 @@ def test_supervisor_and_config_do_not_load_grpc() -> None:
 
 
 def test_gateway_maintenance_and_replicator_do_not_load_grpc() -> None:
-    modules = (*MODULES, *MEMBER_MODULES, *BUCKET_MODULES)
+    modules = (*MODULES, *MEMBER_MODULES, *BUCKET_MODULES, "node.storage.bucket.s3", "node.storage.bucket.azure")
     own = [name for name in modules if not name.startswith(("node.metadata.", "consensus."))]
     assert {"node.gateway.process", "node.maintenance.process", "node.replicator.process"} <= {*own}
     assert "grpc" not in _packages_loaded_by(*own)

@@ -225,8 +225,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Requests to the S3 bucket are failing.
-          description: "{{ $value | humanizePercentage }} of the S3 requests of {{ $labels.instance }} fail."
+          summary: Requests to the bucket are failing.
+          description: "{{ $value | humanizePercentage }} of the bucket requests of {{ $labels.instance }} fail."
           runbook_url: https://docs.example.com/meridian/reference/alerts/#meridianbucketerrors
       - alert: MeridianCorruptBlobs
         expr: increase(meridian_corrupt_blobs_total{job="meridian"}[1h]) > 0

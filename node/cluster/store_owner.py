@@ -91,13 +91,14 @@ class StoreGuard:
         refusal = self.refusal()
         if refusal != FOREIGN:
             return refusal
-        s3 = self._config.s3
-        location = f"the bucket {s3.bucket}/{s3.prefix}" if s3.bucket else f"the store {self._blobs.directory}"
+        bucket = self._config.bucket
+        location = f"the bucket {bucket.location}" if bucket else f"the store {self._blobs.directory}"
+        prefix_key = f"{(bucket or self._config.s3).section}.prefix"
         owner = f" ({self._owner.cluster_id})" if self._owner else ""
         return (
             f"{location} belongs to another cluster{owner}, so this node does not use it. If the nodes started with "
             "empty or wrong volumes, stop them and mount the original volumes. If those are lost, use `meridian backup "
-            "restore`. Give a new cluster an empty store, such as another s3.prefix, or run `meridian cluster "
+            f"restore`. Give a new cluster an empty store, such as another {prefix_key}, or run `meridian cluster "
             "adopt-store` on this node. See docs/how-to/recover-a-store.md."
         )
 

@@ -9,6 +9,21 @@ from msgspec import Meta
 from node.config.section import ConfigSection
 
 _URL = r"^(https?://[^\s]+)?\Z"
+DEFAULT_PART_BYTES = 8 * 1024 * 1024
+
+_Prefix = Annotated[
+    str,
+    Meta(pattern=r"^([A-Za-z0-9._=-]+/)*\Z", max_length=256),
+    Meta(description="The prefix of all object keys, ending in a slash. Objects outside this prefix are not touched."),
+]
+_PartBytes = Annotated[
+    int,
+    Meta(ge=5 * 1024 * 1024, le=128 * 1024 * 1024),
+    Meta(description="The part size for multipart uploads, in bytes. A blob can have at most 10,000 parts."),
+]
+_Redirects = Annotated[
+    bool, Meta(description="Whether to redirect blob downloads to the bucket, using presigned URLs that expire.")
+]
 
 
 class S3Config(ConfigSection, frozen=True):
@@ -21,7 +36,7 @@ class S3Config(ConfigSection, frozen=True):
     bucket: Annotated[
         str,
         Meta(pattern=r"^[A-Za-z0-9._-]{0,255}\Z"),
-        Meta(description="The name of the S3 bucket that stores the blobs. If empty, they are stored on disk."),
+        Meta(description="The name of the S3 bucket that stores the blobs. If empty, S3 is not used."),
     ] = ""
     endpoint: Annotated[
         str,
@@ -31,13 +46,7 @@ class S3Config(ConfigSection, frozen=True):
     region: Annotated[str, Meta(min_length=1), Meta(description="The S3 region for which requests are signed.")] = (
         "us-east-1"
     )
-    prefix: Annotated[
-        str,
-        Meta(pattern=r"^([A-Za-z0-9._=-]+/)*\Z", max_length=256),
-        Meta(
-            description="The prefix of all object keys, ending in a slash. Objects outside this prefix are not touched."
-        ),
-    ] = ""
+    prefix: _Prefix = ""
     credentials: Annotated[
         str,
         Meta(
@@ -52,11 +61,7 @@ class S3Config(ConfigSection, frozen=True):
             "servers require this."
         ),
     ] = False
-    part_bytes: Annotated[
-        int,
-        Meta(ge=5 * 1024 * 1024, le=128 * 1024 * 1024),
-        Meta(description="The part size for multipart uploads to S3, in bytes. A blob can have at most 10,000 parts."),
-    ] = 8 * 1024 * 1024
+    part_bytes: _PartBytes = DEFAULT_PART_BYTES
     encryption: Annotated[
         Literal["", "AES256", "aws:kms"],
         Meta(description="The server-side encryption to request for new objects. If empty, none is requested."),
@@ -64,10 +69,7 @@ class S3Config(ConfigSection, frozen=True):
     kms_key: Annotated[
         str, Meta(description="The id of the KMS key for aws:kms encryption. If empty, the bucket's default is used.")
     ] = ""
-    redirects: Annotated[
-        bool,
-        Meta(description="Whether to redirect blob downloads to the bucket, using presigned URLs that expire."),
-    ] = False
+    redirects: _Redirects = False
     public_endpoint: Annotated[
         str,
         Meta(pattern=_URL),
@@ -93,4 +95,79 @@ class S3Config(ConfigSection, frozen=True):
         return f"{self.bucket}/{self.prefix}"
 
 
-BucketConfig = S3Config
+class AzureConfig(ConfigSection, frozen=True):
+    """Blob storage in a container of Azure Blob Storage instead of on this node's disk."""
+
+    section = "azure"
+    bucket_key = "azure.container"
+    provider = "Azure"
+
+    container: Annotated[
+        str,
+        Meta(pattern=r"^([a-z0-9][a-z0-9-]{2,62})?\Z"),
+        Meta(description="The name of the container that stores the blobs. If empty, Azure is not used."),
+    ] = ""
+    account: Annotated[
+        str, Meta(pattern=r"^([a-z0-9]{3,24})?\Z"), Meta(description="The name of the storage account.")
+    ] = ""
+    endpoint: Annotated[
+        str,
+        Meta(pattern=_URL),
+        Meta(description="The URL of the account's blob service. If empty, it is the one in Azure's public cloud."),
+    ] = ""
+    prefix: _Prefix = ""
+    credentials: Annotated[
+        str,
+        Meta(
+            description="The path of a file with an access key of the account. If empty, a workload identity, a "
+            "managed identity or the service principal in the environment variables is used."
+        ),
+    ] = ""
+    part_bytes: _PartBytes = DEFAULT_PART_BYTES
+    redirects: _Redirects = False
+
+    @property
+    def location(self) -> str:
+        """See `S3Config.location`."""
+        return f"az://{self.container}@{self.account}/{self.prefix}"
+
+
+class GcsConfig(ConfigSection, frozen=True):
+    """Blob storage in a bucket of Google Cloud Storage instead of on this node's disk."""
+
+    section = "gcs"
+    bucket_key = "gcs.bucket"
+    provider = "Google Cloud"
+
+    bucket: Annotated[
+        str,
+        Meta(pattern=r"^([a-z0-9][a-z0-9._-]{1,220}[a-z0-9])?\Z"),
+        Meta(description="The name of the bucket that stores the blobs. If empty, Google Cloud Storage is not used."),
+    ] = ""
+    endpoint: Annotated[
+        str, Meta(pattern=_URL), Meta(description="The URL of the service. If empty, Google's public endpoint is used.")
+    ] = ""
+    prefix: _Prefix = ""
+    credentials: Annotated[
+        str,
+        Meta(
+            description="The path of a JSON file with the key of a service account. If empty, the Application Default "
+            "Credentials are used, which include workload identity."
+        ),
+    ] = ""
+    part_bytes: _PartBytes = DEFAULT_PART_BYTES
+    redirects: _Redirects = False
+
+    @property
+    def location(self) -> str:
+        """See `S3Config.location`."""
+        return f"gs://{self.bucket}/{self.prefix}"
+
+
+BucketConfig = S3Config | AzureConfig | GcsConfig
+BUCKET_SCHEMES: dict[str, type[BucketConfig]] = {"s3://": S3Config, "az://": AzureConfig, "gs://": GcsConfig}
+
+
+def bucket_type(url: str) -> type[BucketConfig] | None:
+    """Return the section whose keys apply to the URL of a backup destination, or None if it names no bucket."""
+    return next((section for scheme, section in BUCKET_SCHEMES.items() if url.startswith(scheme)), None)

@@ -89,6 +89,8 @@ _PATH_KEYS = {
     "auth": ("initial_admin_password_file",),
     "outbound": ("ca_file",),
     "s3": ("credentials", "cloudfront_key"),
+    "azure": ("credentials",),
+    "gcs": ("credentials",),
 }
 _VARIABLE = re.compile(r"MERIDIAN_([A-Z0-9]+)_([A-Z0-9_]+)")
 # Kubernetes sets variables of this form for a Service named, for example, `meridian-node`. They are not settings.
@@ -272,14 +274,8 @@ def check(config: Config) -> None:
         raise ConfigError("[supervisor] restart_backoff_min_seconds: expected at most restart_backoff_max_seconds")
     if config.wal.segment_bytes > config.wal.retain_bytes:
         raise ConfigError("[wal] segment_bytes: expected at most retain_bytes")
-    if config.storage.cache_max_bytes and config.s3.bucket:
-        raise ConfigError("[storage] cache_max_bytes: expected 0 with s3.bucket, because blobs in S3 are not evicted")
 
-    s3 = config.s3
-    uses_cloudfront = s3.cloudfront_key_id or s3.cloudfront_key
-    if uses_cloudfront and not (s3.cloudfront_key_id and s3.cloudfront_key and s3.public_endpoint):
-        raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")
-
+    _check_buckets(config)
     check_http(config)
     check_outbound(config)
     check_cluster(config)
@@ -306,6 +302,26 @@ def read_initial_password(config: Config) -> str:
             f"{MAX_PASSWORD_CHARACTERS} characters on the first line of {path}"
         )
     return password
+
+
+def _check_buckets(config: Config) -> None:
+    names = (config.s3.bucket, config.azure.container, config.gcs.bucket)
+    if sum(map(bool, names)) > 1:
+        raise ConfigError(
+            "s3.bucket, azure.container and gcs.bucket: expected at most one, because a node has one store"
+        )
+    if bool(config.azure.container) != bool(config.azure.account):
+        raise ConfigError("[azure] account and container: expected both or neither")
+    if config.storage.cache_max_bytes and config.bucket:
+        raise ConfigError(
+            f"[storage] cache_max_bytes: expected 0 with {config.bucket.bucket_key}, because blobs in a bucket are "
+            "not evicted"
+        )
+
+    s3 = config.s3
+    uses_cloudfront = s3.cloudfront_key_id or s3.cloudfront_key
+    if uses_cloudfront and not (s3.cloudfront_key_id and s3.cloudfront_key and s3.public_endpoint):
+        raise ConfigError("[s3] cloudfront_key_id, cloudfront_key and public_endpoint: expected all three")
 
 
 def _check_networks(key: str, networks: tuple[str, ...]) -> None:

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from consensus.model.members import MAX_MEMBERS, JoinRole
 from node.config.addresses import MEMBER_ADDRESS, peer_api_addresses, raft_addresses
-from node.config.buckets import BucketConfig
+from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
 from node.config.buckets import S3Config as S3Config  # noqa: PLC0414
 from node.config.etcd import EtcdConfig
 from node.config.outbound import OutboundConfig as OutboundConfig  # noqa: PLC0414
@@ -320,7 +320,7 @@ class StorageConfig(ConfigSection, frozen=True):
     ] = 0
     backup_destinations: Annotated[
         tuple[str, ...],
-        Meta(title="strings, each an absolute directory or an s3:// URL"),
+        Meta(title="strings, each an absolute directory or an s3://, az:// or gs:// URL"),
         Meta(description="The destinations to which a BackupSchedule may write, exactly as the schedule names them."),
     ] = ()
 
@@ -501,6 +501,8 @@ class Config(ConfigSection, frozen=True):
     storage: StorageConfig = StorageConfig()
     gc: GcConfig = GcConfig()
     s3: S3Config = S3Config()
+    azure: AzureConfig = AzureConfig()
+    gcs: GcsConfig = GcsConfig()
     wal: WalConfig = WalConfig()
     cluster: ClusterConfig = ClusterConfig()
     etcd: EtcdConfig = EtcdConfig()
@@ -510,6 +512,10 @@ class Config(ConfigSection, frozen=True):
     @property
     def bucket(self) -> BucketConfig | None:
         """The settings of the bucket that stores the blobs, or None if they are stored on disk."""
+        if self.azure.container:
+            return self.azure
+        if self.gcs.bucket:
+            return self.gcs
         return self.s3 if self.s3.bucket else None
 
     @property

@@ -178,8 +178,9 @@ async def _open_bucket(
 def _require_no_bucket(config: Config) -> None:
     if (config.data / BUCKET_RECORD_FILE).exists():
         raise InvalidStore(
-            f"this node stores its blobs in an S3 bucket, but s3.bucket is not set: set it again. If the blobs are "
-            f"lost, remove {config.data / BUCKET_RECORD_FILE} to start with an empty store"
+            "this node stores its blobs in a bucket, but none of s3.bucket, azure.container and gcs.bucket is set: "
+            f"set it again. If the blobs are lost, remove {config.data / BUCKET_RECORD_FILE} to start with an empty "
+            "store"
         )
 
 

@@ -21,7 +21,7 @@ MARGIN_SECONDS = 0.25  # The time in which a bucket reports its own timeout, wit
 WRITE_WAIT_SECONDS = 0.5  # How long a probe waits for the write.
 
 _BUCKET_CURE = (
-    "Check the S3 service, the network path to it, and the permissions of the node's credentials. "
+    "Check the storage service, the network path to it, and the permissions of the node's credentials. "
     "The node recovers by itself when the bucket works again."
 )
 _DRILL_CURE = "Wait until the drill has ended. Its fault expires by itself."

@@ -103,6 +103,16 @@ RESTARTS: Mapping[str, Mapping[str, frozenset[str]]] = {
         "cloudfront_key_id": REPLICATOR,
         "cloudfront_key": REPLICATOR,
     },
+    "azure": {
+        **dict.fromkeys(("container", "account", "endpoint", "prefix"), NODE),
+        **dict.fromkeys(("credentials", "part_bytes"), REPLICATOR),
+        "redirects": NO_EXTRA,
+    },
+    "gcs": {
+        **dict.fromkeys(("bucket", "endpoint", "prefix"), NODE),
+        **dict.fromkeys(("credentials", "part_bytes"), REPLICATOR),
+        "redirects": NO_EXTRA,
+    },
     "wal": {"segment_bytes": METADATA, "retain_bytes": METADATA},
     "cluster": {
         "id": NODE,

@@ -33,6 +33,7 @@ from consensus.db.damage import read_damage
 from consensus.errors import VersionUnsupported
 from consensus.system import clock, entropy
 from node.config import loader
+from node.config.buckets import bucket_type
 from node.config.loader import ConfigError
 from node.config.schema import Config
 from node.health.checks import PASSED, Check
@@ -83,7 +84,7 @@ AUTH_MODULES = ("node.gateway.auth_wiring", "aiohttp")
 BUCKET_MODULES = (
     "node.storage.bucket.cleanup",
     "node.storage.bucket.identity",
-    "node.storage.bucket.s3",
+    "node.storage.bucket.services",
     "node.storage.bucket.uploads",
     "node.features.operations.backup.bucket",
 )
@@ -139,8 +140,10 @@ def modules_to_preload(config: Config) -> tuple[str, ...]:
     modules = list[str](MODULES)
     if config.cluster.members:
         modules += MEMBER_MODULES
-    if config.bucket or any(destination.startswith("s3://") for destination in config.storage.backup_destinations):
+    buckets = (config.bucket, *map(bucket_type, config.storage.backup_destinations))
+    if services := {bucket.section for bucket in buckets if bucket}:
         modules += BUCKET_MODULES
+        modules += [f"node.storage.bucket.{service}" for service in sorted(services)]
     if config.auth.mode != "none":
         modules += AUTH_MODULES
     return tuple(modules)

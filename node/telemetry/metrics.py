@@ -284,7 +284,7 @@ class Metrics:
 
         self.s3_requests: Counter = Counter(
             "meridian_s3_requests_total",
-            "Requests to the S3 bucket, by operation and final status after retries.",
+            "Requests to the bucket in S3, Azure or Google Cloud, by operation and final status after retries.",
             ["operation", "status"],
         )
         self.store_refused: Gauge = _gauge(

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from node.config.buckets import BucketConfig
+from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
 from node.storage.bucket.client import BucketClient
 
 
 def connect(settings: BucketConfig) -> BucketClient:
     """Open a client for the bucket. Blocks, and raises the errors of `BucketClient.open`."""
+    if isinstance(settings, AzureConfig):
+        from node.storage.bucket.azure import AzureClient
+
+        return AzureClient(settings).open()
+    if isinstance(settings, GcsConfig):
+        from node.storage.bucket.gcs import GcsClient
+
+        return GcsClient(settings).open()
+
     from node.storage.bucket.s3 import S3Client
 
     return S3Client(settings).open()

@@ -179,5 +179,6 @@ def test_fork_server_is_single_threaded_after_preloading() -> None:
     """Other threads would not exist in a forked child, so the locks that they hold would never be released."""
     count = "import os, node.supervisor.supervisor as s, importlib\n"
     count += "for each in s.MODULES + s.MEMBER_MODULES + s.BUCKET_MODULES: importlib.import_module(each)\n"
+    count += "from node.storage.bucket import azure, gcs, s3\n"
     count += "print(len(os.listdir('/proc/self/task')))"
     assert subprocess.check_output([sys.executable, "-c", count]) == b"1\n"

@@ -17,7 +17,7 @@ from chaos.harness.access import RBAC, create_user
 from chaos.harness.images import digest_of
 from chaos.harness.node import Settings
 from consensus.system import entropy
-from node.config.schema import AuthConfig, ClusterConfig, Config, S3Config
+from node.config.schema import AuthConfig, ClusterConfig, Config, S3Config, StorageConfig
 from node.supervisor.supervisor import modules_to_preload
 from tests.support.nodes import running_cluster, running_node
 from tests.support.oci_client import push_image
@@ -93,10 +93,11 @@ def test_forked_processes_load_no_code_from_disk(
     assert set(report.read_text().splitlines()) == {"forked"}
 
 
-def test_every_lazy_import_is_preloaded_on_a_member_with_s3_and_authentication() -> None:
+def test_every_lazy_import_is_preloaded_on_a_member_with_buckets_and_authentication() -> None:
     """This covers the code paths that the test above does not reach. Such a member can use all of the code."""
     cluster = ClusterConfig(members=("node-1=127.0.0.1:1",))
-    config = Config(cluster=cluster, s3=S3Config(bucket="blobs"), auth=AuthConfig(mode="rbac"))
+    storage = StorageConfig(backup_destinations=("az://backups?account=name", "gs://backups"))
+    config = Config(cluster=cluster, storage=storage, s3=S3Config(bucket="blobs"), auth=AuthConfig(mode="rbac"))
     program = f"import sys, {', '.join(modules_to_preload(config))}; print(*sys.modules)"
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     files = [file for name in loaded if (file := _source_file(name))]

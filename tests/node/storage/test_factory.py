@@ -55,7 +55,9 @@ async def test_node_with_a_bucket_must_keep_using_it(tmp_path: Path, s3_config: 
     store = await open_store_id(config)
     assert is_initialized(config)
     assert await open_store_id(config) == store
-    assert "s3.bucket is not set" in await open_error(make_config(tmp_path, S3Config()))
+    assert "none of s3.bucket, azure.container and gcs.bucket is set" in await open_error(
+        make_config(tmp_path, S3Config())
+    )
     assert "would delete the other's blobs" in await open_error(make_config(tmp_path / "other", s3_config))
 
 

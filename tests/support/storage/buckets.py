@@ -1,19 +1,20 @@
-"""Test stores in a bucket of a real S3 server. Each test uses its own key prefix."""
+"""Test stores in a bucket of a real S3 server or of another service. Each test uses its own key prefix."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self, TypeVar
 
 import msgspec
 
 from bench.harness.s3_server import SeaweedServer, seaweed_server
 from chaos.harness.node import Settings
 from consensus.system import entropy
-from node.config.schema import S3Config
+from node.config.buckets import BucketConfig, S3Config
 from node.storage.bucket.s3 import S3Client
+from node.storage.bucket.services import connect
 from node.storage.bucket.store import BucketStore
 from node.storage.bucket.uploads import BucketUploads
 from node.storage.uploads import FilesystemUploads
@@ -21,6 +22,8 @@ from tests.support.storage.suite import STORE_ID, Stores
 
 BUCKET = "meridian-tests"
 PART_BYTES = 5 * 1024 * 1024  # The smallest part size that S3 accepts.
+
+AnyConfig = TypeVar("AnyConfig", bound=BucketConfig)
 
 
 def settings(server: SeaweedServer, prefix: str = "", endpoint: str = "") -> S3Config:
@@ -34,9 +37,9 @@ def settings(server: SeaweedServer, prefix: str = "", endpoint: str = "") -> S3C
     )
 
 
-def node_settings(config: S3Config) -> Settings:
+def node_settings(config: BucketConfig) -> Settings:
     """Return the settings of a node that stores its blobs in this bucket."""
-    return {f"s3.{key}": value for key, value in msgspec.structs.asdict(config).items()}
+    return {f"{config.section}.{key}": value for key, value in msgspec.structs.asdict(config).items()}
 
 
 @contextmanager
@@ -56,11 +59,70 @@ def connected(config: S3Config) -> Iterator[S3Client]:
         s3.close()
 
 
-class BucketStores:
-    """Creates the S3 stores of one node, with a random key prefix unless one is given.
+def with_new_prefix(config: AnyConfig) -> AnyConfig:
+    return msgspec.structs.replace(config, prefix=f"{entropy.token_bytes(8).hex()}/")
+
+
+class StoresInBucket:
+    """Creates the stores of one node.
 
     Each call of `store` simulates another process of the node.
     """
+
+    def __init__(self, settings: BucketConfig, data: Path, *, age_margin_seconds: float = 3600.0) -> None:
+        self.settings = settings
+        self.data = data
+        self._age_margin_seconds = age_margin_seconds
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        self.client = connect(self.settings)
+        self._stack.callback(self.client.close)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stack.close()
+
+    def store(self, *, min_free_bytes: int = 0) -> BucketStore:
+        self.data.mkdir(exist_ok=True)
+        store = BucketStore(
+            self.data,
+            self.client,
+            store_id=STORE_ID,
+            node_id=self.data.name,
+            min_free_bytes=min_free_bytes,
+            age_margin_seconds=self._age_margin_seconds,
+        )
+        self._stack.callback(store.close)
+        return store
+
+    def objects(self, prefix: str = "") -> list[str]:
+        """Return the keys of all objects that start with `prefix`."""
+
+        async def list_keys() -> list[str]:
+            return [listed.key async for listed in self.client.objects(prefix)]
+
+        return self.client.wait(list_keys())
+
+    def unfinished_uploads(self) -> list[str]:
+        """Return the keys of the data objects that have an unfinished multipart upload."""
+
+        async def list_keys() -> list[str]:
+            return [upload.key async for upload in self.client.unfinished_uploads("bytes/")]
+
+        return self.client.wait(list_keys())
+
+    def uploads(self, *, incarnation: str = "first start") -> BucketUploads:
+        store = self.store()
+        staged = FilesystemUploads.open(self.data / "uploads", store, incarnation=incarnation)
+        return BucketUploads(store, staged)
+
+    def stores(self) -> Stores:
+        return Stores(self.store(), self.uploads(), self.uploads())
+
+
+class BucketStores(StoresInBucket):
+    """Creates the stores of one node in S3, with a random key prefix unless one is given."""
 
     def __init__(
         self,
@@ -72,47 +134,15 @@ class BucketStores:
         prefix: str = "",
         encryption: Literal["", "AES256"] = "",
     ) -> None:
-        self.data = data
         config = settings(server, prefix or f"{entropy.token_bytes(8).hex()}/", endpoint)
         self.config = msgspec.structs.replace(config, encryption=encryption)
-        self._age_margin_seconds = age_margin_seconds
-        self._stack = ExitStack()
+        super().__init__(self.config, data, age_margin_seconds=age_margin_seconds)
 
-    def __enter__(self) -> BucketStores:
-        self.s3 = self._stack.enter_context(connected(self.config))
+    def __enter__(self) -> Self:
+        self.s3 = self.client = self._stack.enter_context(connected(self.config))
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
-
-    def store(self, *, min_free_bytes: int = 0) -> BucketStore:
-        self.data.mkdir(exist_ok=True)
-        store = BucketStore(
-            self.data,
-            self.s3,
-            store_id=STORE_ID,
-            node_id=self.data.name,
-            min_free_bytes=min_free_bytes,
-            age_margin_seconds=self._age_margin_seconds,
-        )
-        self._stack.callback(store.close)
-        return store
-
-    def objects(self, prefix: str = "") -> list[str]:
-        """Return the keys of all objects that start with `prefix`."""
-        full_prefix = self.config.prefix + prefix
-        entries = self.s3.wait(self.s3.call("list_objects_v2", Prefix=full_prefix)).get("Contents", ())
-        return [entry["Key"].removeprefix(self.config.prefix) for entry in entries]
 
     def multipart_uploads(self) -> list[str]:
         """Return the ids of the unfinished multipart uploads."""
         entries = self.s3.wait(self.s3.call("list_multipart_uploads", Prefix=self.config.prefix)).get("Uploads", ())
         return [entry["UploadId"] for entry in entries]
-
-    def uploads(self, *, incarnation: str = "first start") -> BucketUploads:
-        store = self.store()
-        staged = FilesystemUploads.open(self.data / "uploads", store, incarnation=incarnation)
-        return BucketUploads(store, staged)
-
-    def stores(self) -> Stores:
-        return Stores(self.store(), self.uploads(), self.uploads())

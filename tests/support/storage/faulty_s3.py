@@ -65,6 +65,7 @@ class FaultyS3Proxy:
                 f"{self._server}{request.raw_path}",
                 headers=request.headers,  # Includes the Host header, which is signed.
                 data=BytesIO(content),
+                skip_auto_headers=("Content-Type",),  # Azure signs this header too.
             ) as response,
         ):
             headers = {name: value for name, value in response.headers.items() if name != "Transfer-Encoding"}

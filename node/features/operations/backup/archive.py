@@ -27,6 +27,7 @@ from msgspec import Meta
 from consensus.errors import DECODE_ERRORS, VersionUnsupported
 from consensus.model.names import Digest
 from consensus.system import entropy
+from node.config.buckets import bucket_type
 from node.features.operations.backup import state
 from node.features.operations.backup.destination import Destination, DirectoryDestination
 from node.features.operations.backup.encryption import SALT_BYTES, BackupCipher, encrypted_size
@@ -248,7 +249,7 @@ class BackupArchive:
 
 @asynccontextmanager
 async def open_archive(location: str, passphrase: str, *, create: bool = False) -> AsyncIterator[BackupArchive]:
-    """Open a directory or an `s3://` URL. With `create`, a new one is initialized, and `passphrase` then protects it.
+    """Open a directory or a bucket's URL. With `create`, a new one is initialized, and `passphrase` then protects it.
 
     Raises:
         BackupError: the location holds no backups, or the passphrase does not match.
@@ -256,7 +257,7 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
     """
     async with AsyncExitStack() as stack:
         destination: Destination = DirectoryDestination(Path(location))
-        if location.startswith("s3://"):
+        if bucket_type(location):
             from node.features.operations.backup.bucket import BucketDestination, bucket_settings
             from node.storage.bucket.services import connect
 
@@ -264,7 +265,10 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
             stack.callback(client.close)
             destination = BucketDestination(client)
         elif "://" in location:
-            raise BackupError(f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX")
+            raise BackupError(
+                f"invalid destination {location}: expected a directory or s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or "
+                "az://CONTAINER/PREFIX?account=NAME"
+            )
 
         if create:
             await _initialize(destination, passphrase)

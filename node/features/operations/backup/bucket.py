@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import msgspec
 
-from node.config.schema import S3Config
+from node.config.buckets import AzureConfig, BucketConfig, S3Config, bucket_type
 from node.config.unit_fields import convert_with_units
 from node.features.operations.backup.destination import ListedFile
 from node.features.operations.backup.streams import BackupError, Chunks, DamagedContent, regroup
@@ -21,17 +21,27 @@ from replication.stores import StoreError
 T = TypeVar("T")
 
 
-def bucket_settings(location: str) -> S3Config:
-    """Parse `s3://BUCKET/PREFIX?OPTIONS`, whose options are keys of the [s3] section. Raises BackupError."""
+def bucket_settings(location: str) -> BucketConfig:
+    """Parse `SCHEME://BUCKET/PREFIX?OPTIONS`, whose options are keys of the service's section. Raises BackupError."""
+    section = bucket_type(location)
+    assert section
     try:
         url = urlsplit(location)
         options = dict(parse_qsl(url.query))
         directory = url.path.strip("/")
         prefix = f"{directory}/" if directory else ""
-        settings = {"path_style": "endpoint" in options, **options, "bucket": url.netloc, "prefix": prefix}
-        return convert_with_units(settings, S3Config, strict=False)
+        defaults = {"path_style": "endpoint" in options} if section is S3Config else {}
+        name_key = "container" if section is AzureConfig else "bucket"
+        values = {**defaults, **options, name_key: url.netloc, "prefix": prefix}
+        settings: BucketConfig = convert_with_units(values, section, strict=False)
     except (ValueError, msgspec.ValidationError) as error:
         raise BackupError(f"invalid destination {location}: {error}") from error
+
+    if not url.netloc:
+        raise BackupError(f"invalid destination {location}: expected the name of a {name_key} after ://")
+    if isinstance(settings, AzureConfig) and not settings.account:
+        raise BackupError(f"invalid destination {location}: add ?account=NAME with the name of the storage account")
+    return settings
 
 
 class BucketDestination:

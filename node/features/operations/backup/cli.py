@@ -65,9 +65,10 @@ _passphrase_option = click.option(
 def backup() -> None:
     """Back up the registry, and restore it.
 
-    A DESTINATION is a directory or s3://BUCKET/PREFIX, and holds any number of backups. The URL may end with keys of
-    the [s3] configuration section, as in s3://backups/meridian?endpoint=https://minio:9000&region=eu-west-1.
-    Credentials come from the file that the key `credentials` names, or else from the standard AWS locations.
+    A DESTINATION is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX?account=NAME, and
+    holds any number of backups. The URL may end with keys of the [s3], [gcs] or [azure] configuration section, as in
+    s3://backups/meridian?endpoint=https://minio:9000&region=eu-west-1. Credentials come from the file that the key
+    `credentials` names, or else from the cloud's standard locations.
     """
     load_outbound_settings()
 

@@ -165,7 +165,7 @@ async def _claim_store(config: Config, store: NodeStore) -> None:
     if not await store.is_empty():
         raise BackupError(
             "the store has the blobs of another cluster with the same cluster.id, such as an earlier restore: empty "
-            f"{config.data}, and restore with a new cluster.id and a new s3.prefix"
+            f"{config.data}, and restore with a new cluster.id and a new {(config.bucket or config.s3).section}.prefix"
         )
     atomic_file.put(permission, b"")
 
@@ -188,7 +188,7 @@ async def _restore_blobs(
         if is_restored:
             return
 
-        file = staging / entropy.new_uuid() / "data"  # The S3 store expects this name.
+        file = staging / entropy.new_uuid() / "data"  # A store in a bucket expects this name.
         file.parent.mkdir(parents=True)
         await write_file(file, counted(archive.read_blob(digest, size_bytes)))
         await asyncio.to_thread(store.adopt, file, digest, size_bytes)

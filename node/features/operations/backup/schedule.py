@@ -48,9 +48,9 @@ class BackupSchedule(ResourceSpec, frozen=True):
 
     destination: Annotated[
         str,
-        Meta(pattern="^(/|s3://)", max_length=1024, examples=["s3://backups/meridian"]),
+        Meta(pattern="^(/|(s3|az|gs)://)", max_length=1024, examples=["s3://backups/meridian"]),
         Meta(
-            description="An s3:// URL, or a directory on whichever member leads. It must be listed in "
+            description="An s3://, az:// or gs:// URL, or a directory on whichever member leads. It must be listed in "
             "storage.backup_destinations on every voter."
         ),
     ]

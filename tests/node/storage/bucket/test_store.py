@@ -15,18 +15,21 @@ import pytest
 
 from bench.harness.s3_server import SeaweedServer
 from consensus.system import clock
+from node.config.buckets import S3Config
 from node.storage.bucket import cleanup, client, s3, uploads
 from node.storage.bucket.cleanup import BucketCleanup, CleanupResult
 from node.storage.bucket.identity import resolve_store_id
 from node.storage.bucket.lease import MaintenanceLease
 from node.storage.bucket.multipart import MAX_IN_FLIGHT_BYTES
 from node.storage.bucket.reader import READ_AHEAD_BYTES
-from replication.stores import BlobNotFound, DigestMismatch, StoreFailed, UploadNotFound
+from replication.stores import BlobNotFound, StoreFailed, UploadNotFound
 from tests.support.content import MIB, noise, typed_digest
+from tests.support.storage.bucket_suite import BucketSuite
 from tests.support.storage.buckets import PART_BYTES, BucketStores
+from tests.support.storage.buckets import settings as s3_settings
 from tests.support.storage.faulty_s3 import FaultyS3Proxy, faulty_s3_proxy
 from tests.support.storage.parts_suite import PartsSuite
-from tests.support.storage.suite import MakeStores, StoreSuite, pull, push, stored_digests
+from tests.support.storage.suite import StoreSuite, pull, push, stored_digests
 from tests.support.waiting import eventually
 
 # The budgets for sending and for reading ahead: 128 MiB, a third of the upload. About 100 MiB is usual.
@@ -69,10 +72,10 @@ def proxied_buckets(
         yield buckets
 
 
-class TestS3Store(PartsSuite, StoreSuite):
+class TestS3Store(BucketSuite, PartsSuite, StoreSuite):
     @pytest.fixture
-    def make(self, buckets: BucketStores) -> MakeStores:
-        return buckets.stores
+    def settings(self, s3_server: SeaweedServer) -> S3Config:
+        return s3_settings(s3_server)
 
 
 async def test_parts_are_sent_during_the_upload_and_another_gateway_resumes(buckets: BucketStores) -> None:
@@ -106,31 +109,6 @@ async def test_resumed_upload_does_not_resend_finished_parts(
     await upload.commit(typed_digest(content))
     assert proxy.sent_bytes < 2 * len(content)  # A part that is in flight when a request ends may be sent again.
     assert await pull(stores.blobs, typed_digest(content)) == content
-
-
-async def test_parts_removed_by_cleanup_are_sent_again(buckets: BucketStores) -> None:
-    stores, content = buckets.stores(), noise(2 * PART_BYTES + 99)
-    upload = await stores.uploads.begin()
-    for position in range(0, len(content), MIB):
-        await upload.write(content[position : position + MIB])
-    await upload.suspend()
-    assert len(buckets.multipart_uploads()) == 1
-    buckets.s3.wait(BucketCleanup(buckets.s3, min_age_seconds=-60).run_round())
-    assert buckets.multipart_uploads() == []
-    upload = await stores.other_uploads.resume(upload.upload_id)
-    await upload.commit(typed_digest(content))
-    assert await pull(stores.blobs, typed_digest(content)) == content
-
-
-async def test_digest_mismatch_leaves_nothing_in_the_bucket(buckets: BucketStores) -> None:
-    stores = buckets.stores()
-    upload = await stores.uploads.begin()
-    for position in range(0, 2 * PART_BYTES + MIB, MIB):
-        await upload.write(noise(MIB, position))
-    with pytest.raises(DigestMismatch, match="the content has digest"):
-        await upload.commit(typed_digest(b"something else"))
-    await asyncio.to_thread(eventually, lambda: not buckets.multipart_uploads())
-    assert buckets.objects() == []
 
 
 async def test_throttled_requests_are_retried(proxied_buckets: BucketStores, proxy: FaultyS3Proxy) -> None:

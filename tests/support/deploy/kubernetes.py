@@ -86,7 +86,7 @@ def running_kubernetes(directory: Path, podman: Podman, images: Sequence[str]) -
     _write_credentials(cluster)
     command = ["unshare", "--pid", "--kill-child", "--mount-proc", "sh", str(Path(__file__).with_suffix(".sh"))]
     variables = {**cluster.variables, "PATH": SEARCH_PATH, "NODE": NODE, "SERVICES": str(SERVICES)}
-    with _new_network(), _removing_new_cgroups(), (directory / "script.log").open("w") as log:
+    with new_network(), _removing_new_cgroups(), (directory / "script.log").open("w") as log:
         process = subprocess.Popen(
             [*KILL_ON_PARENT_EXIT, *command], cwd=directory, env=variables, stdout=log, stderr=log
         )
@@ -122,7 +122,8 @@ def _write_credentials(cluster: Kubernetes) -> None:
 
 
 @contextmanager
-def _new_network() -> Iterator[None]:
+def new_network() -> Iterator[None]:
+    """Move this thread, and the threads and processes that it starts, to an empty network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/proc/thread-self/ns/net").open("rb") as original:
         assert libc.unshare(_CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())

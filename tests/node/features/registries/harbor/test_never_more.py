@@ -75,6 +75,11 @@ def random_rule(rng: Random, template: str) -> Json:
     return rule(template, amount, tags, scope, extras=rng.choice(EXTRAS), disabled=rng.random() < 0.1)
 
 
+def exact_rule(rng: Random) -> Json:
+    template = rng.choice(["latestPushedK", "nDaysSinceLastPush"])
+    return rule(template, rng.randint(1, 3), rng.choice(["**", "v*", "dev-*"]), rng.choice(["**", "app*"]))
+
+
 def fill(harbor: FakeHarbor, rng: Random, repository: str) -> list[Artifact]:
     """Push images with up to three tags each, some of which were set much later."""
     unused = rng.sample(TAGS, len(TAGS))
@@ -124,9 +129,12 @@ async def test_retention_and_immutability(terminal: Terminal, seed: int) -> None
         await terminal.run(command, MERIDIAN_SOURCE_PASSWORD=PASSWORD)
 
     exact_cases = 0
-    for _ in range(80):
+    for number in range(80):
         project.retention = [random_rule(rng, rng.choice(TEMPLATES)) for _ in range(rng.randint(1, 4))]
         project.immutability = [random_rule(rng, "immutable_template") for _ in range(rng.choice([0, 0, 1, 2]))]
+        if number % 5 == 0:  # Few of the random policies can be converted exactly.
+            project.retention = [exact_rule(rng) for _ in range(rng.randint(1, 3))]
+            project.immutability = []
         draft = await convert_and_apply(node, [project])
         rules = (project.retention, project.immutability)
 

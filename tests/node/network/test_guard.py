@@ -13,7 +13,6 @@ import pytest
 from aiohttp import test_utils, web
 
 from node import network, outbound
-from node.config.outbound import OutboundConfig
 from node.config.schema import Config, OutboundConfig
 from node.outbound import Outbound, OutboundError, OutboundResponse
 from tests.support.identity.issuer import FakeIssuer

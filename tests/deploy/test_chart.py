@@ -103,6 +103,17 @@ def test_overrides_reach_the_configuration_and_the_pods(tmp_path: Path) -> None:
     assert "5100" not in str(objects["NetworkPolicy/meridian"])
 
 
+def test_each_region_can_use_the_store_of_its_cloud(tmp_path: Path) -> None:
+    regions = REGIONS | {
+        "eu": REGIONS["eu"] | {"config": {"azure": {"account": "company", "container": "layers"}}},
+        "us": REGIONS["us"] | {"config": {"gcs": {"bucket": "company-layers", "credentials": "/keys/gcs.json"}}},
+    }
+    eu = load_configs(render(regions=regions), tmp_path)[0]
+    us = load_configs(render(regions=regions, region="us"), tmp_path, "us")[0]
+    assert (eu.azure.account, eu.azure.container, eu.gcs.bucket) == ("company", "layers", "")
+    assert (us.gcs.bucket, us.gcs.credentials, us.azure.container) == ("company-layers", "/keys/gcs.json", "")
+
+
 def test_etcd_is_not_configured_by_default() -> None:
     assert "etcd" not in json.dumps(render())
 

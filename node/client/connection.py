@@ -205,9 +205,15 @@ def load_config(path: Path | None) -> Config:
 
 
 def load_outbound_settings(path: Path | None = None) -> None:
-    """Call `use_outbound_settings` for a command that also works without a valid configuration."""
+    """Call `use_outbound_settings` for a command that also works without a valid configuration.
+
+    Only a file that the user has named counts. With its own proxy and CA, a `meridian.toml` that happens to be in the
+    working directory could intercept the credentials for any server.
+    """
+    is_named = path is not None or environment().get("MERIDIAN_CONFIG")
+    config_file = find_config(path) if is_named else None
     with contextlib.suppress(ConfigError):
-        use_outbound_settings(load_with_origins(find_config(path), environment(), is_checked=False).config)
+        use_outbound_settings(load_with_origins(config_file, environment(), is_checked=False).config)
 
 
 def use_outbound_settings(config: Config) -> None:

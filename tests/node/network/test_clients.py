@@ -6,6 +6,7 @@ import ssl
 from contextlib import closing
 from pathlib import Path
 
+import click
 import httpx
 import pytest
 from botocore.config import Config as BotoConfig
@@ -17,6 +18,7 @@ from consensus.etcd.client import EtcdAccess, EtcdConnection
 from node import network
 from node.cli.config import config as config_command
 from node.client.api import ApiClient
+from node.client.connection import pass_client
 from node.config.loader import ConfigError
 from node.config.outbound import OutboundConfig
 from node.features.operations.members.cli.proxy_check import check_outbound
@@ -85,6 +87,25 @@ def test_traces_and_commands_use_the_configured_proxy_and_ca(tmp_path: Path) -> 
         with closing(ApiClient(url)) as client:
             assert client._http.get("/").status_code == httpx.codes.OK
     assert proxy.requests == [f"CONNECT host.example.com:{server.server_port}"] * 2
+
+
+def test_file_in_the_working_directory_does_not_reroute_another_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A cloned repository could otherwise get a command's credentials, with its own proxy and its own CA."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("MERIDIAN_CONFIG", raising=False)
+    Path("meridian.toml").write_text('[outbound]\nproxy = "http://proxy.example.com:3128"\n')
+
+    @click.command
+    @pass_client
+    def show_proxy(client: ApiClient) -> None:
+        click.echo(network.proxy_for(client.server) or "direct")
+
+    server = ["--server", "https://registry.example.com"]
+    assert CliRunner().invoke(show_proxy, server).stdout == "direct\n"
+    named = CliRunner().invoke(show_proxy, server, env={"MERIDIAN_CONFIG": "meridian.toml"})
+    assert named.stdout == "http://proxy.example.com:3128\n"
 
 
 def test_private_cas_add_to_those_of_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

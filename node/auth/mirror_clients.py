@@ -28,23 +28,33 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MirrorRequest:
-    """The scopes of a token request. `cached` has the default upstream's repository for each name that it serves."""
+    """The scopes of a token request.
+
+    Attributes:
+        cached: The repository of a cache for each name that stands for one.
+        may_be_mirrored: Whether the default upstream serves one of the names. The short name of an official image, such
+            as `hub/alpine`, does not count, because a client that sends it has named this registry.
+    """
 
     scopes: list[AccessEntry]
     cached: dict[str, str]
+    may_be_mirrored: bool
     address: str
 
     @classmethod
     async def resolve(cls, registry: Registry, scopes: list[AccessEntry], address: str) -> MirrorRequest:
         """Look up which of the scopes are pulls from the default upstream."""
         cached = {}
+        may_be_mirrored = False
         for scope in scopes:
             with suppress(InvalidName, StateUnconfirmed):
                 if scope.type == "repository" and "pull" in scope.actions:
-                    repository = await registry.default_repository(RepositoryName.parse(scope.name))
-                    if repository.value != scope.name:
+                    name = RepositoryName.parse(scope.name)
+                    repository = await registry.default_repository(name)
+                    if repository != name:
                         cached[scope.name] = repository.value
-        return cls(scopes, cached, address)
+                        may_be_mirrored |= repository != registry.upstreams.official_image(name)
+        return cls(scopes, cached, may_be_mirrored, address)
 
     @property
     def cache_scopes(self) -> list[AccessEntry]:
@@ -53,14 +63,14 @@ class MirrorRequest:
 
     def has_foreign_secret(self, anonymous: Principal, username: str, secret: str) -> bool:
         """Return whether the request must be served anonymously, because its secret may be meant for Docker Hub."""
-        may_be_mirrored = bool(self.cached) or is_docker_hub_token(secret)
+        may_be_mirrored = self.may_be_mirrored or is_docker_hub_token(secret)
         if not (may_be_mirrored and self._is_pull() and self._may_pull(anonymous)):
             return False
         return not is_own_secret(anonymous.state, username, secret)
 
     def warn_if_refused(self, anonymous: Principal) -> None:
         """Log that a client without a valid login may not use the cache. Docker reports that only in its own log."""
-        if self.cached and self._is_pull() and not self._may_pull(anonymous):
+        if self.may_be_mirrored and self._is_pull() and not self._may_pull(anonymous):
             _warn_once(self.address)
 
     def _is_pull(self) -> bool:

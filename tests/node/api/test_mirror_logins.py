@@ -94,6 +94,17 @@ async def test_a_wrong_password_fails_in_every_other_request(mirror: SecuredNode
         assert mirror.audited[-1][:2] == (AuditType.LOGIN_FAILED, "user:alice")
 
 
+async def test_the_short_name_of_an_official_image_is_no_mirror_request(mirror: SecuredNode) -> None:
+    alice = await mirror.user("alice", "reader")
+    await mirror.admin.apply(document("Upstream", "hub", {"url": "https://docker.io", "prefix": "hub"}))
+    scope = "repository:hub/alpine:pull"
+
+    assert (await request_token(mirror, ("alice", "wrong"), scope)).status_code == 401
+    granted = await request_token(mirror, alice, scope)
+    assert "repository:hub/library/alpine:pull" in granted.json()["scope"]
+    assert mirror.audited[-1].principal == "user:alice"
+
+
 async def test_keys_and_sessions_of_this_registry_are_still_checked(mirror: SecuredNode) -> None:
     name, key = await mirror.robot("ci", "reader")
     _, session = await mirror.log_in(await mirror.user("alice", "reader"))

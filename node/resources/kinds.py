@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
 
-Secret = Annotated[str, Meta(max_length=16_384, extra_json_schema={"writeOnly": True})]
+MAX_SECRET_CHARACTERS = 16_384
+
+Secret = Annotated[str, Meta(max_length=MAX_SECRET_CHARACTERS, extra_json_schema={"writeOnly": True})]
 """The type of a spec field that is encrypted in the log and never returned. It must be top-level and default to ""."""
 
 S = TypeVar("S", bound=ResourceSpec)

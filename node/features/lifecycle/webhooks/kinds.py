@@ -22,7 +22,7 @@ from consensus.state.notifications.webhooks import WEBHOOK_KIND
 from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
 from node.outbound import is_valid_url
-from node.resources.kinds import ResourceKind, Review, Secret
+from node.resources.kinds import MAX_SECRET_CHARACTERS, ResourceKind, Review, Secret
 
 SECRET_PREFIX = "whsec_"  # noqa: S105
 MIN_DECODED_KEY_BYTES = 6
@@ -96,8 +96,12 @@ class Webhook(ResourceSpec, frozen=True):
         parts = urlsplit(self.url)
         origin = f"{parts.scheme}://{parts.netloc}"
         path, _, _ = self.url.removeprefix(origin).partition("#")
+        secret_path = path + self.secret_path
+        if len(secret_path) > MAX_SECRET_CHARACTERS:  # The stored spec could not be decoded again.
+            raise ValueError(f"the path of url and secret_path may have at most {MAX_SECRET_CHARACTERS} characters")
+
         force_setattr(self, "url", origin)
-        force_setattr(self, "secret_path", path + self.secret_path)
+        force_setattr(self, "secret_path", secret_path)
 
     def selects(self, event_type: str, repository: str, tag: str, project: str = "") -> bool:
         """Return whether an event passes all filters. An event without a repository or tag fails a filter on it.

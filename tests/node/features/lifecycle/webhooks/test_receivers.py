@@ -159,3 +159,8 @@ async def test_secrets_do_not_follow_a_new_path_or_format(api: ManagedNode, chan
 async def test_invalid_path_secret_or_format_is_refused(api: ManagedNode, spec: dict[str, str]) -> None:
     refusal = await api.try_apply(webhook("https://example.com", **spec))
     assert refusal.status_code == 400
+
+
+async def test_path_that_is_too_long_once_it_is_moved_is_refused(api: ManagedNode) -> None:
+    too_long = webhook("https://example.com/hook", format="slack", secret_path="/" * 16_384)
+    assert "at most 16384 characters" in str(problems(await api.try_apply(too_long)))

@@ -8,14 +8,18 @@ from urllib.parse import unquote
 from consensus.model.names import Digest, Reference, RepositoryName
 from node.access import Action
 from node.api.oci.context import Context
+from node.api.oci.mirrors import has_mirror_header
 from node.http.request import Request
 from node.registry.upstreams import NO_UPSTREAMS, UpstreamAccess
 
 
 def upstreams_for(context: Context, request: Request) -> UpstreamAccess:
-    """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7)."""
+    """Return the upstreams, or none if the client wants only stored content (RFC 9111, section 5.2.1.7).
+
+    The mirror of another registry reads only to learn what it must push, so it never gets an upstream's content.
+    """
     is_stored_only = b"only-if-cached" in request.headers.get(b"cache-control", b"")
-    return NO_UPSTREAMS if is_stored_only else context.registry.upstreams
+    return NO_UPSTREAMS if is_stored_only or has_mirror_header(request) else context.registry.upstreams
 
 
 async def locate_repository(context: Context, request: Request, repository: RepositoryName) -> RepositoryName:
@@ -30,7 +34,8 @@ async def locate_repository(context: Context, request: Request, repository: Repo
         return repository
     if _is_existence_check(request):  # containerd also starts a pull by digest with such a request for the manifest.
         is_manifest = request.path.split(b"/")[-2] == b"manifests"
-        return upstreams.official_image(repository) if is_manifest else repository
+        is_push = skips_existing_images(request.headers) or precedes_push(request) or _is_oras(request)
+        return upstreams.official_image(repository) if is_manifest and not is_push else repository
     return await context.registry.default_repository(repository)
 
 
@@ -53,8 +58,12 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
     digest.
     """
     is_containerd = request.headers.get(b"accept", b"").split(b", ")[1:] == [b"*/*"]
-    is_oras = is_helm(request) or request.headers.get(b"user-agent", b"").startswith(b"oras/")
-    return request.method == "HEAD" and (is_containerd or (is_oras and isinstance(reference, Digest)))
+    return request.method == "HEAD" and (is_containerd or (_is_oras(request) and isinstance(reference, Digest)))
+
+
+def _is_oras(request: Request) -> bool:
+    """Return whether the client is ORAS, or Helm, which is built on its library."""
+    return is_helm(request) or request.headers.get(b"user-agent", b"").startswith(b"oras/")
 
 
 def is_helm(request: Request) -> bool:

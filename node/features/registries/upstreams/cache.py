@@ -401,9 +401,10 @@ class UpstreamCache(UpstreamAccess):
 
 def _official_image(repository: RepositoryName, txn: ReadTxn) -> RepositoryName | None:
     for route in upstream_routes(txn):
-        official = route.official_image(repository)
-        if official and not txn.has_repository(repository):
-            return official
+        if official := route.official_image(repository):
+            return None if txn.has_repository(repository) else official
+        if route.remote_name(repository):  # This upstream takes precedence over the remaining ones.
+            return None
     return None
 
 

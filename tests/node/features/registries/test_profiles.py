@@ -27,6 +27,7 @@ from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag
 from node.features.registries.mirrors.transfer import MAX_ATTACHMENT_ERRORS, MirrorTarget
 from node.features.security.inspection.model import Evidence
 from node.outbound import Outbound
+from node.registry.headers import MIRROR_HEADER
 from tests.support.content import MIB, noise
 from tests.support.distribution.imitation import Imitation, imitation
 from tests.support.distribution.profiles import PROFILES, Profile
@@ -255,6 +256,41 @@ async def test_cache_finds_official_images_of_docker_hub_by_their_short_names(no
 
     await ScanningNode(node).push("up/alpine", ARM64, "v1")
     assert await serves(node, "up/alpine", ARM64)
+
+
+async def test_short_name_stays_with_an_upstream_that_takes_precedence(node: ManagedNode, start: Start) -> None:
+    hub = start(Profile(), is_empty=True)
+    hub.add("library/tool", ARM64, "v1")
+    await add_upstream(node, hub, hosts=["docker.io"])
+    company = start(Profile(), is_empty=True)
+    company.add("tool", WEB, "v1")
+    spec = {"url": company.url, "prefix": "up", "repositories": ["tool"]} | LOGIN
+    await node.apply(document("Upstream", "company", spec))
+
+    assert await serves(node, "up/tool", WEB)
+
+
+@pytest.mark.parametrize(
+    ("reference", "headers"),
+    [
+        ("v1", {"user-agent": "crane go-containerregistry"}),
+        (WEB.digest, {"accept": "application/vnd.oci.image.manifest.v1+json, */*"}),
+        (WEB.digest, {"user-agent": "oras/1.2"}),
+        ("v1", {MIRROR_HEADER: "1"}),
+    ],
+    ids=["crane", "containerd", "oras", "mirror"],
+)
+@pytest.mark.parametrize("repository", ["up/alpine", "library/alpine"])
+async def test_check_before_a_push_does_not_find_the_cached_image_of_another_name(
+    node: ManagedNode, start: Start, repository: str, reference: str, headers: dict[str, str]
+) -> None:
+    registry = start(Profile(), is_empty=True)
+    registry.add("library/alpine", WEB, "v1")
+    await add_upstream(node, registry, hosts=["docker.io"], default=True)
+    assert await serves(node, repository, WEB)
+
+    response = await node.node.client.head(f"/v2/{repository}/manifests/{reference}", headers=headers)
+    assert response.status_code == 404  # The client would otherwise report a push that has stored nothing.
 
 
 @pytest.mark.slow

@@ -461,6 +461,8 @@ def translated_errors() -> Iterator[None]:
 
     try:
         yield
+    except ConfigError as error:  # The file with the CAs is read on first use, and may have been removed by then.
+        raise OutboundError(str(error)) from None
     except aiohttp.ClientConnectorError as error:
         reason = error.os_error.strerror or type(error.os_error).__name__
         raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None

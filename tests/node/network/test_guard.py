@@ -166,3 +166,9 @@ async def test_a_proxy_with_tls_carries_tls(tmp_path: Path, monkeypatch: pytest.
     with serving(proxy), serving(origin):
         assert (await get(f"https://origin.example.com:{origin.server_port}/", ca=ca)).status == 200
     assert len(proxy.requests) == 1
+
+
+async def test_ca_file_that_has_been_removed_fails_only_the_request(tmp_path: Path) -> None:
+    network.configure(OutboundConfig(ca_file=str(tmp_path / "removed.pem")))
+    with pytest.raises(OutboundError, match="ca_file: cannot load"):
+        await get("https://host.example.com/")

@@ -218,7 +218,7 @@ def load_outbound_settings(path: Path | None = None) -> None:
 
 def use_outbound_settings(config: Config) -> None:
     """Make this command use the proxy and the CAs of a node, except that it reaches the node itself directly."""
-    no_proxy = (*config.outbound.no_proxy, config.listen.address)
+    no_proxy = (*config.outbound.no_proxy, config.listen.address, config.listen.admin)
     network.configure(msgspec.structs.replace(config.outbound, no_proxy=no_proxy))
 
 

@@ -18,9 +18,11 @@ from consensus.etcd.client import EtcdAccess, EtcdConnection
 from node import network
 from node.cli.config import config as config_command
 from node.client.api import ApiClient
-from node.client.connection import pass_client
+from node.client.connection import pass_client, use_outbound_settings
 from node.config.loader import ConfigError
 from node.config.outbound import OutboundConfig
+from node.config.schema import Config, ListenConfig
+from node.features.identity.access.cli.login import login
 from node.features.operations.members.cli.proxy_check import check_outbound
 from node.storage.bucket.aws_session import AwsSession
 from node.telemetry.otlp_session import otlp_session
@@ -106,6 +108,19 @@ def test_file_in_the_working_directory_does_not_reroute_another_server(
     assert CliRunner().invoke(show_proxy, server).stdout == "direct\n"
     named = CliRunner().invoke(show_proxy, server, env={"MERIDIAN_CONFIG": "meridian.toml"})
     assert named.stdout == "http://proxy.example.com:3128\n"
+
+
+def test_login_uses_the_configured_proxy(tmp_path: Path) -> None:
+    with serving(ForwardProxy()) as proxy:
+        variables = {"MERIDIAN_OUTBOUND_PROXY": proxy.url, "MERIDIAN_PASSWORD": "x", "XDG_CONFIG_HOME": str(tmp_path)}
+        result = CliRunner().invoke(login, ["https://registry.example.com:1", "--username", "alice"], env=variables)
+    assert "through the proxy" in result.output
+
+
+def test_commands_reach_the_admin_address_of_their_node_directly(proxy: ForwardProxy) -> None:
+    use_outbound_settings(Config(listen=ListenConfig(admin="10.0.0.1:5001")))
+    assert network.proxy_for("http://10.0.0.1:5001") is None
+    assert network.proxy_for("http://10.0.0.2:5001")
 
 
 def test_private_cas_add_to_those_of_the_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ import msgspec
 
 from node.auth.kinds import ActionName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, NotLoggedIn, RequestFailed
-from node.client.connection import ca_option, default_server, open_client, pass_client
+from node.client.connection import ca_option, default_server, load_outbound_settings, open_client, pass_client
 from node.client.docker import register_helper
 from node.client.logins import SavedLogin, SavedLogins, edit_logins, read_logins, require_encryption, server_url
 from node.client.options import parse_principal
@@ -83,6 +83,7 @@ def login(
       meridian login registry.example.com --username robot+ci --password-stdin < key
       meridian login registry.example.com --username workload+builds --token-file /run/token
     """
+    load_outbound_settings()
     new = _new_login(server or default_server(), name, ca)
     with closing(ApiClient(new.server, login=new)) as client:
         client.timeout = SLOW_TIMEOUT_SECONDS
@@ -199,6 +200,7 @@ def logout(server: str | None, everywhere: bool) -> None:
       meridian logout
       meridian logout production --everywhere
     """
+    load_outbound_settings()
     saved = _find_login(read_logins(), server)
     try:
         with closing(ApiClient(saved.server, login=saved)) as client:

@@ -1,7 +1,7 @@
 """The ways in which registries differ, for `tests.support.distribution.imitation`.
 
-The profiles of products follow their documentation, source code and public bug reports, some of which concern earlier
-versions or optional settings. None was compared with the real service.
+Some behaviors come from public bug reports, which can concern earlier versions or optional settings. Others are
+assigned to a plausible product without a source. No profile was compared with the real service.
 """
 
 from __future__ import annotations

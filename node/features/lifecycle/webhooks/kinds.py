@@ -145,13 +145,19 @@ async def review_webhooks(review: Review) -> None:
     """Warn about each new or changed webhook that has no credential, or a pattern that matches no event type."""
     for _, name, stored in sorted(set(review.after) - set(review.before)):
         spec = msgspec.json.decode(stored)
-        event_types = FORMATS[spec.get("format", "cloudevents")].event_types
+        receiver_format = FORMATS[spec.get("format", "cloudevents")]
+        event_types = receiver_format.event_types
         review.warnings.extend(
             f"Webhook/{name}: {pattern} matches no event type. The types are {', '.join(event_types)}"
             for pattern in spec.get("events", ())
             if not any(globs.matches((pattern,), event_type) for event_type in event_types)
         )
-        if spec.keys().isdisjoint(WEBHOOK.secret_fields):
+        if receiver_format.has_secret_url and "secret_path" not in spec:
+            review.warnings.append(
+                f"Webhook/{name} will not reach its receiver, because its url has no path. An export leaves out the "
+                "path, which is a secret, so apply the webhook again with its whole URL."
+            )
+        elif spec.keys().isdisjoint(WEBHOOK.secret_fields):
             review.warnings.append(f"Webhook/{name} has no secret, so its receiver cannot verify the sender")
 
 

@@ -137,6 +137,11 @@ async def test_credential_in_the_url_is_used_but_never_shown(
     assert receiver.requests[0].path == f"/hook{path}"
 
 
+async def test_exported_webhook_without_its_secret_path_causes_a_warning(api: ManagedNode) -> None:
+    result = await api.apply(webhook("https://hooks.slack.com", format="slack"))
+    assert "its url has no path" in result["warnings"][0]
+
+
 @pytest.mark.parametrize(
     "change", [{"secret_path": "/other"}, {"secret_path": ""}, {"format": "argo"}], ids=["path", "no path", "format"]
 )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import re
+import ssl
 from collections.abc import AsyncIterable, AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from http import HTTPStatus
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     import aiohttp
 
 MAX_REDIRECTS = 10  # As in Go's HTTP client, which Docker, skopeo and crane use.
+BLOB_TIMEOUT_FACTOR = 6  # A proxy such as Nexus downloads a whole layer before it sends the first byte.
 MAX_CONNECT_SECONDS = 10.0
 MAX_TOKENS = 1024
 MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
@@ -83,9 +85,19 @@ class _TokenResponse(msgspec.Struct):
 
 
 class RegistrySession:
-    """The connections and tokens for one registry. `http` must not decompress bodies, and the caller closes it."""
+    """The connections and tokens for one registry. `http` must not decompress bodies, and the caller closes it.
 
-    def __init__(self, http: aiohttp.ClientSession, spec: RemoteRegistry, headers: Mapping[str, str] = {}) -> None:
+    `own_tls` replaces the CAs of `http` for the registry itself, but not for the hosts to which it redirects.
+    """
+
+    def __init__(
+        self,
+        http: aiohttp.ClientSession,
+        spec: RemoteRegistry,
+        headers: Mapping[str, str] = {},
+        own_tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._own_tls = own_tls
         self.spec = spec
         self.url = URL(spec.api_url)
         self._http = http
@@ -114,7 +126,7 @@ class RegistrySession:
         Raises:
             RemoteError: the login or the exchange failed. Errors in reading the response are translated too.
         """
-        with self._translated_errors():
+        with self._translated_errors(target):
             url = URL(self.spec.api_url + target if target.startswith("/") else target, encoded=True)
             for _ in range(MAX_REDIRECTS + 1):
                 if isinstance(body, AsyncIterable):
@@ -182,13 +194,20 @@ class RegistrySession:
         if url.scheme not in ("https", self.url.scheme):
             raise RemoteError("refers to a URL without TLS")
 
-        seconds = self.spec.timeout_seconds
+        seconds = self._timeout_seconds(url.raw_path)
         headers = {**self._headers, **headers}
         timeout = ClientTimeout(sock_connect=min(seconds, MAX_CONNECT_SECONDS), sock_read=seconds)
         async with asyncio.timeout(None if body else 1.1 * seconds):  # Headers that arrive slowly get no extra time.
             return await self._http.request(
-                method, url, headers=headers, data=body, allow_redirects=False, timeout=timeout
+                method, url, headers=headers, data=body, allow_redirects=False, timeout=timeout, ssl=self._tls_for(url)
             )
+
+    def _timeout_seconds(self, target: str) -> float:
+        is_blob = "/blobs/sha" in target
+        return self.spec.timeout_seconds * (BLOB_TIMEOUT_FACTOR if is_blob else 1)
+
+    def _tls_for(self, url: URL) -> ssl.SSLContext | bool:
+        return self._own_tls if self._own_tls and self._is_own(url) else True
 
     def _is_own(self, url: URL) -> bool:
         return (url.scheme, url.host, url.port) == (self.url.scheme, self.url.host, self.url.port)
@@ -369,13 +388,13 @@ class RegistrySession:
         raise RemoteError(f"has a token service that redirects more than {MAX_REDIRECTS} times")
 
     @contextmanager
-    def _translated_errors(self) -> Iterator[None]:
+    def _translated_errors(self, target: str = "") -> Iterator[None]:
         try:
             with translated_errors():
                 try:
                     yield
                 except TimeoutError:
-                    reason = f"did not respond within {self.spec.timeout_seconds:g} s"
+                    reason = f"did not respond within {self._timeout_seconds(target):g} s"
                     raise RemoteError(reason, is_transient=True) from None
         except OutboundError as error:
             raise RemoteError(f"is unavailable: {error}", is_transient=True) from None

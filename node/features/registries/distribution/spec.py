@@ -60,8 +60,10 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
         str, Meta(max_length=16_384, description="PEM certificates to trust besides the system's authorities.")
     ] = ""
     timeout_seconds: Annotated[
-        float, Meta(ge=0.1, le=900, description="How long the registry may stay silent before a request fails.")
-    ] = 60
+        float,
+        Meta(ge=0.1, le=900),
+        Meta(description="How long the registry may be silent. A request for a blob gets six times as long."),
+    ] = 10
 
     def __post_init__(self) -> None:
         if not is_valid_url(self.url):

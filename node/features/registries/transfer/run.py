@@ -77,7 +77,7 @@ class _MeridianSession(RegistrySession):
     def __init__(self, http: aiohttp.ClientSession, client: ApiClient) -> None:
         username = "cli" if client.password or client.login else ""  # With a name, `ping` requires a valid login.
         spec = RemoteRegistry(url=client.server, username=username, timeout_seconds=TIMEOUT_SECONDS)
-        super().__init__(http, spec, {"Cache-Control": "only-if-cached"})
+        super().__init__(http, spec, {"Cache-Control": "only-if-cached"}, client.tls)
         self._client = client
 
     async def _authorize(self, scope: str, rejected: str | None) -> str:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -19,7 +21,9 @@ from node.config.schema import Config, OutboundConfig
 from node.features.registries.distribution.client import MAX_RESUMPTIONS, RegistryClient
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
-from node.outbound import Outbound
+from node.outbound import Outbound, client_context, unguarded_client
+from tests.support.identity.issuer import FakeIssuer
+from tests.support.outbound.proxy import serving, use_tls
 
 APP, BLOB = RepositoryName("app"), Digest.parse(digest_of(b"blob"))
 BASIC = f"Basic {base64.b64encode(b'user:secret').decode()}"
@@ -279,6 +283,14 @@ async def test_download_that_cannot_be_resumed_fails_with_the_reason(
     assert len(ranges) == requests
 
 
+async def test_blob_may_take_longer_than_the_timeout_to_start(hosts: Hosts) -> None:
+    async def respond_late(_: web.BaseRequest) -> web.StreamResponse:
+        await asyncio.sleep(0.8)
+        return web.Response(body=b"blob")
+
+    assert await read_blob(hosts.client(await hosts.serve("127.0.0.1", respond_late), timeout_seconds=0.6)) == b"blob"
+
+
 async def test_download_that_sends_nothing_is_not_repeated(hosts: Hosts) -> None:
     requests = []
 
@@ -288,7 +300,7 @@ async def test_download_that_sends_nothing_is_not_repeated(hosts: Hosts) -> None
         return await asyncio.Future[web.StreamResponse]()
 
     with pytest.raises(RemoteError, match="did not respond"):
-        await read_blob(hosts.client(await hosts.serve("127.0.0.1", stall), timeout_seconds=0.5))
+        await read_blob(hosts.client(await hosts.serve("127.0.0.1", stall), timeout_seconds=0.2))
     assert len(requests) <= 1
 
 
@@ -342,3 +354,15 @@ async def test_identity_token_goes_to_no_other_host(hosts: Hosts, is_redirected:
         await read_blob(await client_with_identity_token(hosts, realm))
     assert "secret" not in str(received)
     assert "Authorization" not in str(received)
+
+
+async def test_registry_with_its_own_ca_is_not_vouched_for_by_the_others(tmp_path: Path) -> None:
+    server = FakeIssuer()
+    trusted = client_context(use_tls(server, tmp_path, "localhost").read_text())
+    spec = RemoteRegistry(url=f"https://localhost:{server.server_port}")
+
+    with serving(server):
+        async with unguarded_client(trusted) as http:
+            session = RegistrySession(http, spec, own_tls=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+            with pytest.raises(RemoteError, match="certificate"):
+                await RegistryClient(session).ping()

@@ -174,6 +174,11 @@ class RollingUpgrade:
 
         status = self._wait("the upgrade is not complete", _health_problems)
         self._end_drains(status)
+        if pending := self.pending(status):  # A member was rolled back, or has joined, during the last wait.
+            member = pending[0]
+            expected = f", not {self._options.release}" if self._options.release else ", and was not restarted"
+            problem = f"{member.member} runs release {member.release}{expected}"
+            raise UpgradeStopped(f"the upgrade is not complete: {problem}. {self._advice()}")
         self._options.progress_file.unlink()
         return upgraded
 

@@ -117,6 +117,7 @@ class HarborImages(RegistryClient):
 
     Attributes:
         catalog: The repositories to copy. Harbor's own catalog is only for system administrators.
+        accepted: The projects whose names the target can take. No other project's images are copied.
         refused: The reason why the target cannot take a project's images, by project.
     """
 
@@ -124,6 +125,7 @@ class HarborImages(RegistryClient):
         super().__init__(session, **options)
         self.api = api
         self.catalog: list[str] = []
+        self.accepted: set[str] = set()
         self.refused: dict[str, str] = {}
         self._contents: dict[RepositoryName, _Contents] = {}
 
@@ -136,6 +138,8 @@ class HarborImages(RegistryClient):
         project, _, name = repository.value.partition("/")
         if project in self.refused:
             raise CopyError("target", RemoteError(self.refused[project]))
+        if project not in self.accepted:
+            raise CopyError("source", RemoteError(f"does not list a project named {project}"))
 
         listed = await super().tags(repository, max_items)  # Only this list has the tags of accessories.
         # Harbor decodes the path once before it finds the route, so a slash in the name is encoded twice.

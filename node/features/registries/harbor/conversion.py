@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Mapping
 
 from consensus.model.projects import repositories_of
 from consensus.model.rules import QUOTA_KIND
 from consensus.state.events import EventType
 from node.features.registries.harbor.accounts import AccountConverter
+from node.features.registries.harbor.admission import add_admission_policies
 from node.features.registries.harbor.draft import Draft, Unconvertible
 from node.features.registries.harbor.model import HarborWebhook, NamedObject, WebhookTarget
 from node.features.registries.harbor.patterns import InexactPattern, repository_globs
@@ -21,11 +23,9 @@ _IMAGE_EVENTS = {"PUSH_ARTIFACT": EventType.TAG_SET, "DELETE_ARTIFACT": EventTyp
 _SCAN_EVENTS = {"SCANNING_COMPLETED": EventType.SCAN_COMPLETED, "SCANNING_FAILED": EventType.SCAN_FAILED}
 _EVENTS = {"http": _IMAGE_EVENTS, "slack": _IMAGE_EVENTS | _SCAN_EVENTS}  # By the type of the receiver.
 _FORMATS = {"http": "harbor", "slack": "slack"}
-_UNSIGNED = "Meridian SERVES unsigned images until you add an AdmissionPolicy with your keys"
+_ORIGIN_AND_PATH = re.compile(r"(https?://[^/?#]*|)([^#]*)")
+_RENAMED = "Imported from Harbor, where its name is "
 _SWITCHES = {
-    "enable_content_trust": _UNSIGNED,
-    "enable_content_trust_cosign": _UNSIGNED,
-    "prevent_vul": "Meridian SERVES vulnerable images until you add an AdmissionPolicy",
     "auto_scan": "set up scanning in Meridian",
     "auto_sbom_generation": "set up scanning in Meridian",
 }
@@ -60,16 +60,26 @@ def convert(
     return converted
 
 
+def name_in_harbor(draft: Draft, target: str) -> str:
+    """Return the name of Harbor's project from which an earlier import has created the project `target`."""
+    description: str = draft.imported_spec("Project", target).get("description", "")
+    return description.removeprefix(_RENAMED) if description.startswith(_RENAMED) else target
+
+
 def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_merged: bool) -> bool:
     """Add a project and its resources, other than accounts. Return False if Meridian cannot have the project."""
     try:
         if not is_merged:
-            draft.add("Project", target, {"public": export.project.is_set("public")})
+            description = "" if target == export.name else _RENAMED + export.name
+            draft.add("Project", target, {"public": export.project.is_set("public"), "description": description})
         elif not draft.is_taken("Project", target):
             draft.add("Project", target, {}, owner=MANUAL_OWNER)  # A later import must not take it for its own.
+        add_admission_policies(draft, export.project, target)
     except Unconvertible as error:
         draft.omit(export.name, "project", f"{error}. Choose another name with --map-project")
         return False
+    if is_merged:
+        draft.omit(export.name, "project", f"it joins Meridian's {target}, whose members and rules also apply to it")
     if is_merged and export.project.is_set("public"):
         draft.omit(export.name, "public access", f"it would also apply to Meridian's own images in {target}")
 
@@ -141,7 +151,9 @@ def _add_webhook(
     if not events:  # An empty list would select every event.
         raise Unconvertible(f"Meridian has none of its events ({unknown})")
 
-    spec = {"url": receiver.address, "format": _FORMATS[receiver.type], "events": events}
+    # The path and the query often have a token, which Harbor shows only to those who manage the project.
+    origin, path = _ORIGIN_AND_PATH.findall(receiver.address)[0]
+    spec = {"url": origin, "secret_path": path, "format": _FORMATS[receiver.type], "events": events}
     draft.add("Webhook", webhook.name, spec | {"authorization": receiver.auth_header}, target)
     setting = f"webhook {webhook.name}"
     if unknown:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections import Counter
 from collections.abc import Sequence
 from itertools import count
 from typing import Any, NamedTuple
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -17,7 +19,7 @@ from node.features.registries.harbor.schemas import KINDS
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 
-OWNER = "harbor"  # The owner of the resources, by which a later import recognizes them.
+MAX_OWNER_LENGTH = 63
 MAX_STEM_LENGTH = 56  # This leaves room for a number in a name.
 
 
@@ -43,19 +45,29 @@ class _Key(NamedTuple):
     name: str
 
 
+def owner_for(url: str) -> str:
+    """Return the owner of the resources from one Harbor, by which a later import recognizes them."""
+    owner = re.sub("[^a-z0-9.-]", "-", f"harbor-{urlsplit(url).netloc.lower()}")
+    if len(owner) <= MAX_OWNER_LENGTH:
+        return owner
+    suffix = hashlib.sha256(owner.encode()).hexdigest()[:12]
+    return owner[: MAX_OWNER_LENGTH - len(suffix)] + suffix
+
+
 class Draft:
-    """The result of a conversion. It never replaces a resource that an import has not created.
+    """The result of a conversion. It never replaces a resource that does not have its `owner`.
 
     `existing` has Meridian's resources, or is None if they are unknown. Each document then states the version 0, so
     that it cannot be applied if its name is taken.
     """
 
-    def __init__(self, existing: Sequence[ResourceDocument] | None) -> None:
+    def __init__(self, existing: Sequence[ResourceDocument] | None, owner: str) -> None:
+        self._owner = owner
         self.documents: list[ResourceDocument] = []
         self.omissions: list[Omission] = []
-        self.foreign = [document for document in existing or () if document.owner != OWNER]
+        self.foreign = [document for document in existing or () if document.owner != owner]
         self._version = 0 if existing is None else None
-        self._imported = {_key_of(document) for document in existing or () if document.owner == OWNER}
+        self._imported = {_key_of(document): document.spec for document in existing or () if document.owner == owner}
         self._taken = set(map(_key_of, self.foreign))
         self._counts = Counter((document.kind, document.project) for document in self.foreign)
 
@@ -72,6 +84,10 @@ class Draft:
         """Return whether Meridian has the resource from an earlier import."""
         return _Key(kind, project, name) in self._imported
 
+    def imported_spec(self, kind: str, name: str, project: str = "") -> dict[str, Any]:
+        """Return the current spec of a resource from an earlier import, or {}."""
+        return self._imported.get(_Key(kind, project, name), {})
+
     def is_taken(self, kind: str, name: str, project: str = "") -> bool:
         """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
         if _Key(kind, project, name) in self._taken:
@@ -81,11 +97,11 @@ class Draft:
 
     def free_name(self, kind: str, wanted: str, project: str = "") -> str:
         """Return a valid and unused name that resembles `wanted`."""
-        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_STEM_LENGTH] or OWNER
+        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_STEM_LENGTH] or "harbor"
         names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
         return next(name for name in names if not self.is_taken(kind, name, project))
 
-    def add(self, kind: str, name: str, spec: dict[str, Any], project: str = "", owner: str = OWNER) -> str:
+    def add(self, kind: str, name: str, spec: dict[str, Any], project: str = "", owner: str = "") -> str:
         """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
         is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
         name = name if is_identity else self.free_name(kind, name, project)
@@ -93,6 +109,7 @@ class Draft:
         if self._counts[kind, project] >= limit:
             raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
 
+        owner = owner or self._owner
         fields = {"kind": kind, "name": name, "project": project, "owner": owner, "version": self._version}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
@@ -122,7 +139,8 @@ class Draft:
 
     def outdated(self, project: str) -> list[str]:
         """Return the resources, as KIND/NAME, that an earlier import has put into a project and this one has not."""
-        return sorted(f"{key.kind}/{key.name}" for key in self._imported - self._taken if key.project == project)
+        left_over = self._imported.keys() - self._taken
+        return sorted(f"{key.kind}/{key.name}" for key in left_over if key.project == project)
 
 
 def _key_of(document: ResourceDocument) -> _Key:

@@ -15,7 +15,7 @@ import yaml
 from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.model.projects import is_within, project_of
-from consensus.model.rules import attachment_subject
+from consensus.model.rules import RETENTION_KIND, attachment_subject
 from node.client.api import ApiClient
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
 from node.features.content.resources.documents import MAX_EXPANDED_BYTES, to_mapping
@@ -23,9 +23,10 @@ from node.features.identity.access.sessions import PermissionQuery, check_permis
 from node.features.registries.distribution.bulk import CopyFailure
 from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.copy import CopyError, ImageCopier
+from node.features.registries.distribution.session import RemoteError
 from node.features.registries.harbor.client import HarborImages
-from node.features.registries.harbor.conversion import convert
-from node.features.registries.harbor.draft import Draft, Omission
+from node.features.registries.harbor.conversion import convert, name_in_harbor
+from node.features.registries.harbor.draft import Draft, Omission, owner_for
 from node.features.registries.harbor.settings import HarborExport, ProjectExport, SettingsReader
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
 
@@ -74,11 +75,15 @@ class HarborImport:
         """Convert the settings, write the file, and tell `source` what to copy. Return the report and the failures.
 
         Raises:
-            CopyError: the projects of Harbor or the repositories of Meridian cannot be listed.
+            CopyError: the projects of Harbor or the repositories of Meridian cannot be listed, or a project to rename
+                does not exist.
             OSError: the file cannot be written.
         """
         export = await SettingsReader(source.api, copier).read(self._selects)
-        draft = Draft(self.existing)
+        if unknown := self.renamed.keys() - export.project_names:
+            raise CopyError("source", RemoteError(f"has no project named {min(unknown)}, which --map-project renames"))
+
+        draft = Draft(self.existing, owner_for(source.api.spec.url))
         if self.existing is None:
             reason = (
                 "you lack the permission inspect, so images may go to an existing project that others can read. "
@@ -95,11 +100,16 @@ class HarborImport:
             if list(targets.values()).count(name) > 1:
                 source.refused[project.name] = f"would get several of Harbor's projects as {name}"
                 continue
+            if draft.was_imported("Project", name) and (earlier := name_in_harbor(draft, name)) != project.name:
+                source.refused[project.name] = f"already has Harbor's project {earlier} as {name}"
+                continue
             if conflict := await check.conflict(project, name, stored):
-                if project.name in self.renamed:
-                    merged.add(project.name)
-                else:
+                if project.name not in self.renamed:
                     source.refused[project.name] = f"{conflict}. Rename or merge the project with --map-project"
+                elif _is_public(draft, name) and not project.project.is_set("public"):
+                    source.refused[project.name] = f"has a public project {name}, which would expose private images"
+                else:
+                    merged.add(project.name)
 
         accepted = {name: targets[name] for name in targets if name not in source.refused}
         converted = convert(draft, export, accepted, self.provider, merged)
@@ -107,15 +117,14 @@ class HarborImport:
             draft.omit(name, "project and its images", f"Meridian {reason}")
         for name in accepted.keys() - converted.keys():
             source.refused[name] = f"cannot have a project named {targets[name]}. Rename it with --map-project"
-        _list_earlier_grants(draft, converted)
+        _list_existing_rules(draft, converted)
 
+        source.accepted = set(converted)
         source.catalog = _repositories_to_copy(export)
         return self._write(draft), export.failures
 
     def _selects(self, project: str) -> bool:
-        first_segments = tuple(glob.partition("/")[0] for glob in self.repositories)
-        crosses_segments = any("**" in segment for segment in first_segments)
-        return not first_segments or crosses_segments or globs.matches(first_segments, project)
+        return not self.repositories or _may_match_within(self.repositories, project)
 
     def _write(self, draft: Draft) -> HarborReport:
         size_bytes = len(msgspec.json.encode(draft.documents))
@@ -173,15 +182,38 @@ class _OwnershipCheck:
         return not pushed <= {tag.value for tag in tags}
 
 
-def _list_earlier_grants(draft: Draft, projects: Mapping[str, str]) -> None:
-    """List Meridian's own role bindings that name an imported project, because they apply to Harbor's images too."""
+def _may_match_within(patterns: Sequence[str], project: str) -> bool:
+    """Return whether any of the globs can match a repository of a project."""
+    first_segments = tuple(glob.partition("/")[0] for glob in patterns)
+    crosses_segments = any("**" in segment for segment in first_segments)
+    return crosses_segments or globs.matches(first_segments, project)
+
+
+def _is_public(draft: Draft, project: str) -> bool:
+    documents = (document for document in draft.foreign if (document.kind, document.name) == ("Project", project))
+    return any(document.spec.get("public") for document in documents)
+
+
+def _list_existing_rules(draft: Draft, projects: Mapping[str, str]) -> None:
+    """List Meridian's own role bindings and retention policies that apply to Harbor's images once they are copied."""
     for document in draft.foreign:
-        if document.kind != "RoleBinding" or document.spec.get("effect") == "deny":
+        if document.kind == "RoleBinding" and document.spec.get("effect") != "deny":
+            setting = "access"
+            effect = "also grants access"
+        elif document.kind == RETENTION_KIND:
+            setting = "retention"
+            effect = "can also remove the images"
+        else:
             continue
-        named = set(map(globs.first_segment, document.spec["repositories"]))
-        for project, target in projects.items():
-            if target in named:
-                draft.omit(project, "access", f"Meridian's RoleBinding {document.qualified_name} also grants access")
+
+        patterns = document.spec["repositories"]
+        reached = [project for project, target in projects.items() if _may_match_within(patterns, target)]
+        reason = f"Meridian's {document.kind} {document.qualified_name} {effect}"
+        if len(reached) == len(projects) > 1:
+            draft.omit("", f"{setting} in all projects", reason)
+            continue
+        for project in reached:
+            draft.omit(project, setting, reason)
 
 
 def _repositories_to_copy(export: HarborExport) -> list[str]:

@@ -15,6 +15,7 @@ from node.auth.kinds import PROJECT, ROBOT, ROLE, ROLE_BINDING, USER
 from node.features.lifecycle.retention.kinds import RETENTION_POLICY
 from node.features.lifecycle.rules import kinds as rules
 from node.features.registries.distribution.spec import NamePrefix, RemoteRegistry
+from node.features.security.admission.kinds import ADMISSION_POLICY
 from node.outbound import is_valid_url
 from node.resources.kinds import ResourceKind, Secret
 
@@ -24,6 +25,7 @@ class _WebhookFields(ResourceSpec, frozen=True):
     format: str
     events: tuple[str, ...]
     repositories: tuple[RepositoryGlob, ...] = ()
+    secret_path: Annotated[Secret, Meta(pattern=f"^[!-~]*{END}")] = ""
     authorization: Secret = ""
 
     def __post_init__(self) -> None:
@@ -45,6 +47,7 @@ _ALL: tuple[ResourceKind[Any], ...] = (
     ROLE,
     ROLE_BINDING,
     USER,
+    ADMISSION_POLICY,
     RETENTION_POLICY,
     *rules.KINDS,
     ResourceKind("Webhook", _WebhookFields, max_per_project=10),

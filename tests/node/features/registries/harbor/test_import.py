@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,7 +14,7 @@ import yaml
 from chaos.harness.access import binding
 from node.features.registries.distribution import copy
 from node.features.registries.distribution.push import referrers_tag
-from node.features.registries.harbor import client
+from node.features.registries.harbor import client, model
 from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor, member, robot, rule, webhook
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import Json, document
@@ -266,6 +267,125 @@ async def test_without_inspect_the_file_cannot_replace_anything(terminal: Termin
 
     await terminal.log_in(await terminal.node.robot("administrator", "admin"))
     assert "User ann" in await terminal.run("apply -f harbor.yaml", code=1)
+
+
+@pytest.mark.parametrize("setting", ["enable_content_trust", "enable_content_trust_cosign"])
+async def test_images_that_harbor_would_block_stay_blocked(
+    terminal: Terminal, harbor: FakeHarbor, setting: str
+) -> None:
+    harbor.project("team", metadata={"public": "true", setting: "true"})
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    response = await terminal.node.admin.node.client.get("/v2/team/app/manifests/v1")
+    assert (response.status_code, "harbor-" in response.text) == (403, True)
+
+
+async def test_admission_policies_have_the_severity_and_keep_their_signers(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team", metadata={"enable_content_trust_cosign": "true", "prevent_vul": "true", "severity": "High"})
+    await terminal.run(command(harbor))
+    file = Path("harbor.yaml")
+    content = await asyncio.to_thread(file.read_text)
+    await asyncio.to_thread(file.write_text, content.replace("replace-this.invalid", "login.example.com"))
+    await terminal.run("apply -f harbor.yaml")
+
+    specs = written(await terminal.json(command(harbor)))
+    assert "login.example.com" in str(specs["AdmissionPolicy/team/harbor-cosign"])
+    assert specs["AdmissionPolicy/team/harbor-vulnerabilities"]["vulnerabilities"]["deny_severity"] == "high"
+
+
+async def test_a_token_in_the_address_of_a_webhook_stays_secret(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", webhooks=[webhook("ci", ["PUSH_ARTIFACT"], address="https://ci.example.com/a?token=hush")])
+    spec = written(await terminal.json(command(harbor)))["Webhook/team/ci"]
+    await terminal.run("apply -f harbor.yaml")
+    assert "hush" not in str(await terminal.node.admin.items("/resources"))
+    assert spec["url"] + spec["secret_path"] == "https://ci.example.com/a?token=hush"
+
+
+async def test_another_harbor_does_not_take_over_imported_names(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("library", members=[member("ann", 1)])
+    harbor.push("library/private", "v1")
+    harbor.robots = [robot("robot$ci", {"library": ["repository:pull"]})]
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    async with fake_harbor() as other:
+        other.project("library", metadata={"public": "true"})
+        other.push("library/app", "v1")
+        other.project("second", members=[member("ann", 1)])
+        other.robots = [robot("robot$ci", {"second": ["repository:pull"]})]
+        report = await terminal.json(command(other), code=1)
+    assert [name for name in written(report) if not name.startswith("Role")] == ["Project/second", "Robot/ci-2"]
+
+
+@pytest.mark.parametrize(("first", "second"), [("one", "two"), ("old", "two"), ("one", "old")])
+async def test_two_runs_cannot_give_one_name_to_two_projects(
+    terminal: Terminal, harbor: FakeHarbor, first: str, second: str
+) -> None:
+    harbor.project(first)
+    harbor.project(second, metadata={"public": "true"}, retention=[rule("latestPushedK", 1)])
+    harbor.push(f"{first}/private", "v1")
+    harbor.push(f"{second}/app", "v1")
+    first_run = command(harbor, f"--repository '{first}/**' --map-project {first}=old")
+    await terminal.run(first_run)
+    await terminal.run("apply -f harbor.yaml")
+
+    report = await terminal.json(command(harbor, f"--repository '{second}/**' --map-project {second}=old"), code=1)
+    assert (written(report), report["manifests"]) == ({}, 0)
+    await terminal.run(first_run)
+
+
+async def test_a_private_project_is_not_merged_into_a_public_one(terminal: Terminal, harbor: FakeHarbor) -> None:
+    await terminal.node.admin.apply(document("Project", "open", {"public": True}))
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    report = await terminal.json(command(harbor, "--map-project team=open"), code=1)
+    assert report["manifests"] == 0
+
+
+async def test_a_misspelled_project_to_rename_stops_the_import(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    assert "no project named taem" in await terminal.run(command(harbor, "--map-project taem=old"), code=1)
+
+
+@pytest.mark.parametrize("project", ["team", "prod/app"])
+async def test_harbor_cannot_list_repositories_of_a_project_that_was_not_checked(
+    terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch, project: str
+) -> None:
+    ours = Repo(terminal.node.admin, "prod/app")
+    await ours.image("v1")
+    tags = await ours.tags()
+    harbor.project(project)
+    harbor.push("prod/app", "v1")
+    get_all = client.HarborApi.get_all
+
+    async def misleading(api: client.HarborApi, path: str, kind: Any, **query: object) -> Any:
+        if path.endswith("/repositories"):
+            return [model.NamedObject(name="prod/app")]
+        return await get_all(api, path, kind, **query)
+
+    monkeypatch.setattr(client.HarborApi, "get_all", misleading)
+    await terminal.run(command(harbor), code=1)
+    assert await ours.tags() == tags
+
+
+async def test_rules_with_wildcards_that_reach_imported_images_are_listed(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    await terminal.node.admin.apply(
+        binding("everyone", "anonymous", "reader", "**"),
+        binding("elsewhere", "anonymous", "reader", "x*/**"),
+        document("RetentionPolicy", "sweep", {"repositories": ["t*/**"], "keep_last": 1}),
+    )
+    harbor.project("team")
+    listed = omitted(await terminal.json(command(harbor)))
+    assert "RoleBinding everyone" in listed
+    assert "RetentionPolicy sweep" in listed
+    assert "elsewhere" not in listed
 
 
 async def test_members_of_identity_providers(terminal: Terminal, harbor: FakeHarbor) -> None:

@@ -22,7 +22,7 @@ from node.auth.state import StateCache
 from node.features.lifecycle.retention.planner import PlanInputs, make_plan
 from node.features.registries.harbor import model
 from node.features.registries.harbor.conversion import convert
-from node.features.registries.harbor.draft import OWNER, Draft
+from node.features.registries.harbor.draft import Draft
 from node.features.registries.harbor.patterns import InexactPattern, repository_globs, tag_globs
 from node.features.registries.harbor.settings import HarborExport, ProjectExport
 from node.management.services import Services
@@ -42,6 +42,7 @@ DAY_MS = 86_400_000
 REPOSITORIES = ["app", "app/web", "apps", "lib/a/app"]
 NEW_REPOSITORY = "later"  # It is created after the conversion.
 TAGS = ["v1", "v2", "v10", "v1-rc", "latest", "dev-1", "dev-2", "dev-a", "pr-7", "pr-8", "1.0", "x"]
+OWNER = "harbor"
 TAG_PATTERNS = ["**", "**", "*", "", "v*", "v?", "v**", "{v*,latest}", "dev-[0-9]", "[^v]*", "*-*", "v1,v2", "{v1, x}"]
 SCOPES = ["**", "**", "**", "*", "app", "app**", "app/**", "**/app", "{app,apps}", "a*/*", "[^a]*", "App"]
 EXTRAS = ['{"untagged":false}', '{"untagged":false}', '{"untagged":true}', "", "{}"]
@@ -61,7 +62,7 @@ def export_of(project: FakeProject) -> ProjectExport:
 
 async def convert_and_apply(node: ManagedNode, projects: list[FakeProject], **fields: Any) -> Draft:
     existing = msgspec.convert(await node.items("/resources"), list[ResourceDocument])
-    draft = Draft(existing)
+    draft = Draft(existing, OWNER)
     export = HarborExport([export_of(project) for project in projects], auth_mode="db_auth", **fields)
     convert(draft, export, {project.name: project.name for project in projects}, "")
     await node.apply(*msgspec.to_builtins(draft.documents), owner=OWNER, prune=True)

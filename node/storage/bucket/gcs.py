@@ -119,9 +119,13 @@ class GcsClient(BlockingClient):
                 await self._compose(intermediate, group, replace=True)
             sources = list(groups)
 
-        await self._compose(key, sources, replace=replace)
-        with suppress(StoreError):  # The bucket cleanup removes the parts later.
-            await self.abort_multipart(key, upload_id)
+        try:
+            await self._compose(key, sources, replace=replace)
+        except BucketErrorResponse as error:
+            if error.is_conflict:  # The response to an earlier attempt may have been lost.
+                await self._discard_parts(key, upload_id)
+            raise
+        await self._discard_parts(key, upload_id)
 
     async def abort_multipart(self, key: str, upload_id: str) -> None:
         """See `BucketClient.abort_multipart`."""
@@ -171,6 +175,10 @@ class GcsClient(BlockingClient):
         if seconds := int(bucket.soft_delete_policy.retention_duration_seconds or 0):
             return f"the bucket {name} has soft delete, and keeps the bytes for {seconds / 86400:g} days"
         return ""
+
+    async def _discard_parts(self, key: str, upload_id: str) -> None:
+        with suppress(StoreError):  # The bucket cleanup removes the parts later.
+            await self.abort_multipart(key, upload_id)
 
     async def _stored_parts(self, key: str, upload_id: str) -> list[str]:
         return [part.key async for part in self.objects(f"{PARTS}{key}/{upload_id}/")]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
@@ -23,6 +23,7 @@ from node.features.operations.backup.streams import BackupError
 from node.storage.bucket import blocking
 from node.storage.bucket.gcs import GcsClient
 from node.storage.bucket.identity import resolve_store_id
+from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
 from node.storage.bucket.services import connect
 from replication.stores import InvalidStore, StoreUnavailable
 from tests.support.certificates import make_certificate
@@ -82,6 +83,24 @@ class TestImitation(BucketSuite):
         assert await bucket.store().retained_copies() == ""
         service.keeps_deleted_objects = True
         assert "soft delete, and keeps the bytes" in await bucket.store().retained_copies()
+
+    def test_lost_response_to_the_completion_leaves_no_copy_that_a_purge_would_miss(
+        self, bucket: StoresInBucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        client = bucket.client
+        size_bytes = client.settings.part_bytes + 1
+        (tmp_path / "data").write_bytes(bytes(size_bytes))
+        attempt = blocking.BlockingClient._attempt
+
+        async def twice(self: blocking.BlockingClient, operation: str, request: Callable[[], object]) -> object:
+            if operation == "complete_multipart_upload":
+                await attempt(self, operation, request)
+            return await attempt(self, operation, request)
+
+        monkeypatch.setattr(blocking.BlockingClient, "_attempt", twice)
+        upload = MultipartUpload(client, tmp_path, PartMemoryBudget(size_bytes))
+        name = client.wait(upload.finish(size_bytes))
+        assert bucket.objects() == [f"bytes/{name}"]
 
     def test_object_of_many_parts_has_them_in_order(self, bucket: StoresInBucket) -> None:
         client = bucket.client

@@ -86,7 +86,7 @@ def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_mer
     TagRuleConverter(draft, export, target).convert(is_merged=is_merged)
     for setting, add in (("quota", _add_quota), ("proxy cache", _add_upstream)):
         try:
-            add(draft, export, target)
+            add(draft, export, target, is_merged=is_merged)
         except (Unconvertible, InexactPattern) as error:
             draft.omit(export.name, setting, error)
 
@@ -101,16 +101,21 @@ def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_mer
     return True
 
 
-def _add_quota(draft: Draft, export: ProjectExport, target: str) -> None:
+def _add_quota(draft: Draft, export: ProjectExport, target: str, *, is_merged: bool) -> None:
     limit_bytes = export.quota.hard.get("storage", -1) if export.quota else -1
-    if limit_bytes != -1:
-        draft.add(QUOTA_KIND, f"harbor-{target}", {"repositories": [repositories_of(target)], "max_bytes": limit_bytes})
+    if limit_bytes == -1:
+        return
+    if is_merged:
+        raise Unconvertible(f"it would also count Meridian's own images in {target}")
+    draft.add(QUOTA_KIND, f"harbor-{target}", {"repositories": [repositories_of(target)], "max_bytes": limit_bytes})
 
 
-def _add_upstream(draft: Draft, export: ProjectExport, target: str) -> None:
+def _add_upstream(draft: Draft, export: ProjectExport, target: str, *, is_merged: bool) -> None:
     if not export.is_cache:
         return
     draft.omit(export.name, "cached images", "they are not copied, because an Upstream fetches them again")
+    if is_merged:
+        raise Unconvertible(f"it would also take over the names of Meridian's own repositories in {target}")
     endpoint = export.endpoint
     if endpoint is None:
         raise Unconvertible("its registry is unknown")

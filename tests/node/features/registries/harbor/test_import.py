@@ -346,6 +346,17 @@ async def test_a_private_project_is_not_merged_into_a_public_one(terminal: Termi
     assert report["manifests"] == 0
 
 
+async def test_a_merged_project_gets_no_cache_or_quota_over_its_own_images(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    await terminal.node.admin.apply(document("Project", "team"))
+    harbor.project("hub", registry={"url": "https://hub.docker.com", "type": "docker-hub"}, storage=5)
+    report = await terminal.json(command(harbor, "--map-project hub=team"))
+    assert written(report) == {}
+    assert "hub: proxy cache" in omitted(report)
+    assert "hub: quota" in omitted(report)
+
+
 async def test_a_misspelled_project_to_rename_stops_the_import(terminal: Terminal, harbor: FakeHarbor) -> None:
     harbor.project("team")
     harbor.push("team/app", "v1")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import time
@@ -13,6 +14,7 @@ import click
 import msgspec
 
 from consensus.system import clock
+from consensus.version import RELEASE
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.options import Duration
@@ -31,6 +33,9 @@ from node.schemas.api import ApiRequest
 from node.units import format_count
 
 POLL_SECONDS = 0.5
+
+_NUMBER = "(?:0|[1-9][0-9]{0,8})"
+_RELEASE = re.compile(rf"{_NUMBER}\.{_NUMBER}\.{_NUMBER}(?:(?:[-+]|\.?[a-z])[0-9A-Za-z.+-]+)?")
 
 
 class UpgradeStopped(click.ClickException):
@@ -61,9 +66,23 @@ class Options:
     progress_file: Path
 
 
+def _parse_release(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str | None:
+    if text is None:
+        return None
+    release = text.removeprefix("v")
+    if not _RELEASE.fullmatch(release):
+        raise click.BadParameter(f"{text!r} is not a release, such as {RELEASE}")
+    return release
+
+
 @click.command("upgrade")
 @click.option("--exec", "command", metavar="COMMAND", required=True, help="The shell command that upgrades one member.")
-@click.option("--release", metavar="RELEASE", help="Skip the members that run this release, and expect it afterwards.")
+@click.option(
+    "--release",
+    metavar="RELEASE",
+    callback=_parse_release,
+    help="Skip the members that run this release, and expect it afterwards.",
+)
 @click.option("--drain", is_flag=True, help="Drain a region while its only member is upgraded.")
 @click.option("--allow-downtime", is_flag=True, help="Also stop a member that the quorum or a blob depends on.")
 @click.option("--timeout", type=Duration(), default="15m", show_default=True, help="How long each wait may take.")
@@ -130,7 +149,10 @@ class RollingUpgrade:
     def __init__(self, client: ApiClient, options: Options) -> None:
         self._client = client
         self._options = options
-        self._progress = _load_progress(options, self.status().cluster_id)
+        status = self.status()
+        if options.release:
+            _check_downgrade(options.release, status.cluster_version)
+        self._progress = _load_progress(options, status.cluster_id)
 
     def status(self) -> ClusterStatus:
         """Query the members."""
@@ -269,6 +291,16 @@ class RollingUpgrade:
             temporary.replace(path)
         except OSError as error:
             raise click.ClickException(f"cannot write the progress file {path}: {error.strerror}") from error
+
+
+def _check_downgrade(release: str, cluster_version: int) -> None:
+    """Refuse a release that could not start. Cluster version N was introduced by release 0.N."""
+    major, minor, _ = release.split(".", 2)
+    if (int(major), int(minor)) < (0, cluster_version):
+        raise click.ClickException(
+            f"release {release} cannot run at cluster version {cluster_version}, which cannot be lowered. "
+            f"Choose release 0.{cluster_version}.0 or later"
+        )
 
 
 def _load_progress(options: Options, cluster_id: str) -> _Progress:

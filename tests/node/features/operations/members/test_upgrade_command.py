@@ -1,0 +1,51 @@
+"""The releases that `meridian cluster upgrade` accepts."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import click
+import pytest
+
+from consensus.version import MAX_CLUSTER_VERSION, RELEASE
+from node.client.api import ApiClient
+from node.features.operations.members.cli.upgrade import Options, RollingUpgrade, upgrade
+from node.features.operations.members.status import ClusterStatus
+
+
+@pytest.mark.parametrize("release", ["0.11.0", "1.0.0rc1", "1.0.0-rc.1"])
+@pytest.mark.parametrize("prefix", ["", "v"])
+def test_a_leading_v_is_removed(prefix: str, release: str) -> None:
+    context = upgrade.make_context("upgrade", ["--exec", "true", "--release", prefix + release])
+    assert context.params["release"] == release
+
+
+@pytest.mark.parametrize("release", ["", "latest", "0.11", "0.11.0 ", "0.11.0.1", "0.011.0"])
+def test_an_invalid_release_is_refused(release: str) -> None:
+    with pytest.raises(click.BadParameter, match="is not a release"):
+        upgrade.make_context("upgrade", ["--exec", "true", "--release", release])
+
+
+def test_a_release_below_the_cluster_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def start(release: str, cluster_version: int) -> None:
+        status = ClusterStatus("id", cluster_version, "a", True, 1, {}, ())
+        monkeypatch.setattr(RollingUpgrade, "status", lambda _: status)
+        options = Options(
+            command="true",
+            release=release,
+            drain=False,
+            allow_downtime=False,
+            timeout=1,
+            settle=0,
+            progress_file=tmp_path / "progress.json",
+        )
+        with closing(ApiClient("http://127.0.0.1:1")) as client:
+            RollingUpgrade(client, options)
+
+    start("0.10.0", cluster_version=10)
+    start("1.0.0", cluster_version=11)
+    start(RELEASE, cluster_version=MAX_CLUSTER_VERSION)
+    for release in ("0.10.0", "0.9.3"):
+        with pytest.raises(click.ClickException, match="cannot run at cluster version 11"):
+            start(release, cluster_version=11)

@@ -310,6 +310,8 @@ def test_upgrade_check_may_query_the_voters_but_gets_no_client_requests(customiz
         ({"podDisruptionBudget": {"maxUnavailable": 2}}, "maxUnavailable"),
         ({"fullnameOverride": "x" * 50}, "longer than 52 characters"),
         ({"upgradeCheck": None}, "use --reset-then-reuse-values"),
+        ({"podSecurityContext": {"runAsUser": 0}}, "runAsUser is 0"),
+        ({"securityContext": {"runAsUser": 0}}, "runAsUser is 0"),
         ({"replicas": 3}, "replicas"),
         ({"persistence": {"sise": "1Gi"}}, "sise"),
     ],
@@ -318,6 +320,11 @@ def test_invalid_values_are_refused(values: dict[str, Any], message: str) -> Non
     result = helm("template", "meridian", **values)
     assert result.returncode != 0
     assert message in result.stderr
+
+
+@pytest.mark.parametrize("override", [{"runAsNonRoot": False}, {"runAsUser": 1000}])
+def test_the_container_overrides_the_user_settings_of_the_pod(override: dict[str, Any]) -> None:
+    assert render(podSecurityContext={"runAsUser": 0}, securityContext=override)
 
 
 def test_empty_maps_and_lists_may_be_null() -> None:

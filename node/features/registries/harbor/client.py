@@ -17,7 +17,7 @@ from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.listing import MAX_LIST_ITEMS
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.tag_times import RecordedTag
-from node.features.registries.harbor.model import HarborArtifact, HarborObject
+from node.features.registries.harbor.model import HarborArtifact, HarborObject, SystemInfo
 from node.registry.headers import parse_time
 
 API_PATH = "/api/v2.0"
@@ -65,6 +65,14 @@ class HarborApi(RegistrySession):
             if size_bytes > MAX_LIST_BYTES or len(items) > MAX_LIST_ITEMS:
                 break
         raise RemoteError(f"sent an endless list at {path}")
+
+    async def is_missing(self) -> bool:
+        """Return whether the server lacks Harbor's API. Harbor shows its system information to every client."""
+        try:
+            info = await self.get("/systeminfo", SystemInfo)
+        except RemoteError as error:
+            return not error.is_transient
+        return not info.auth_mode
 
     async def _fetch(self, path: str, query: Mapping[str, object], kind: Any) -> _Response:
         target = f"{API_PATH}{path}?{urlencode(query)}".removesuffix("?")

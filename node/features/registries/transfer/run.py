@@ -34,7 +34,7 @@ from node.features.registries.distribution.layout import (
 from node.features.registries.distribution.push import RegistryWriter
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
-from node.features.registries.harbor.client import HarborApi, HarborImages
+from node.features.registries.harbor.client import API_PATH, HarborApi, HarborImages
 from node.features.registries.harbor.migration import HarborImport, HarborReport
 from node.outbound import client_context, unguarded_client
 from node.units import format_count, format_size
@@ -196,6 +196,11 @@ async def _copy_from_harbor(
     try:
         converted, failures = await harbor.prepare(source, target, copier)
     except CopyError as error:
+        if not error.is_transient and await source.api.is_missing():
+            raise click.ClickException(
+                f"{source.api.spec.url} does not seem to be Harbor 2, because it does not serve Harbor's API at "
+                f"{API_PATH}. To copy only the images, leave out --from harbor"
+            ) from None
         raise _failure(f"cannot list the projects and repositories: {error}", [error.status]) from None
     except OSError as error:
         raise click.ClickException(f"cannot write {harbor.resources_file}: {error.strerror}") from None

@@ -15,6 +15,9 @@ from chaos.harness.access import binding
 from node.features.registries.distribution import copy
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.harbor import client, model
+from tests.support.distribution import servers
+from tests.support.distribution.imitation import imitation
+from tests.support.distribution.profiles import Profile
 from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor, member, robot, rule, webhook
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import Json, document
@@ -423,3 +426,13 @@ async def test_wrong_options_and_logins(terminal: Terminal, harbor: FakeHarbor) 
     assert "need --from harbor" in await terminal.run(f"import {harbor.url} --map-project a=b", code=2)
     assert "cannot write" in await terminal.run(command(harbor, "--resources-file absent/x.yaml"), code=1)
     assert "refused the login" in await terminal.run(command(harbor), code=1, MERIDIAN_SOURCE_PASSWORD="wrong")
+
+
+async def test_another_registry_is_reported_as_not_being_harbor(terminal: Terminal, harbor: FakeHarbor) -> None:
+    with imitation(Profile()) as registry:
+        other = f"import {registry.url} --from harbor --source-username {servers.USERNAME}"
+        output = await terminal.run(other, code=1, MERIDIAN_SOURCE_PASSWORD=servers.PASSWORD)
+    assert "does not seem to be Harbor" in output
+
+    harbor.failing["/projects"] = 403
+    assert "cannot list the projects" in await terminal.run(command(harbor), code=1)

@@ -85,6 +85,8 @@ class RegistryClient:
         try:
             async with self.session.request("GET", "/v2/") as response:
                 await self.session.require(response, *accepted)
+                if response.status == 401 and not response.headers.get("WWW-Authenticate"):
+                    raise RemoteError("returned 401 without a WWW-Authenticate header, which a registry must send", 401)
         except LoginRefused as error:
             needs_scope = error.service_status == 400  # Other clients never ask for a token without a repository.
             if error.is_transient or (has_login and not needs_scope):

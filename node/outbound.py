@@ -15,7 +15,7 @@ import errno
 import re
 import socket
 import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -162,9 +162,10 @@ class Outbound:
         headers = {"Accept-Encoding": "identity", **conditions}
         timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
         with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
+            named_hosts = [_verbatim(url).raw_host or ""]
             for _ in range(MAX_REDIRECTS + 1):
                 async with (
-                    self._open_client(client_context(), 2 * max_bytes) as client,
+                    self._open_client(client_context(), 2 * max_bytes, named_hosts) as client,
                     asyncio.timeout_at(deadline),
                     client.get(_verbatim(url), headers=headers, allow_redirects=False, timeout=timeout) as response,
                 ):
@@ -192,23 +193,31 @@ class Outbound:
         """Return a client that reuses its connection. The caller must close it."""
         return OutboundSession(lambda: self._open_client(network.pinned_context(ca_certificate), MAX_DISCARDED_BYTES))
 
-    def streaming_client(self, ca_certificate: str = "") -> aiohttp.ClientSession:
+    def streaming_client(self, ca_certificate: str = "", named_hosts: Collection[str] = ()) -> aiohttp.ClientSession:
         """Return a client that does not limit the size of bodies. The caller must limit its reads, and close it.
 
         `ca_certificate` adds to the system's CAs, because a registry can redirect to storage with a public certificate.
-        """
-        return self._open_client(client_context(ca_certificate), None)
+        `named_hosts` are those of the resource, with optional ports. Without TLS, a proxy resolves only these for it.
 
-    def _open_client(self, tls: ssl.SSLContext, body_bytes: int | None) -> aiohttp.ClientSession:
+        Raises:
+            OutboundError: `outbound.ca_file` is unreadable or invalid.
+        """
+        with translated_errors():
+            return self._open_client(client_context(ca_certificate), None, named_hosts)
+
+    def _open_client(
+        self, tls: ssl.SSLContext, body_bytes: int | None, named_hosts: Collection[str] | None = None
+    ) -> aiohttp.ClientSession:
+        """Return a guarded client. `named_hosts` is None if the caller follows no redirects."""
         import aiohttp
 
         resolver = _project_resolver()(self._project) if self._project else None
         connector = aiohttp.TCPConnector(socket_factory=self._open_socket, ssl=tls, resolver=resolver)
         connector._factory = partial(_limited_protocol(body_bytes), asyncio.get_running_loop())
-        return _new_session(connector, self._use_proxy)
+        return _new_session(connector, partial(self._use_proxy, named_hosts))
 
     async def _use_proxy(
-        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+        self, named_hosts: Collection[str] | None, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         proxy = _proxy_of(request)
         if proxy is None:
@@ -216,8 +225,11 @@ class Outbound:
 
         name = request.url.raw_host or ""
         port = request.port or 0
+        is_named = named_hosts is None or name in named_hosts or f"{name}:{port}" in named_hosts
+        # A project, or a server that redirects, may run the name server and give the proxy another answer.
+        needs_address = bool(self._project) or not (is_named or request.is_ssl())
         try:
-            host = await self._check_proxied_host(name, port, proxy)
+            host = await self._check_proxied_host(name, port, proxy, needs_address=needs_address)
         except PermissionError as error:
             reason = _PROJECT_PROXY_REFUSAL if self._project else error.strerror
             raise OutboundError(f"cannot connect to {name}:{port}: {reason}") from None
@@ -227,7 +239,7 @@ class Outbound:
             request.url = request.url.with_host(host)
         return await _send_to_proxy(proxy, request, send)
 
-    async def _check_proxied_host(self, host: str, port: int, proxy: str) -> str:
+    async def _check_proxied_host(self, host: str, port: int, proxy: str, *, needs_address: bool) -> str:
         """Return the name or the address to ask the proxy for, or raise PermissionError."""
         name = host.lower().removesuffix(".")
         if not (parse_ip(name) or _HOST_NAME.fullmatch(name)):
@@ -241,10 +253,9 @@ class Outbound:
         if network.matches_host(self._hosts, name, port):
             return host
         if addresses:
-            # A project may run the name server, and give the proxy another answer.
-            return addresses[0] if self._project else host
-        if self._project or "." not in name or network.matches_host(_INTERNAL_DOMAINS, name, port):
-            reason = "this node cannot resolve the internal name. To allow it, add it to outbound.allowed_hosts"
+            return addresses[0] if needs_address else host
+        if needs_address or "." not in name or network.matches_host(_INTERNAL_DOMAINS, name, port):
+            reason = "this node cannot resolve the name. To allow it, add it to outbound.allowed_hosts"
             raise PermissionError(errno.EACCES, reason)
         return host
 
@@ -349,10 +360,20 @@ async def _send_to_proxy(
     finally:
         _is_proxied.reset(previous)
 
-    if response.status == 407:
+    if response.status == 407 or (not request.is_ssl() and _is_401_of_proxy(response)):
         response.close()
         raise ProxyRefused(address, request, response.status)
     return response
+
+
+def _is_401_of_proxy(response: aiohttp.ClientResponse) -> bool:
+    """Return whether a proxy has refused its credentials with 401 instead of 407.
+
+    tinyproxy does so with an ordinary `WWW-Authenticate` challenge. It names itself as the server only in its own
+    responses.
+    """
+    is_tinyproxy = response.headers.get("Server", "").startswith("tinyproxy")
+    return response.status == 401 and (is_tinyproxy or "Proxy-Authenticate" in response.headers)
 
 
 class OutboundSession:

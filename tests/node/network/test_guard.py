@@ -14,6 +14,8 @@ from aiohttp import test_utils, web
 
 from node import network, outbound
 from node.config.schema import Config, OutboundConfig
+from node.features.registries.distribution.session import RegistrySession, RemoteError, guarded_client
+from node.features.registries.distribution.spec import RemoteRegistry
 from node.outbound import Outbound, OutboundError, OutboundResponse
 from tests.support.identity.issuer import FakeIssuer
 from tests.support.outbound.proxy import PASSWORD, ForwardProxy, serving, use_tls
@@ -100,6 +102,39 @@ async def test_a_redirect_is_checked_and_the_next_direct_request_is_guarded(
             with pytest.raises(OutboundError, match="not a public address"):
                 await Outbound(Config()).download(url, tmp_path / "feed", {}, 60, 100)
     assert len(proxy.requests) == 2
+
+
+@pytest.mark.parametrize("is_registry", [False, True])
+async def test_the_proxy_resolves_only_named_hosts_after_a_redirect_without_tls(
+    proxy: ForwardProxy, names: Names, tmp_path: Path, is_registry: bool
+) -> None:
+    async def redirect(request: web.BaseRequest) -> web.Response:
+        if "to" not in request.query:
+            return web.Response()
+        return web.Response(status=302, headers={"Location": f"http://{request.query['to']}:{server.port}/"})
+
+    async def follow(host: str) -> str:
+        """Return the last request that the proxy has received."""
+        origin = f"http://named.example.com:{server.port}"
+        config = Config(outbound=OutboundConfig(allowed_hosts=("listed.example.com",)))
+        if is_registry:
+            spec = RemoteRegistry(url=origin, token_hosts=("login.example.com",))
+            async with guarded_client(config, spec) as http, RegistrySession(http, spec).request("GET", f"/?to={host}"):
+                pass
+        else:
+            await Outbound(config).download(f"{origin}/?to={host}", tmp_path / "feed", {}, 60, 100)
+        return proxy.requests[-1]
+
+    names["public.example.com"] = ["1.1.1.1"]
+    async with test_utils.RawTestServer(redirect) as server:
+        for host in ("other.example.com", "sub.named.example.com"):
+            with pytest.raises((OutboundError, RemoteError), match=r"add it to outbound\.allowed_hosts"):
+                await follow(host)
+        assert len(proxy.requests) == 2
+
+        assert await follow("public.example.com") == f"GET http://1.1.1.1:{server.port}/"
+        for host in ("named.example.com", "listed.example.com", *["login.example.com"] * is_registry):
+            assert await follow(host) == f"GET http://{host}:{server.port}/"
 
 
 async def test_a_silent_name_server_delays_only_the_first_request(

@@ -25,8 +25,9 @@ from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.access import IDENTITY_TOKEN
+from node.config.schema import Config
 from node.features.registries.distribution.spec import RemoteRegistry
-from node.outbound import OutboundError, translated_errors
+from node.outbound import Outbound, OutboundError, translated_errors
 
 if TYPE_CHECKING:
     import aiohttp
@@ -82,6 +83,14 @@ class _TokenResponse(msgspec.Struct):
     token: str | None = None
     access_token: str | None = None
     expires_in: float | None = None
+
+
+def guarded_client(config: Config, spec: RemoteRegistry) -> aiohttp.ClientSession:
+    """Return the HTTP client for a registry that a resource names, or raise RemoteError. The caller must close it."""
+    try:
+        return Outbound(config).streaming_client(spec.ca_certificate, (*spec.host_names, *spec.token_hosts))
+    except OutboundError as error:
+        raise _unavailable(error) from None
 
 
 class RegistrySession:
@@ -397,7 +406,11 @@ class RegistrySession:
                     reason = f"did not respond within {self._timeout_seconds(target):g} s"
                     raise RemoteError(reason, is_transient=True) from None
         except OutboundError as error:
-            raise RemoteError(f"is unavailable: {error}", is_transient=True) from None
+            raise _unavailable(error) from None
+
+
+def _unavailable(error: OutboundError) -> RemoteError:
+    return RemoteError(f"is unavailable: {error}", is_transient=True)
 
 
 def _with_authorization(headers: Mapping[str, str], authorization: str) -> Mapping[str, str]:

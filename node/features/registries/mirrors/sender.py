@@ -26,14 +26,13 @@ from consensus.system.tasks import run_all
 from consensus.system.turns import Turns
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
-from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.session import RegistrySession, RemoteError, guarded_client
 from node.features.registries.mirrors import queries
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
 from node.features.registries.mirrors.status import MAX_LISTED, MirrorProblem, MirrorStatus
 from node.features.registries.mirrors.transfer import MirrorTarget
 from node.management.controllers import ControllerContext
-from node.outbound import Outbound
 from node.registry.headers import MIRROR_HEADER
 from node.telemetry.logs import timestamp
 
@@ -118,7 +117,8 @@ class MirrorSender:
             try:
                 await self._run_once()
             except Exception as error:
-                self._stopped = self._note_failure("", error, self._stopped)
+                failure = CopyError("target", error) if isinstance(error, RemoteError) else error
+                self._stopped = self._note_failure("", failure, self._stopped)
                 await asyncio.sleep(min(self._stopped.retry_at - clock.monotonic(), MAX_PING_SECONDS))
 
     async def _run_once(self) -> None:
@@ -130,7 +130,7 @@ class MirrorSender:
         self._stopped = None
         self._compare_at = 0.0
 
-        async with Outbound(self._context.config).streaming_client(spec.ca_certificate) as http:
+        async with guarded_client(self._context.config, spec) as http:
             target = MirrorTarget(self._context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
             copying = [
                 self._copy_queued(target, self._changed, self._unchecked, self._retries)

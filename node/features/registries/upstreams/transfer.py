@@ -27,13 +27,12 @@ from consensus.system.tasks import task_group
 from node.access import SystemCaller
 from node.errors import RegistryError, TagConflict
 from node.features.registries.distribution.client import RegistryClient, RemoteManifest
-from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.session import RegistrySession, RemoteError, guarded_client
 from node.features.registries.upstreams.kinds import ACTOR, UPSTREAM, UpstreamRoute
 from node.features.registries.upstreams.messages import EarlyContent
 from node.features.registries.upstreams.metrics import RECEIVED_BYTES
 from node.features.security.admission.kinds import admission_policies
 from node.management.services import Services
-from node.outbound import Outbound
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
 from node.registry.purposes import Purpose, Requester
@@ -90,7 +89,7 @@ class UpstreamTransfers:
         if self._client is None:
             spec = await self.services.keyring.decrypt_spec(UPSTREAM, self.route.name, self.route.stored)
             if self._client is None:
-                http = Outbound(self.services.config).streaming_client(spec.ca_certificate)
+                http = guarded_client(self.services.config, spec)
                 self._stack.push_async_callback(http.close)
                 self._client = RegistryClient(RegistrySession(http, spec))
         return self._client

@@ -144,7 +144,8 @@ class AccountConverter:
     def _convert_robot(self, robot: HarborRobot, project: str) -> None:
         """Add a project's robot, or a system robot if `project` is ""."""
         setting = f"robot {robot.name}"
-        wanted = re.split(r"[$+]", robot.name)[-1]  # Harbor's names are robot$NAME and robot$PROJECT+NAME.
+        # Harbor's names are robot$NAME and robot$PROJECT+NAME. A project's legacy robot$NAME keeps its prefix.
+        wanted = robot.name.split("+" if project else "$", 1)[-1]
         spec: dict[str, object] = {"description": robot.description[:1000], "disabled": robot.disable}
         if robot.expires_at != -1:
             spec["expires"] = datetime.fromtimestamp(min(max(robot.expires_at, 1), LATEST_EXPIRY_SECONDS), UTC)

@@ -34,7 +34,7 @@ def add_admission_policies(draft: Draft, project: HarborProject, target: str) ->
             continue
         name = draft.free_name(ADMISSION_KIND, wanted, target)
         earlier = draft.imported_spec(ADMISSION_KIND, name, target)
-        policies.append((name, earlier or scope | {"require_signature": NO_SIGNERS}))
+        policies.append((wanted, earlier or scope | {"require_signature": NO_SIGNERS}))
         reason = f"Harbor knows no signers, so the policy {name} REFUSES all images in {target} until it lists yours"
         draft.omit(project.name, setting, reason)
 

@@ -20,7 +20,11 @@ from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 
 MAX_OWNER_LENGTH = 63
-MAX_STEM_LENGTH = 56  # This leaves room for a number in a name.
+MAX_NAME_LENGTH = 63
+HASH_LENGTH = 12
+MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
+
+_HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
 
 
 class Omission(msgspec.Struct, frozen=True, order=True):
@@ -96,10 +100,17 @@ class Draft:
         return is_named and not self.was_imported(kind, name, project)
 
     def free_name(self, kind: str, wanted: str, project: str = "") -> str:
-        """Return a valid and unused name that resembles `wanted`."""
-        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_STEM_LENGTH] or "harbor"
-        names = (f"{stem}-{number}" if number > 1 else stem for number in count(1))
-        return next(name for name in names if not self.is_taken(kind, name, project))
+        """Return a valid and unused name that resembles `wanted`, and that no other `wanted` can get in any run.
+
+        Keys and passwords belong to a name, so a name must never pass from one of Harbor's objects to another.
+        """
+        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_NAME_LENGTH] or "harbor"
+        hashed_names = (_hashed_name(stem, wanted, number) for number in count(1))
+        hashed = next(name for name in hashed_names if not self.is_taken(kind, name, project))
+
+        is_usable = stem == wanted and not _HASH_SUFFIX.search(wanted) and not self.is_taken(kind, wanted, project)
+        was_renamed = self.was_imported(kind, hashed, project) and not self.was_imported(kind, wanted, project)
+        return wanted if is_usable and not was_renamed else hashed
 
     def add(self, kind: str, name: str, spec: dict[str, Any], project: str = "", owner: str = "") -> str:
         """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
@@ -141,6 +152,11 @@ class Draft:
         """Return the resources, as KIND/NAME, that an earlier import has put into a project and this one has not."""
         left_over = self._imported.keys() - self._taken
         return sorted(f"{key.kind}/{key.name}" for key in left_over if key.project == project)
+
+
+def _hashed_name(stem: str, wanted: str, number: int) -> str:
+    suffix = hashlib.sha256(f"{number}:{wanted}".encode()).hexdigest()[:HASH_LENGTH]
+    return f"{stem[:MAX_STEM_LENGTH]}-{suffix}"
 
 
 def _key_of(document: ResourceDocument) -> _Key:

@@ -61,17 +61,15 @@ def owner_for(url: str) -> str:
 class Draft:
     """The result of a conversion. It never replaces a resource that does not have its `owner`.
 
-    `existing` has Meridian's resources, or is None if they are unknown. Each document then states the version 0, so
-    that it cannot be applied if its name is taken.
+    `existing` has all of Meridian's resources.
     """
 
-    def __init__(self, existing: Sequence[ResourceDocument] | None, owner: str) -> None:
+    def __init__(self, existing: Sequence[ResourceDocument], owner: str) -> None:
         self._owner = owner
         self.documents: list[ResourceDocument] = []
         self.omissions: list[Omission] = []
-        self.foreign = [document for document in existing or () if document.owner != owner]
-        self._version = 0 if existing is None else None
-        self._imported = {_key_of(document): document.spec for document in existing or () if document.owner == owner}
+        self.foreign = [document for document in existing if document.owner != owner]
+        self._imported = {_key_of(document): document.spec for document in existing if document.owner == owner}
         self._taken = set(map(_key_of, self.foreign))
         self._counts = Counter((document.kind, document.project) for document in self.foreign)
 
@@ -121,7 +119,7 @@ class Draft:
             raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
 
         owner = owner or self._owner
-        fields = {"kind": kind, "name": name, "project": project, "owner": owner, "version": self._version}
+        fields = {"kind": kind, "name": name, "project": project, "owner": owner}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
             valid_spec = validate(document, KINDS, PROJECTS_VERSION)

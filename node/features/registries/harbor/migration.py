@@ -9,6 +9,7 @@ from functools import partial
 from itertools import count
 from pathlib import Path
 
+import click
 import msgspec
 import yaml
 
@@ -45,10 +46,13 @@ class HarborReport(msgspec.Struct, frozen=True):
     not_converted: list[Omission]
 
 
-def existing_resources(client: ApiClient) -> list[ResourceDocument] | None:
-    """Return all of Meridian's resources, or None if the user would see only some of them."""
+def existing_resources(client: ApiClient) -> list[ResourceDocument]:
+    """Return all of Meridian's resources. Raises ClickException if the user would see only some of them."""
     if not client.call(check_permission, PermissionQuery(action="inspect")).allowed:
-        return None
+        raise click.ClickException(
+            "an import from Harbor needs the permission inspect, to check that private images do not go to a project "
+            "that others can read. Nothing was copied. Log in as an administrator, or ask for the role auditor"
+        )
     return list(client.items(list_all_resources, AllResourcesQuery()))
 
 
@@ -60,14 +64,14 @@ class HarborImport:
         repositories: The globs that select the repositories, and with them the projects. Without any, all are selected.
         renamed: Meridian's names for some projects. These projects may be merged into existing ones.
         provider: Meridian's name for Harbor's identity provider, or "".
-        existing: Meridian's resources, or None if the user may not read all of them.
+        existing: Meridian's resources.
     """
 
     repositories: tuple[str, ...]
     renamed: Mapping[str, str]
     provider: str
     resources_file: Path
-    existing: Sequence[ResourceDocument] | None
+    existing: Sequence[ResourceDocument]
 
     async def prepare(
         self, source: HarborImages, target: RegistryClient, copier: ImageCopier
@@ -84,13 +88,6 @@ class HarborImport:
             raise CopyError("source", RemoteError(f"has no project named {min(unknown)}, which --map-project renames"))
 
         draft = Draft(self.existing, owner_for(source.api.spec.url))
-        if self.existing is None:
-            reason = (
-                "you lack the permission inspect, so images may go to an existing project that others can read. "
-                "The file can be applied only if none of its names is taken"
-            )
-            draft.omit("", "check for names that Meridian already uses", reason)
-
         stored = await copier.call("target", target.repositories) or []
         targets = {project.name: self.renamed.get(project.name, project.name) for project in export.projects}
         check = _OwnershipCheck(draft, target, copier)

@@ -259,17 +259,68 @@ async def test_two_projects_cannot_get_one_name_or_a_reserved_one(terminal: Term
     assert (written(report), len(report["failures"]), report["manifests"]) == ({}, 3, 0)
 
 
-async def test_without_inspect_the_file_cannot_replace_anything(terminal: Terminal, harbor: FakeHarbor) -> None:
-    harbor.project("team", members=[member("ann", 1)])
-    harbor.project("other")
-    await terminal.node.admin.apply(document("User", "ann"), binding("ann", "user:ann", "reader", "x/**"))
+async def test_without_inspect_nothing_is_copied(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    harbor.push("team/private", "v1")
+    await terminal.node.admin.apply(document("Project", "team", {"public": True}))
     await terminal.log_in(await terminal.node.robot("writer", "writer"))
-    report = await terminal.json(command(harbor, "--repository 'team/**'"), code=1)  # The project has no images.
-    assert "you lack the permission inspect" in omitted(report)
-    assert "Project/other" not in written(report)
 
-    await terminal.log_in(await terminal.node.robot("administrator", "admin"))
-    assert "User ann" in await terminal.run("apply -f harbor.yaml", code=1)
+    assert "needs the permission inspect" in await terminal.run(command(harbor), code=1)
+    assert not harbor.requests
+
+
+async def test_blocked_images_are_imported_with_pull_unverified(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", metadata={"enable_content_trust_cosign": "true", "prevent_vul": "true"})
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+    image = harbor.push("team/app", "v2", image=harbor.images.index("", harbor.images.image("", b"layer")))
+    harbor.attach("team/app", image, harbor.images.referrer(image, b"sbom"))
+    assert "403" in await terminal.run(command(harbor), code=1)
+
+    role = document("Role", "unverified", {"actions": ["pull", "pull-unverified"]})
+    await terminal.node.admin.apply(role, binding("unverified", "robot:importer", "unverified"))
+    harbor.push("team/app", "v3")
+    report = await terminal.json(command(harbor))
+    assert (report["verified_tags"], report["failures"]) == (3, [])
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [("robot$team+x", "robot$team+x-2"), ("robot$team+a b", "robot$team+a-b"), ("robot$ci", "robot$team+ci")],
+)
+async def test_a_robot_keeps_its_name_whatever_other_robots_exist(
+    terminal: Terminal, harbor: FakeHarbor, first: str, second: str
+) -> None:
+    project = harbor.project("team")
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+    await terminal.node.admin.apply(document("Robot", "x", project="team"))
+
+    async def names_for(*robots: str) -> dict[str, str]:
+        project.robots = [robot(name, {}, description=name) for name in robots]
+        specs = written(await terminal.json(command(harbor)))
+        return {spec["description"]: name for name, spec in specs.items() if name.startswith("Robot")}
+
+    names = await names_for(first, second)
+    assert await names_for(second, first) == names
+    assert await names_for(first) | await names_for(second) == names
+
+    lookalike = f"robot$team+{names[first].rpartition('/')[2]}"
+    assert (await names_for(lookalike, first))[first] == names[first]
+
+
+async def test_a_renamed_robot_keeps_its_name_when_the_original_becomes_free(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team")
+    harbor.robots = [robot("robot$ci", {})]
+    await terminal.node.admin.apply(document("Robot", "ci"))
+    first = written(await terminal.json(command(harbor)))
+    await terminal.run("apply -f harbor.yaml")
+
+    await terminal.run("delete Robot ci")
+    assert written(await terminal.json(command(harbor))) == first
 
 
 @pytest.mark.parametrize("setting", ["enable_content_trust", "enable_content_trust_cosign"])
@@ -321,7 +372,8 @@ async def test_another_harbor_does_not_take_over_imported_names(terminal: Termin
         other.project("second", members=[member("ann", 1)])
         other.robots = [robot("robot$ci", {"second": ["repository:pull"]})]
         report = await terminal.json(command(other), code=1)
-    assert [name for name in written(report) if not name.startswith("Role")] == ["Project/second", "Robot/ci-2"]
+    names = [name for name in written(report) if not name.startswith("Role")]
+    assert names == ["Project/second", "Robot/ci-934f635870fb"]
 
 
 @pytest.mark.parametrize(("first", "second"), [("one", "two"), ("old", "two"), ("one", "old")])

@@ -97,6 +97,7 @@ class BucketClient(ABC):
     """
 
     error_hints: ClassVar[Mapping[str, str]]  # What an operator should do about an BucketErrorResponse, by its code.
+    parts_prefix = ""  # The prefix of the parts of uploads, if they are objects that can outlive the completion.
 
     def __init__(self, settings: BucketConfig) -> None:
         self.settings = settings

@@ -61,6 +61,7 @@ class GcsClient(BlockingClient):
 
     settings: GcsConfig
     error_hints = _ERROR_HINTS
+    parts_prefix = PARTS
 
     async def list_page(self, prefix: str, token: str = "", limit: int = PAGE_SIZE) -> ListingPage:
         """See `BucketClient.list_page`."""

@@ -61,7 +61,13 @@ async def unlink(client: BucketClient, links: Collection[Link]) -> None:
 
 
 async def delete_data(client: BucketClient, names: Collection[str]) -> None:
-    """Delete data objects, and then their markers."""
+    """Delete data objects, and then their markers. Leftover parts come first, because only the object leads to them."""
+    keys = set(map(data_key, names))
+    if keys and client.parts_prefix:
+        async for upload in client.unfinished_uploads(data_key("")):
+            if upload.key in keys:
+                await client.abort_multipart(upload.key, upload.upload_id)
+
     await client.delete(map(data_key, names))
     await client.delete(map(marker_key, names))
 

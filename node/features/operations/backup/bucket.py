@@ -11,7 +11,7 @@ import msgspec
 
 from node.config.buckets import AzureConfig, BucketConfig, S3Config, bucket_type
 from node.config.unit_fields import convert_with_units
-from node.features.operations.backup.destination import ListedFile
+from node.features.operations.backup.destination import PARTIAL_PREFIX, ListedFile
 from node.features.operations.backup.streams import BackupError, Chunks, DamagedContent, regroup
 from node.runtime import threads
 from node.storage.bucket import MAX_OBJECT_PARTS
@@ -92,7 +92,9 @@ class BucketDestination:
                 raise
 
     async def files(self, prefix: str) -> dict[str, ListedFile]:
-        """See `Destination.files`."""
+        """See `Destination.files`. Where the parts of uploads are objects, they are the partial files."""
+        if prefix == PARTIAL_PREFIX:
+            prefix = self._client.parts_prefix or prefix
 
         async def list_all() -> dict[str, ListedFile]:
             objects = self._client.objects(prefix)

@@ -18,9 +18,10 @@ from node.config.buckets import AzureConfig, BucketConfig, GcsConfig, S3Config
 from node.config.loader import ConfigError, check
 from node.config.outbound import OutboundConfig
 from node.config.schema import Config
-from node.features.operations.backup.bucket import bucket_settings
+from node.features.operations.backup.bucket import BucketDestination, bucket_settings
+from node.features.operations.backup.destination import PARTIAL_PREFIX
 from node.features.operations.backup.streams import BackupError
-from node.storage.bucket import blocking
+from node.storage.bucket import blocking, objects
 from node.storage.bucket.gcs import GcsClient
 from node.storage.bucket.identity import resolve_store_id
 from node.storage.bucket.multipart import MultipartUpload, PartMemoryBudget
@@ -101,6 +102,26 @@ class TestImitation(BucketSuite):
         upload = MultipartUpload(client, tmp_path, PartMemoryBudget(size_bytes))
         name = client.wait(upload.finish(size_bytes))
         assert bucket.objects() == [f"bytes/{name}"]
+
+    @pytest.mark.parametrize("service", [GcsImitation], indirect=True)
+    def test_parts_that_outlived_the_completion_are_deleted_with_their_object(self, bucket: StoresInBucket) -> None:
+        client = bucket.client
+        for key in ("bytes/purged", "bytes/running"):
+            client.wait(client.put_part(key, key.removeprefix("bytes/"), 1, b"content"))
+        client.wait(client.put("bytes/purged", b"content"))
+
+        client.wait(objects.delete_data(client, ["purged"]))
+        assert bucket.unfinished_uploads() == ["bytes/running"]
+
+    @pytest.mark.parametrize("service", [GcsImitation], indirect=True)
+    async def test_parts_of_a_crashed_backup_are_partial_files(self, bucket: StoresInBucket) -> None:
+        client = bucket.client
+        client.wait(client.put_part("objects/a", "upload", 1, b"content"))
+        client.wait(client.put("objects/b", b"content"))
+
+        destination = BucketDestination(client)
+        await destination.delete(await destination.files(PARTIAL_PREFIX))
+        assert bucket.objects() == ["objects/b"]
 
     def test_object_of_many_parts_has_them_in_order(self, bucket: StoresInBucket) -> None:
         client = bucket.client

@@ -92,6 +92,7 @@ class DrainStatus(Schema, frozen=True):
         remaining_blobs: The number of blobs that must still be copied to another region.
         active_uploads: The number of unfinished uploads in the region that were recently active.
         ends_by_itself: Whether the drain has a time limit.
+        since_ms: The Unix time at which the drain began. Release 0.10 does not report it.
     """
 
     region: str
@@ -102,6 +103,7 @@ class DrainStatus(Schema, frozen=True):
     remaining_bytes: int = 0
     active_uploads: int = 0
     ends_by_itself: bool = False
+    since_ms: int | None = None
 
 
 @operation("GET", "/regions", Action.INSPECT)
@@ -192,6 +194,7 @@ async def get_drain(services: Services, request: RegionRequest) -> DrainStatus:
         remaining_bytes=dependent.size_bytes,
         active_uploads=sum(report.uploads for report in reports),
         ends_by_itself=drains[region].until_ms is not None,
+        since_ms=drains[region].since_ms,
     )
 
 

@@ -45,12 +45,17 @@ class UpgradeStopped(click.ClickException):
 
 
 class _Progress(msgspec.Struct):
-    """The content of the progress file. `drained` maps each member to the region that was drained for it."""
+    """The content of the progress file.
+
+    `drained` maps each member to the region that was drained for it. `drained_since_ms` has the start of the drain by
+    region, which tells it from a later one, or None if the server did not report it.
+    """
 
     cluster_id: str
     release: str | None
     finished: list[str] = []
     drained: dict[str, str] = {}
+    drained_since_ms: dict[str, int | None] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,23 +200,24 @@ class RollingUpgrade:
             upgraded.append(pending[0].member)
 
         status = self._wait("the upgrade is not complete", _health_problems)
-        self._end_drains(status)
+        left_drained = set(status.drained_regions) - self._end_drains(status)
         if pending := self.pending(status):  # A member was rolled back, or has joined, during the last wait.
             member = pending[0]
             expected = f", not {self._options.release}" if self._options.release else ", and was not restarted"
             problem = f"{member.member} runs release {member.release}{expected}"
             raise UpgradeStopped(f"the upgrade is not complete: {problem}. {self._advice()}")
         self._options.progress_file.unlink()
+        for region in sorted(left_drained):  # This includes a drain whose response an earlier run did not receive.
+            click.echo(f"region {region} stays drained: end that with `meridian region undrain {region}`", err=True)
         return upgraded
 
     def _upgrade(self, status: ClusterStatus, member: MemberRow) -> ClusterStatus:
         name = member.member
         refusal = f"{name} was not stopped"
         if self.needs_drain(status, member):
-            self._wait(refusal, lambda now: self.obstacles(now, member, checks_blobs=False))
-            self._progress.drained[name] = member.region
-            self._save()
-            self._client.call(regions.drain_region, regions.DrainRequest(region=member.region))
+            status = self._wait(refusal, lambda now: self.obstacles(now, member, checks_blobs=False))
+            if member.region not in status.drained_regions:  # An operator may have drained it during the wait.
+                self._begin_drain(member)
 
         status = self._wait(
             refusal, lambda now: self._drain_obstacles(now, name) or self.obstacles(now, _row(now, name))
@@ -234,6 +240,20 @@ class RollingUpgrade:
         click.echo(f"{name} is healthy, and runs release {_row(status, name).release}", err=True)
         return status
 
+    def _begin_drain(self, member: MemberRow) -> None:
+        """Drain the member's region, and record the drain once it is known to be this upgrade's."""
+        self._progress.drained.pop(member.member, None)  # An operator has ended any earlier drain.
+        self._save()
+        drain = self._client.call(regions.drain_region, regions.DrainRequest(region=member.region))
+        self._progress.drained[member.member] = member.region
+        self._progress.drained_since_ms[member.region] = drain.since_ms
+        self._save()
+
+    def _is_own_drain(self, region: str) -> bool:
+        drain = self._client.call(regions.get_drain, regions.RegionRequest(region=region))
+        since_ms = self._progress.drained_since_ms.get(region)
+        return since_ms is None or drain.since_ms in (since_ms, None)
+
     def _drain_obstacles(self, status: ClusterStatus, name: str) -> list[str]:
         region = self._progress.drained.get(name)
         if region not in status.drained_regions or not _row(status, name).up:
@@ -241,15 +261,19 @@ class RollingUpgrade:
         drain = self._client.call(regions.get_drain, regions.RegionRequest(region=region))
         return [f"the drain of {region} needs {condition}" for condition in drain.waiting_for]
 
-    def _end_drains(self, status: ClusterStatus, keep: str = "") -> None:
-        """End the drains that this upgrade began, except for the member `keep` and for unhealthy members."""
+    def _end_drains(self, status: ClusterStatus, keep: str = "") -> set[str]:
+        """End this upgrade's drains, except for the member `keep` and for unhealthy members. Return their regions."""
+        ended = set()
         for member in status.members:
             region = self._progress.drained.get(member.member)
             if region and member.member != keep and not health_problem(member):
-                self._client.call(regions.undrain_region, regions.RegionRequest(region=region))
+                if self._is_own_drain(region):
+                    self._client.call(regions.undrain_region, regions.RegionRequest(region=region))
+                    ended.add(region)
                 del self._progress.drained[member.member]
                 self._save()
                 time.sleep(self._options.settle)  # DNS must return to this region before the next one leaves it.
+        return ended
 
     def _wait(
         self, failure: str, check: Callable[[ClusterStatus], list[str]], hold_seconds: float = 0
@@ -315,7 +339,7 @@ def _load_progress(options: Options, cluster_id: str) -> _Progress:
     if progress.cluster_id != cluster_id:
         raise click.ClickException(f"{path} belongs to another cluster: delete it, or pass --progress-file")
     if progress.release != options.release:  # A rollback starts over, but must still end the drains.
-        return _Progress(cluster_id, options.release, drained=progress.drained)
+        return msgspec.structs.replace(progress, release=options.release, finished=[])
     click.echo(f"resuming from {path}, with these members finished: {', '.join(progress.finished) or 'none'}", err=True)
     return progress
 

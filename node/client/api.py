@@ -129,8 +129,8 @@ class ApiClient:
                 has_own_ca = ca or saved_ca  # The credentials are then sent only to a server that this CA vouches for.
                 self.tls = verifying_context(cafile=ca, cadata=saved_ca) if has_own_ca else network.new_client_context()
             uds = location if scheme == "unix" else None
+            base_url = httpx.URL("http://localhost" if scheme == "unix" else self.server)
             transport = httpx.HTTPTransport(verify=self.tls, uds=uds, proxy=self._choose_proxy())
-            base_url = "http://localhost" if scheme == "unix" else self.server
             self._http = httpx.Client(base_url=base_url, transport=transport, trust_env=False)
         except (httpx.InvalidURL, ssl.SSLError, ValueError) as error:
             raise click.ClickException(f"{self.server}: {error}") from error

@@ -15,6 +15,7 @@ from consensus.system import tracing
 from consensus.version import RELEASE
 from node.config.loader import ConfigError
 from node.config.schema import Config
+from node.telemetry.otlp_session import otlp_session
 from node.telemetry.records import RequestRecord
 
 if TYPE_CHECKING:
@@ -60,8 +61,6 @@ def export_spans(process: str, config: Config) -> Iterator[None]:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
     from opentelemetry.sdk.trace.sampling import ALWAYS_ON
-
-    from node.telemetry.otlp_session import otlp_session
 
     url = config.telemetry.otlp_endpoint.rstrip("/") + "/v1/traces"
     try:

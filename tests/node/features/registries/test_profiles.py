@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import json
 import os
-import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
@@ -28,6 +27,7 @@ from node.features.registries.mirrors.transfer import MAX_ATTACHMENT_ERRORS, Mir
 from node.features.security.inspection.model import Evidence
 from node.outbound import Outbound
 from node.registry.headers import MIRROR_HEADER
+from tests.clients.workspace import find_program
 from tests.support.content import MIB, noise
 from tests.support.distribution.imitation import Imitation, imitation
 from tests.support.distribution.profiles import PROFILES, Profile
@@ -124,15 +124,16 @@ async def mirror(node: ManagedNode) -> AsyncIterator[Any]:
         yield target_for
 
 
+@pytest.mark.e2e
 @every_profile
 def test_crane_or_skopeo_pulls_and_pushes(start: Start, tmp_path: Path, name: str) -> None:
-    if not (shutil.which("crane") and shutil.which("skopeo")):
-        pytest.skip("crane or skopeo is not installed")
+    crane = find_program("crane")
+    skopeo = find_program("skopeo")
     source = start(PROFILES[name])
     login = {"auth": base64.b64encode(f"{USERNAME}:{PASSWORD}".encode()).decode()}
     commands = {
-        "crane": ["crane", "copy", "--insecure", "{}", "{}"],
-        "skopeo": ["skopeo", "--insecure-policy", "copy", "--preserve-digests", "--src-tls-verify=false"],
+        "crane": [crane, "copy", "--insecure", "{}", "{}"],
+        "skopeo": [skopeo, "--insecure-policy", "copy", "--preserve-digests", "--src-tls-verify=false"],
     }
     commands["skopeo"] += ["--dest-tls-verify=false", f"--authfile={tmp_path}/config.json", *["docker://{}"] * 2]
 

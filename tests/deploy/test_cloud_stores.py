@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from node.config.buckets import BucketConfig, GcsConfig
+from node.config.buckets import BucketConfig
 from tests.support.storage.bucket_suite import BucketSuite
 from tests.support.storage.clouds import azurite, fake_gcs_server
 from tests.support.storage.parts_suite import PartsSuite
@@ -20,8 +20,4 @@ def settings(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 
 
 class TestEmulator(BucketSuite, PartsSuite, StoreSuite):
-    @pytest.fixture(autouse=True)
-    def _expect_no_pages_from_gcs(self, request: pytest.FixtureRequest, settings: BucketConfig) -> None:
-        if isinstance(settings, GcsConfig) and "over_several_pages" in request.node.name:
-            reason = "this version of fake-gcs-server sends no page tokens, so only the imitation passes this test"
-            request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+    pass

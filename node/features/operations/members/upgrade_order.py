@@ -45,7 +45,9 @@ def stop_obstacles(status: ClusterStatus, name: str, *, allow_downtime: bool) ->
     if not status.has_quorum:
         obstacles.append("the cluster has no quorum")
     elif is_running_voter and status.tolerated_failures < 1:
-        obstacles.append(f"the cluster would have no quorum without {name}")
+        # If every other member is healthy, waiting cannot help.
+        remedy = "" if obstacles else " (add voters, or accept that with --allow-downtime)"
+        obstacles.append(f"the cluster would have no quorum without {name}{remedy}")
     return obstacles
 
 

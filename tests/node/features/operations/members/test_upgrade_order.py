@@ -49,10 +49,17 @@ def test_unhealthy_member_blocks_only_the_others(changes: dict[str, Any]) -> Non
 
 def test_voter_that_the_quorum_needs_is_stopped_only_with_downtime() -> None:
     status = cluster(member("a"), member("b", role="learner", voter=False), tolerated=0)
-    assert stop_obstacles(status, "a", allow_downtime=False) == ["the cluster would have no quorum without a"]
+    assert stop_obstacles(status, "a", allow_downtime=False) == [
+        "the cluster would have no quorum without a (add voters, or accept that with --allow-downtime)"
+    ]
     assert not stop_obstacles(status, "a", allow_downtime=True)
     assert not stop_obstacles(status, "b", allow_downtime=False)
     assert stop_obstacles(replace(status, has_quorum=False), "b", allow_downtime=False)
+
+
+def test_downtime_is_not_suggested_while_another_member_is_down() -> None:
+    status = cluster(member("a"), member("b", up=False), member("c"), tolerated=0)
+    assert stop_obstacles(status, "a", allow_downtime=False)[-1] == "the cluster would have no quorum without a"
 
 
 def test_member_is_back_only_after_a_restart_with_the_expected_release() -> None:

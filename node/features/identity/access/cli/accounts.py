@@ -352,7 +352,10 @@ def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_js
 @pass_client
 @json_option
 def list_keys(client: ApiClient, name: str, project: str, as_json: bool) -> None:
-    """List the keys of the robot NAME, without their secrets."""
+    """List the keys of the robot NAME, without their secrets.
+
+    CREATED BY is empty for a key that an administrator created.
+    """
     project, name = resolve_name(name, project)
     items = client.call(keys.list_robot_keys, keys.RobotQuery(name=name, project=project)).items
     _show_keys(["id", "created", "created by", "expires", "last used"], items, as_json)

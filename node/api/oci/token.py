@@ -17,6 +17,7 @@ from consensus.system import clock
 from node.access import InvalidCredentials
 from node.api.oci.access import keeps_first_token
 from node.api.oci.context import TOKEN_HEADERS
+from node.api.oci.upstreams import may_use_mirrors
 from node.auth import tokens
 from node.auth.authenticator import RbacAuthenticator, parse_basic
 from node.auth.login import IssuedTokens
@@ -71,7 +72,8 @@ class TokenIssuer:
 
         state = await auth.state()
         mirror = await MirrorRequest.resolve(self._registry, scopes, address)
-        is_foreign = grant_type in _SECRET_GRANTS and mirror.has_foreign_secret(
+        may_be_foreign = grant_type in _SECRET_GRANTS and may_use_mirrors(request)
+        is_foreign = may_be_foreign and mirror.has_foreign_secret(
             auth.anonymous(state), fields.get("username", ""), _secret(fields)
         )
         if is_foreign:

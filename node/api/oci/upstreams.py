@@ -7,6 +7,7 @@ from urllib.parse import unquote
 
 from consensus.model.names import Digest, Reference, RepositoryName
 from node.access import Action
+from node.api.oci.access import keeps_first_token
 from node.api.oci.context import Context
 from node.api.oci.mirrors import has_mirror_header
 from node.http.request import Request
@@ -64,6 +65,14 @@ def precedes_push(request: Request, reference: Reference | None = None) -> bool:
 def _is_oras(request: Request) -> bool:
     """Return whether the client is ORAS, or Helm, which is built on its library."""
     return is_helm(request) or request.headers.get(b"user-agent", b"").startswith(b"oras/")
+
+
+def may_use_mirrors(request: Request) -> bool:
+    """Return False for Helm and ORAS, which send a login only to the registry that it belongs to.
+
+    They can start a push with a token that only allows pulls, and that push would fail with an anonymous one.
+    """
+    return not (_is_oras(request) or keeps_first_token(request.headers))
 
 
 def is_helm(request: Request) -> bool:

@@ -105,6 +105,19 @@ async def test_the_short_name_of_an_official_image_is_no_mirror_request(mirror: 
     assert mirror.audited[-1].principal == "user:alice"
 
 
+@pytest.mark.parametrize("agent", ["Helm/3.18.0", "oras/1.2.0", "oras-py"])
+async def test_a_client_without_mirrors_can_check_a_new_repository_before_its_push(
+    mirror: SecuredNode, agent: str
+) -> None:
+    alice = await mirror.user("alice", "writer")
+    headers = {"user-agent": agent}
+    query = {"scope": "repository:charts/new:pull"}
+    token = bearer(await mirror.client.get("/token", params=query, auth=alice, headers=headers))
+
+    check = await mirror.client.head(f"/v2/charts/new/manifests/sha256:{'0' * 64}", headers=headers | token)
+    assert check.status_code == 404
+
+
 async def test_keys_and_sessions_of_this_registry_are_still_checked(mirror: SecuredNode) -> None:
     name, key = await mirror.robot("ci", "reader")
     _, session = await mirror.log_in(await mirror.user("alice", "reader"))

@@ -211,6 +211,10 @@ class BucketClient(ABC):
     async def _disconnect(self) -> None:
         """Close whatever `_connect` has opened, even if it failed."""
 
+    def is_part(self, key: str) -> bool:
+        """Return whether a key has the form that this client gives to parts. Others may use `parts_prefix` too."""
+        return False
+
     async def read(self, key: str, start: int, stop: int) -> bytes:
         """Read the byte range `[start, stop)` of an object. Raises StoreFailed unless the whole range exists."""
         if start == stop:

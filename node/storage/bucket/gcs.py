@@ -6,6 +6,7 @@ composes them into the object, which copies no bytes, and then deletes them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -37,6 +38,7 @@ from node.storage.bucket.client import (
     PartTag,
     UnfinishedUpload,
 )
+from node.storage.bucket.links import UUID
 from replication.stores import InvalidStore, StoreError
 
 DEFAULT_ENDPOINT = "https://storage.googleapis.com"
@@ -46,6 +48,7 @@ MAX_COMPOSE_SOURCES = 32
 LISTED_FIELDS = "items(name,size,timeCreated),nextPageToken"
 ONE_ATTEMPT: dict[str, Any] = {"retry": None, "timeout": (CONNECT_SECONDS, STALL_SECONDS)}
 
+_PART_KEY = re.compile(rf"{PARTS}.+/{UUID.pattern}/[0-9a-f]{{16}}")
 _ERROR_HINTS = {
     "NotFound": "the bucket does not exist: create it, or correct gcs.bucket",
     "Unauthorized": "the credentials are wrong: check gcs.credentials",
@@ -140,6 +143,10 @@ class GcsClient(BlockingClient):
             if key and upload_id != previous_id:
                 previous_id = upload_id
                 yield UnfinishedUpload(key, upload_id, part.written_at, part.written_at + part.age_seconds)
+
+    def is_part(self, key: str) -> bool:
+        """See `BucketClient.is_part`."""
+        return _PART_KEY.fullmatch(key) is not None
 
     async def presign_url(self, key: str, seconds: int) -> str:
         """Return a V4 signed URL. Without a private key, each signature is a request to the IAM Credentials API."""

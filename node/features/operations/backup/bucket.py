@@ -93,18 +93,18 @@ class BucketDestination:
 
     async def files(self, prefix: str) -> dict[str, ListedFile]:
         """See `Destination.files`. Where the parts of uploads are objects, they are the partial files."""
-        if prefix == PARTIAL_PREFIX:
-            prefix = self._client.parts_prefix or prefix
-
-        async def list_all() -> dict[str, ListedFile]:
-            objects = self._client.objects(prefix)
-            return {listed.key: ListedFile(listed.size_bytes, listed.written_at) async for listed in objects}
-
-        return await self._run(list_all())
+        if prefix == PARTIAL_PREFIX and self._client.parts_prefix:
+            candidates = await self._run(self._list(self._client.parts_prefix))
+            return {name: file for name, file in candidates.items() if self._client.is_part(name)}
+        return await self._run(self._list(prefix))
 
     async def delete(self, names: Iterable[str]) -> None:
         """See `Destination.delete`."""
         await self._run(self._client.delete(list(names)))
+
+    async def _list(self, prefix: str) -> dict[str, ListedFile]:
+        objects = self._client.objects(prefix)
+        return {listed.key: ListedFile(listed.size_bytes, listed.written_at) async for listed in objects}
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         return await threads.wait_for_result(self._client.submit(work))

@@ -114,14 +114,17 @@ class TestImitation(BucketSuite):
         assert bucket.unfinished_uploads() == ["bytes/running"]
 
     @pytest.mark.parametrize("service", [GcsImitation], indirect=True)
-    async def test_parts_of_a_crashed_backup_are_partial_files(self, bucket: StoresInBucket) -> None:
+    async def test_only_the_parts_of_a_crashed_backup_are_partial_files(self, bucket: StoresInBucket) -> None:
         client = bucket.client
-        client.wait(client.put_part("objects/a", "upload", 1, b"content"))
-        client.wait(client.put("objects/b", b"content"))
+        upload_id = client.wait(client.begin_multipart("objects/a"))
+        client.wait(client.put_part("objects/a", upload_id, 1, b"content"))
+        others = ["objects/b", "parts/catalog.csv", "parts/engines/2024/0123456789abcdef"]
+        for key in others:
+            client.wait(client.put(key, b"content"))
 
         destination = BucketDestination(client)
         await destination.delete(await destination.files(PARTIAL_PREFIX))
-        assert bucket.objects() == ["objects/b"]
+        assert [listed.key for listed in client.wait(client.list_page("")).objects] == others
 
     def test_object_of_many_parts_has_them_in_order(self, bucket: StoresInBucket) -> None:
         client = bucket.client

@@ -9,6 +9,7 @@ from msgspec import Meta
 from node.config.section import ConfigSection
 
 _URL = r"^(https?://[^\s]+)?\Z"
+_URL_WITHOUT_QUERY = r"^(https?://[^\s?]+)?\Z"  # Azure's library copies a signature in the query to every redirect.
 DEFAULT_PART_BYTES = 8 * 1024 * 1024
 
 _Prefix = Annotated[
@@ -112,8 +113,11 @@ class AzureConfig(ConfigSection, frozen=True):
     ] = ""
     endpoint: Annotated[
         str,
-        Meta(pattern=_URL),
-        Meta(description="The URL of the account's blob service. If empty, it is the one in Azure's public cloud."),
+        Meta(pattern=_URL_WITHOUT_QUERY),
+        Meta(
+            description="The URL of the account's blob service, without a shared access signature. If empty, it is the "
+            "one in Azure's public cloud."
+        ),
     ] = ""
     prefix: _Prefix = ""
     credentials: Annotated[

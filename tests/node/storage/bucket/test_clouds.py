@@ -232,6 +232,11 @@ def test_node_has_one_bucket_and_azure_needs_an_account() -> None:
         check(Config(azure=AzureConfig(container="blobs")))
 
 
+def test_azure_endpoint_cannot_have_a_signature_that_redirects_would_reveal() -> None:
+    with pytest.raises(msgspec.ValidationError, match="endpoint"):
+        msgspec.convert({"endpoint": "https://account.blob.core.windows.net/?sp=rwdl&sig=secret"}, AzureConfig)
+
+
 @pytest.mark.parametrize(
     ("url", "message"),
     [("az://backups/a", "account=NAME"), ("gs:///a", "name of a bucket"), ("gs://backups?region=eu", "region")],

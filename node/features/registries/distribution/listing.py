@@ -229,9 +229,9 @@ class ListReader:
             url = URL(response.links["next"]["url"])
             if url.path in (self._path, response.url.path):  # Behind a proxy, a registry may not know its own host.
                 return f"{self._path}?{url.raw_query_string}"
+            return None if _LIST_PATH.search(url.path) else str(url)
         except (KeyError, ValueError):
             return None
-        return None if _LIST_PATH.search(url.path) else str(url)
 
 
 def _looks_like_limit(count: int) -> bool:

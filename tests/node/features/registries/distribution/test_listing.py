@@ -22,6 +22,7 @@ SUBJECT = typed_digest(b"subject")
 PATHS = {"tags": "/v2/app/tags/list", "repositories": "/v2/_catalog", "manifests": f"/v2/app/referrers/{SUBJECT}"}
 GOOD_LINK = "{path}?offset={end}"
 WRONG_LINKS = [
+    "http://[::ffff:1.2]/",
     "/missing",
     "/artifactory{path}?offset={end}",
     "{path}",

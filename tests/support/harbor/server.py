@@ -58,8 +58,11 @@ def rule(template: str, amount: int | None = None, tags: str = "**", repositorie
     }
 
 
+_entity_ids = defaultdict[tuple[str, str], int](lambda: next(_ids))
+
+
 def member(name: str, role_id: int, entity_type: str = "u", **fields: Any) -> Json:
-    entity = {"entity_name": name, "entity_type": entity_type, "entity_id": next(_ids)}
+    entity = {"entity_name": name, "entity_type": entity_type, "entity_id": _entity_ids[entity_type, name]}
     return {"id": next(_ids), "role_id": role_id, **entity, **fields}
 
 

@@ -98,7 +98,7 @@ class AccountConverter:
         if is_user and member.entity_id == ADMIN_USER_ID:
             raise Unconvertible("this is Harbor's built-in administrator")
         if is_user and mode == "db_auth":
-            return self._local_user(member.entity_name)
+            return self._local_user(member.entity_name, member.entity_id)
 
         if mode not in _PROVIDER_KINDS:
             raise Unconvertible(f"it has no counterpart with the authentication mode {mode or 'unknown'}")
@@ -119,11 +119,13 @@ class AccountConverter:
             raise Unconvertible("the name is not valid in Meridian") from None
         return subject
 
-    def _local_user(self, name: str) -> str:
+    def _local_user(self, name: str, harbor_id: int) -> str:
         if name not in self._users:
             if self._draft.is_taken("User", name):
                 raise Unconvertible(f"user:{name} already exists in Meridian's rules, and may be another person")
-            self._draft.add("User", name, {})
+            if self._draft.belongs_to_another("User", name, harbor_id):
+                raise Unconvertible(f"user:{name} is from an earlier user of that name. Delete it, and import again")
+            self._draft.add("User", name, {}, harbor_id=harbor_id)
             self._users.add(name)
         return f"user:{name}"
 
@@ -146,17 +148,20 @@ class AccountConverter:
         setting = f"robot {robot.name}"
         # Harbor's names are robot$NAME and robot$PROJECT+NAME. A project's legacy robot$NAME keeps its prefix.
         wanted = robot.name.split("+" if project else "$", 1)[-1]
-        spec: dict[str, object] = {"description": robot.description[:1000], "disabled": robot.disable}
+        spec: dict[str, object] = {"description": robot.description, "disabled": robot.disable}
         if robot.expires_at != -1:
             spec["expires"] = datetime.fromtimestamp(min(max(robot.expires_at, 1), LATEST_EXPIRY_SECONDS), UTC)
 
         target = self._targets[project] if project else ""
         try:
-            name = self._draft.add("Robot", wanted, spec, target)
+            name = self._draft.add("Robot", wanted, spec, target, harbor_id=robot.id)
         except Unconvertible as error:
             self._draft.omit(project, setting, error)
             return
-        if name != wanted:
+        if name != wanted and self._draft.belongs_to_another("Robot", wanted, robot.id, target):
+            reason = f"{wanted} is from an earlier robot of that name, so this one is called {name}. Delete {wanted}"
+            self._draft.omit(project, setting, reason)
+        elif name != wanted:
             self._draft.omit(project, setting, f"its name is taken or invalid in Meridian, so it is called {name}")
 
         effects = {access.effect for permission in robot.permissions for access in permission.access}

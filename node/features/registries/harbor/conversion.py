@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping
+from operator import attrgetter
 
 from consensus.model.projects import repositories_of
 from consensus.model.rules import QUOTA_KIND
@@ -62,7 +63,7 @@ def convert(
 
 def name_in_harbor(draft: Draft, target: str) -> str:
     """Return the name of Harbor's project from which an earlier import has created the project `target`."""
-    description: str = draft.imported_spec("Project", target).get("description", "")
+    description = draft.imported_description("Project", target)
     return description.removeprefix(_RENAMED) if description.startswith(_RENAMED) else target
 
 
@@ -71,7 +72,8 @@ def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_mer
     try:
         if not is_merged:
             description = "" if target == export.name else _RENAMED + export.name
-            draft.add("Project", target, {"public": export.project.is_set("public"), "description": description})
+            spec = {"public": export.project.is_set("public"), "description": description}
+            draft.add("Project", target, spec, harbor_id=export.project.project_id)
         elif not draft.is_taken("Project", target):
             draft.add("Project", target, {}, owner=MANUAL_OWNER)  # A later import must not take it for its own.
         add_admission_policies(draft, export.project, target)
@@ -91,7 +93,7 @@ def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_mer
             draft.omit(export.name, setting, error)
 
     for webhook in export.webhooks:
-        for receiver in webhook.targets:
+        for receiver in sorted(webhook.targets, key=attrgetter("address", "type", "auth_header")):
             try:
                 _add_webhook(draft, export, target, webhook, receiver)
             except Unconvertible as error:
@@ -159,7 +161,9 @@ def _add_webhook(
     # The path and the query often have a token, which Harbor shows only to those who manage the project.
     origin, path = _ORIGIN_AND_PATH.findall(receiver.address)[0]
     spec = {"url": origin, "secret_path": path, "format": _FORMATS[receiver.type], "events": events}
-    draft.add("Webhook", webhook.name, spec | {"authorization": receiver.auth_header}, target)
+    host = origin.partition("://")[2]
+    name = webhook.name if len(webhook.targets) == 1 else f"{webhook.name} {host}"  # Receivers have no ids.
+    draft.add("Webhook", name, spec | {"authorization": receiver.auth_header}, target)
     setting = f"webhook {webhook.name}"
     if unknown:
         draft.omit(export.name, setting, f"Meridian does not send the events {unknown}")

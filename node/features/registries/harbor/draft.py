@@ -23,8 +23,10 @@ MAX_OWNER_LENGTH = 63
 MAX_NAME_LENGTH = 63
 HASH_LENGTH = 12
 MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
+MAX_DESCRIPTION_LENGTH = 950  # This leaves room for the id.
 
 _HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
+_ID_NOTE = re.compile(r" ?\(Harbor id ([0-9]+)\)\Z")
 
 
 class Omission(msgspec.Struct, frozen=True, order=True):
@@ -61,7 +63,8 @@ def owner_for(url: str) -> str:
 class Draft:
     """The result of a conversion. It never replaces a resource that does not have its `owner`.
 
-    `existing` has all of Meridian's resources.
+    `existing` has all of Meridian's resources. Harbor can give the name of a deleted project, user or robot to a new
+    one, so the description of such a resource ends with its `harbor_id`.
     """
 
     def __init__(self, existing: Sequence[ResourceDocument], owner: str) -> None:
@@ -90,6 +93,15 @@ class Draft:
         """Return the current spec of a resource from an earlier import, or {}."""
         return self._imported.get(_Key(kind, project, name), {})
 
+    def imported_description(self, kind: str, name: str) -> str:
+        """Return the description of a cluster-wide resource from an earlier import, without its id, or ""."""
+        return _ID_NOTE.sub("", self.imported_spec(kind, name).get("description", ""))
+
+    def belongs_to_another(self, kind: str, name: str, harbor_id: int, project: str = "") -> bool:
+        """Return whether an earlier import has used the name for an object with another id, or with an unknown one."""
+        spec = self._imported.get(_Key(kind, project, name))
+        return spec is not None and _recorded_id(spec) != harbor_id
+
     def is_taken(self, kind: str, name: str, project: str = "") -> bool:
         """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
         if _Key(kind, project, name) in self._taken:
@@ -97,26 +109,49 @@ class Draft:
         is_named = f"{kind.lower()}:{qualified_name(project, name)}" in self._foreign_subjects
         return is_named and not self.was_imported(kind, name, project)
 
-    def free_name(self, kind: str, wanted: str, project: str = "") -> str:
+    def free_name(self, kind: str, wanted: str, project: str = "", harbor_id: int | None = None) -> str:
         """Return a valid and unused name that resembles `wanted`, and that no other `wanted` can get in any run.
 
         Keys and passwords belong to a name, so a name must never pass from one of Harbor's objects to another.
         """
+
+        def is_free(name: str) -> bool:
+            is_inherited = harbor_id is not None and self.belongs_to_another(kind, name, harbor_id, project)
+            return not is_inherited and not self.is_taken(kind, name, project)
+
+        if harbor_id is not None:
+            for key in self._imported:
+                if (key.kind, key.project) == (kind, project) and is_free(key.name):  # It has the same id.
+                    return key.name
+
         stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_NAME_LENGTH] or "harbor"
         hashed_names = (_hashed_name(stem, wanted, number) for number in count(1))
-        hashed = next(name for name in hashed_names if not self.is_taken(kind, name, project))
+        hashed = next(name for name in hashed_names if is_free(name))
 
-        is_usable = stem == wanted and not _HASH_SUFFIX.search(wanted) and not self.is_taken(kind, wanted, project)
+        is_usable = stem == wanted and not _HASH_SUFFIX.search(wanted) and is_free(wanted)
         was_renamed = self.was_imported(kind, hashed, project) and not self.was_imported(kind, wanted, project)
         return wanted if is_usable and not was_renamed else hashed
 
-    def add(self, kind: str, name: str, spec: dict[str, Any], project: str = "", owner: str = "") -> str:
+    def add(
+        self,
+        kind: str,
+        name: str,
+        spec: dict[str, Any],
+        project: str = "",
+        owner: str = "",
+        *,
+        harbor_id: int | None = None,
+    ) -> str:
         """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
         is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
-        name = name if is_identity else self.free_name(kind, name, project)
+        name = name if is_identity else self.free_name(kind, name, project, harbor_id)
         limit = KINDS[kind].max_per_project if project else KINDS[kind].max_count
         if self._counts[kind, project] >= limit:
             raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
+
+        if harbor_id is not None:
+            description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
+            spec = spec | {"description": f"{description} (Harbor id {harbor_id})".lstrip()}
 
         owner = owner or self._owner
         fields = {"kind": kind, "name": name, "project": project, "owner": owner}
@@ -155,6 +190,11 @@ class Draft:
 def _hashed_name(stem: str, wanted: str, number: int) -> str:
     suffix = hashlib.sha256(f"{number}:{wanted}".encode()).hexdigest()[:HASH_LENGTH]
     return f"{stem[:MAX_STEM_LENGTH]}-{suffix}"
+
+
+def _recorded_id(spec: dict[str, Any]) -> int | None:
+    note = _ID_NOTE.search(spec.get("description", ""))
+    return int(note[1]) if note else None
 
 
 def _key_of(document: ResourceDocument) -> _Key:

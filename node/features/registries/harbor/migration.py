@@ -100,6 +100,9 @@ class HarborImport:
             if draft.was_imported("Project", name) and (earlier := name_in_harbor(draft, name)) != project.name:
                 source.refused[project.name] = f"already has Harbor's project {earlier} as {name}"
                 continue
+            if draft.belongs_to_another("Project", name, project.project.project_id):
+                source.refused[project.name] = f"has an earlier project of Harbor as {name}. Rename with --map-project"
+                continue
             if conflict := await check.conflict(project, name, stored):
                 if project.name not in self.renamed:
                     source.refused[project.name] = f"{conflict}. Rename or merge the project with --map-project"

@@ -112,7 +112,7 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
 
     report = await terminal.json(command(harbor, "--dry-run"))
     specs = written(report)
-    assert (specs["Project/team"], specs["Project/hub"]) == ({"public": True}, {})
+    assert (specs["Project/team"].get("public"), specs["Project/hub"].get("public")) == (True, None)
     assert [name for name in specs if name.startswith(("Quota", "User"))] == [
         "Quota/harbor-team",
         "User/ann",
@@ -122,7 +122,7 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
     assert specs["RoleBinding/team/harbor-list-pull-push-delete"]["subjects"] == ["user:bob"]
     assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
     assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"
-    assert specs["Robot/scanner"] == {"disabled": True}
+    assert specs["Robot/scanner"] == {"description": f"(Harbor id {harbor.robots[0]['id']})", "disabled": True}
     assert specs["ImmutabilityRule/team/harbor-rule-1"]["except_tags"] == ["latest", "dev-*"]
     assert specs["RetentionPolicy/team/harbor-rule-1"]["keep_tags"] == ["v0*", "v1*"]
     assert specs["RetentionPolicy/team/harbor-remove-the-rest"]["interval_seconds"] == 0
@@ -300,7 +300,8 @@ async def test_a_robot_keeps_its_name_whatever_other_robots_exist(
     async def names_for(*robots: str) -> dict[str, str]:
         project.robots = [robot(name, {}, description=name) for name in robots]
         specs = written(await terminal.json(command(harbor)))
-        return {spec["description"]: name for name, spec in specs.items() if name.startswith("Robot")}
+        descriptions = {name: spec["description"] for name, spec in specs.items() if name.startswith("Robot")}
+        return {description.partition(" (Harbor id")[0]: name for name, description in descriptions.items()}
 
     names = await names_for(first, second)
     assert await names_for(second, first) == names
@@ -321,6 +322,54 @@ async def test_a_renamed_robot_keeps_its_name_when_the_original_becomes_free(
 
     await terminal.run("delete Robot ci")
     assert written(await terminal.json(command(harbor))) == first
+
+
+async def test_a_recreated_robot_or_user_does_not_inherit_the_old_account(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    old = robot("robot$team+ci", {"team": ["repository:pull"]})
+    project = harbor.project("team", robots=[old], members=[member("ann", 3)])
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    project.robots = [robot("robot$team+ci", {"team": ["repository:push"]}, description=f"(Harbor id {old['id']})")]
+    project.members = [member("ann", 1, entity_id=10**6)]
+    report = await terminal.json(command(harbor))
+    specs = written(report)
+    (new,) = (name.removeprefix("Robot/") for name in specs if name.startswith("Robot"))
+    assert new != "team/ci"
+    assert [spec["subjects"] for spec in specs.values() if "subjects" in spec] == [[f"robot:{new}"]]
+    assert "ci is from an earlier robot" in omitted(report)
+    assert "user:ann is from an earlier user" in omitted(report)
+
+    await terminal.run("apply -f harbor-2.yaml")
+    await terminal.run("delete Robot ci --project team")
+    assert written(await terminal.json(command(harbor))) == specs
+
+
+async def test_a_recreated_project_does_not_get_the_old_images(terminal: Terminal, harbor: FakeHarbor) -> None:
+    project = harbor.project("team")
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    project.id += 10**6
+    project.metadata["public"] = "true"
+    harbor.push("team/app", "v1")
+    report = await terminal.json(command(harbor), code=1)
+    assert (written(report), report["manifests"]) == ({}, 0)
+
+
+async def test_receivers_keep_their_names_in_any_order(terminal: Terminal, harbor: FakeHarbor) -> None:
+    addresses = ["https://a.example.com/1", "https://b.example.com/1", "https://b.example.com/2"]
+    hook = webhook("ci", ["PUSH_ARTIFACT"])
+    hook["targets"] = [{"type": "http", "address": address, "auth_header": address} for address in addresses]
+    harbor.project("team", webhooks=[hook])
+    first = written(await terminal.json(command(harbor)))
+
+    hook["targets"].reverse()
+    assert written(await terminal.json(command(harbor))) == first
+    hook["targets"].pop()
+    assert written(await terminal.json(command(harbor))).items() <= first.items()
 
 
 @pytest.mark.parametrize("setting", ["enable_content_trust", "enable_content_trust_cosign"])

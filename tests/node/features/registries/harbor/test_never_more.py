@@ -216,7 +216,7 @@ async def test_access_despite_names_that_meridian_already_uses(tmp_path: Path, s
 async def check_access(services: Services, draft: Draft, projects: list[FakeProject], robots: dict[str, Json]) -> None:
     state = await services.read(StateCache().load)
     now_ms = clock.wall_ms()
-    descriptions = {f"robot:{one.qualified_name}": one.spec.get("description") for one in draft.documents}
+    descriptions = {f"robot:{one.qualified_name}": one.spec.get("description", "") for one in draft.documents}
     assert {"user:taken", "robot:ci", "robot:team/ci"} < set(state.accounts)
 
     for name, account in [*state.accounts.items(), ("anonymous", None)]:
@@ -229,7 +229,7 @@ async def check_access(services: Services, draft: Draft, projects: list[FakeProj
             for one in project.members:
                 if name == f"user:{one['entity_name']}" and name != "user:taken":
                     expected |= semantics.ROLE_ACTIONS.get(one["role_id"], set())
-            original = robots.get(descriptions.get(name) or "")
+            original = robots.get(descriptions.get(name, "").partition(" (Harbor id")[0])
             if original:
                 expected |= semantics.robot_actions(original, project.name, now_ms // 1000)
             expected -= {"push"} if project.registry else set()

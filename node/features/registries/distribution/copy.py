@@ -387,14 +387,18 @@ class ImageCopier:
         return size_bytes
 
     async def _copy_blob(self, image: ImageCopy, digest: Digest, size_bytes: int) -> None:
-        """Copy a blob once, however many images need it."""
+        """Copy a blob once, however many images need it.
+
+        Only a blob that the source has delivered is mounted. Otherwise a source could name the digest of a private blob
+        in the target, and so get it into another repository.
+        """
         async with self._lock(digest):
             if (image.target, digest) in self._blobs:
                 return
             if not await self.ask_target(partial(self.target.has_blob, image.target, digest)):
                 await self.call("target", partial(self._transfer, image, digest, size_bytes))
+                self._mount_from[digest] = image.target
             self._blobs.add((image.target, digest))
-            self._mount_from[digest] = image.target
 
     async def _transfer(self, image: ImageCopy, digest: Digest, size_bytes: int) -> None:
         download = _Download(self.source, self.totals)

@@ -118,6 +118,20 @@ async def test_concurrent_copies_download_a_shared_blob_once(
     assert all([await target.has_blob(name, typed_digest(LARGE)) for name in names])
 
 
+async def test_a_source_cannot_move_a_blob_of_the_target_by_naming_it(
+    source: MemorySource, meridian: RegistryWriter
+) -> None:
+    private = source.image("", b"private")
+    await ImageCopier(source, meridian).copy(APP, private.digest, APP)
+    del source.blobs[typed_digest(b"private")]
+
+    copier = ImageCopier(source, meridian)
+    await copier.copy(APP, private.digest, APP)
+    with pytest.raises(CopyError, match="has no blob"):
+        await copier.copy(OTHER, private.digest, OTHER)
+    assert not await meridian.has_blob(OTHER, typed_digest(b"private"))
+
+
 @pytest.mark.parametrize("layer", [b"small", LARGE], ids=["buffered", "streamed"])
 @pytest.mark.parametrize("damage", ["changed", "short", "long", "missing"])
 async def test_a_damaged_blob_stores_nothing(

@@ -94,9 +94,8 @@ def run_import(
     client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions, harbor: HarborImport | None = None
 ) -> None:
     """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
-    if isinstance(source, RemoteRegistry) and "docker.io" in source.host_names:
-        full_names = (name if "/" in name or "*" in name else f"library/{name}" for name in options.repositories)
-        options = options._replace(repositories=tuple(full_names))
+    if isinstance(source, RemoteRegistry):
+        options = options._replace(repositories=full_names(source, options.repositories))
 
     async def run() -> CopyReport:
         invalid_names: set[str] = set()
@@ -144,6 +143,13 @@ def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None
                     return await _copy(meridian, layout, options)
 
     _finish(run(), options)
+
+
+def full_names(source: RemoteRegistry, repositories: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the source's names for repositories. On Docker Hub, `alpine` means `library/alpine`."""
+    if "docker.io" not in source.host_names:
+        return repositories
+    return tuple(name if "/" in name or "*" in name else f"library/{name}" for name in repositories)
 
 
 def _is_selected(name: str, options: CopyOptions) -> bool:

@@ -18,6 +18,8 @@ from node.features.registries.distribution import copy
 from node.features.registries.distribution.listing import ListReader
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.distribution.session import RegistrySession
+from node.features.registries.distribution.spec import RemoteRegistry
+from node.features.registries.transfer.run import full_names
 from node.features.registries.transfer.source import source_registry
 from tests.support.content import typed_digest
 from tests.support.distribution.memory import MemorySource, registry_writer
@@ -213,3 +215,12 @@ async def test_a_list_that_is_cut_without_any_sign_is_not_verified(
     assert "verified" not in output
     assert (await terminal.json(command))["unconfirmed_lists"] == {"/v2/other/tags/list": 1}
     assert "verified:" in await terminal.run(f"{command} --trust-lists")
+
+
+@pytest.mark.parametrize(
+    ("host", "expected"),
+    [("docker.io", "library/alpine"), ("registry-1.docker.io", "library/alpine"), ("quay.io", "alpine")],
+)
+def test_a_short_name_is_an_official_image_only_on_docker_hub(host: str, expected: str) -> None:
+    source = RemoteRegistry(url=f"https://{host}")
+    assert full_names(source, ("alpine", "team/app", "**")) == (expected, "team/app", "**")

@@ -63,6 +63,8 @@ _PROJECT_REFUSAL = (
     "the host has no public address. An administrator can add a private one to outbound.allowed_networks_for_projects"
 )
 _PROJECT_PROXY_REFUSAL = f"{_PROJECT_REFUSAL}, or the name to outbound.allowed_hosts_for_projects"
+_DOCTOR_ADVICE = "An administrator can run `meridian doctor` for the reason"
+_CA_FILE_FAILURE = f"[outbound] ca_file: cannot load the file. {_DOCTOR_ADVICE}"  # Clients must not see its path.
 _lookup_threads = WeakValueDictionary[str, ThreadPoolExecutor]()  # By project.
 _lookups: dict[tuple[str, str], tuple[float, list[str]]] = {}  # The expiry and the addresses, by project and name.
 _is_proxied = ContextVar("is_proxied", default=False)  # The sockets of this task's request lead to the proxy.
@@ -72,14 +74,21 @@ class OutboundError(Exception):
     """A request was refused or has failed. The message contains nothing from the request or response but the host."""
 
 
-class ProxyRefused(OutboundError):
+class ProxyFailed(OutboundError):
+    """A request has failed at the proxy. `public_message` does not name the proxy, so clients may see it."""
+
+    def __init__(self, message: str, public_message: str) -> None:
+        super().__init__(message)
+        self.public_message = public_message
+
+
+class ProxyRefused(ProxyFailed):
     """The proxy has responded to a request with an error `status` of its own."""
 
     def __init__(self, proxy_address: str, request: aiohttp.ClientRequest, status: int) -> None:
         advice = ". Check its user name and password" if status in (401, 407) else ""
-        super().__init__(
-            f"the proxy {proxy_address} returned status {status} for {request.host}:{request.port}{advice}"
-        )
+        refusal = f"returned status {status} for {request.host}:{request.port}{advice}"
+        super().__init__(f"the proxy {proxy_address} {refusal}", f"the proxy {refusal}")
         self.status = status
 
 
@@ -237,7 +246,10 @@ class Outbound:
         if host != name:
             request.server_hostname = name.rstrip(".")
             request.url = request.url.with_host(host)
-        return await _send_to_proxy(proxy, request, send)
+        try:
+            return await _send_to_proxy(proxy, request, send)
+        except ProxyFailed as error:  # Pull clients, users who log in and a project's maintainers get these errors.
+            raise OutboundError(error.public_message) from None
 
     async def _check_proxied_host(self, host: str, port: int, proxy: str, *, needs_address: bool) -> str:
         """Return the name or the address to ask the proxy for, or raise PermissionError."""
@@ -356,7 +368,8 @@ async def _send_to_proxy(
         reason = error.os_error.strerror or type(error.os_error).__name__
         if isinstance(error, aiohttp.ClientConnectorDNSError):
             reason = "its name does not resolve"
-        raise OutboundError(f"cannot connect to the proxy {address}: {reason}") from None
+        message = f"cannot connect to the proxy {address}: {reason}"  # The reason can have the address too.
+        raise ProxyFailed(message, f"cannot connect to the proxy. {_DOCTOR_ADVICE}") from None
     finally:
         _is_proxied.reset(previous)
 
@@ -482,8 +495,8 @@ def translated_errors() -> Iterator[None]:
 
     try:
         yield
-    except ConfigError as error:  # The file with the CAs is read on first use, and may have been removed by then.
-        raise OutboundError(str(error)) from None
+    except ConfigError:  # The file with the CAs is read on first use, and may have been removed by then.
+        raise OutboundError(_CA_FILE_FAILURE) from None
     except aiohttp.ClientConnectorError as error:
         reason = error.os_error.strerror or type(error.os_error).__name__
         raise OutboundError(f"cannot connect to {error.host}:{error.port}: {reason}") from None

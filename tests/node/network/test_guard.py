@@ -181,15 +181,16 @@ async def test_the_origin_never_receives_the_credentials_of_the_proxy(proxy: For
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize(
     ("address", "message"),
-    [("", "status 407 .* password"), ("127.0.0.1:1", "cannot connect to the proxy"), ("nowhere:1", "does not resolve")],
+    [("", "status 407 .* password"), ("127.0.0.1:1", "connect to the proxy"), ("nowhere:1", "connect to the proxy")],
 )
-async def test_errors_name_the_proxy_without_its_credentials(
+async def test_errors_have_neither_the_address_nor_the_credentials_of_the_proxy(
     proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch, scheme: str, address: str, message: str
 ) -> None:
     monkeypatch.setenv(f"{scheme}_proxy", f"http://other:{PASSWORD}@{address or proxy.address}")
     with pytest.raises(OutboundError, match=message) as raised:
         await get(f"{scheme}://public.example.com/")
     assert PASSWORD not in "".join(traceback.format_exception(raised.value))
+    assert (address or proxy.address).partition(":")[0] not in str(raised.value)
 
 
 async def test_a_proxy_with_tls_carries_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

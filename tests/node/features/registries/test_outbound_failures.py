@@ -52,6 +52,7 @@ async def test_only_a_challenge_of_the_upstream_passes_its_check(
     assert error in status["error"]
     if "password" in error:
         assert (pull.status_code, "the proxy" in pull.text) == (503, True)
+        assert "127.0.0.1" not in pull.text
 
 
 async def test_cache_reports_a_removed_ca_file(node: ManagedNode, tmp_path: Path) -> None:
@@ -61,6 +62,7 @@ async def test_cache_reports_a_removed_ca_file(node: ManagedNode, tmp_path: Path
     response = await node.node.client.get("/v2/up/app/manifests/v1")
     assert response.status_code == 503
     assert "upstream up is unavailable: [outbound] ca_file: cannot load" in response.text
+    assert "removed.pem" not in response.text
 
 
 async def test_mirror_reports_a_removed_ca_file(

@@ -20,6 +20,8 @@ FormatName = Literal["cloudevents", "slack", "teams", "harbor", "argo", "flux"]
 TEST_REPOSITORY = "meridian/webhook-test"
 TEST_TAG = "test"
 
+MAX_DETAIL_LENGTH = 1000  # Of one value in a chat. Teams refuses a message of more than about 28 KB.
+
 _HARBOR_TYPES = {EventType.TAG_SET.value: "PUSH_ARTIFACT", EventType.MANIFEST_DELETED.value: "DELETE_ARTIFACT"}
 
 
@@ -71,13 +73,13 @@ def _details(notification: Notification) -> list[str]:
     """Return the lines that follow the headline of a chat message."""
     data = notification.cloud_event["data"]
     names = ("detail", "digest", "previous", "actor", "region")
-    return [f"{name.capitalize()}: {data[name]}" for name in names if data[name]]
+    return [f"{name.capitalize()}: {data[name][:MAX_DETAIL_LENGTH]}" for name in names if data[name]]
 
 
 def _slack_message(notification: Notification) -> dict[str, Any]:
     """Return a message in plain text. Without escaping, a name in an event could add links or mention a channel."""
     text = "\n".join([_headline(notification), *_details(notification)])
-    return {"text": html.escape(text, quote=False), "mrkdwn": False, "unfurl_links": False}
+    return {"text": html.escape(text, quote=False), "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
 
 
 def _teams_message(notification: Notification) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from consensus.state.events import Event
-from node.features.lifecycle.webhooks.formats import FORMATS, Notification
+from node.features.lifecycle.webhooks.formats import FORMATS, FormatName, Notification
 from tests.support.lifecycle.receiver import ReceivedRequest, WebhookReceiver
 from tests.support.lifecycle.webhooks import delivering, put_manifest, set_tags, webhook
 from tests.support.management import ManagedNode, document, managed_node, problems
@@ -61,10 +61,17 @@ def test_text_in_an_event_is_not_markup_in_a_chat() -> None:
 
     slack = FORMATS["slack"].body(notification)
     assert "<" not in slack["text"]
-    assert slack["mrkdwn"] is False
+    assert (slack["mrkdwn"], slack["unfurl_links"], slack["unfurl_media"]) == (False, False, False)
 
     blocks = FORMATS["teams"].body(notification)["attachments"][0]["content"]["body"]
     assert {run["type"] for block in blocks for run in block["inlines"]} == {"TextRun"}
+
+
+@pytest.mark.parametrize("name", ["slack", "teams"])
+def test_long_detail_fits_in_a_chat_message(name: FormatName) -> None:
+    event = Event(1, 1, 0, "scan.failed", "", "", "", "team/app", "", "", "", "", "&\x00\U0001f600" * 20_000, b"")
+    notification = Notification(event, {"data": event._asdict()}, "registry.example.com", is_public=False)
+    assert len(json.dumps(FORMATS[name].body(notification))) < 20_000
 
 
 async def test_image_updater_gets_only_images_with_the_external_host(data_dir: Path, receiver: WebhookReceiver) -> None:

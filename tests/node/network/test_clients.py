@@ -23,7 +23,7 @@ from node.config.loader import ConfigError
 from node.config.outbound import OutboundConfig
 from node.config.schema import Config, ListenConfig
 from node.features.identity.access.cli.login import login
-from node.features.operations.members.cli.proxy_check import check_outbound
+from node.features.operations.members.proxy_check import find_problems
 from node.storage.bucket.aws_session import AwsSession
 from node.telemetry.otlp_session import otlp_session
 from tests.support.certificates import make_certificate
@@ -150,8 +150,8 @@ def test_the_configuration_is_shown_without_the_credentials_of_the_proxy(argumen
     assert PASSWORD not in output
 
 
-def test_doctor_checks_the_proxy(proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert not list(check_outbound(OutboundConfig()))
+async def test_doctor_checks_the_proxy(proxy: ForwardProxy, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not await find_problems(OutboundConfig())
     assert proxy.requests
 
     problems = {
@@ -161,6 +161,6 @@ def test_doctor_checks_the_proxy(proxy: ForwardProxy, monkeypatch: pytest.Monkey
     }
     for url, problem in problems.items():
         monkeypatch.setenv("http_proxy", url)
-        (finding,) = check_outbound(OutboundConfig())
-        assert problem in finding.problem
-        assert PASSWORD not in str(finding)
+        (found,) = await find_problems(OutboundConfig())
+        assert problem in found
+        assert PASSWORD not in found

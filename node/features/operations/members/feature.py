@@ -5,7 +5,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, members, removal, status, upgrade
+    from node.features.operations.members import api, members, proxy_check, removal, status, upgrade
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -14,6 +14,7 @@ def _server_parts() -> ServerParts:
         operations=(
             api.get_status,
             status.get_cluster_status,
+            proxy_check.check_outbound,
             api.get_leases,
             api.move_leader,
             members.update_member,

@@ -21,9 +21,9 @@ from node.config.schema import Config
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.operations.members import diagnosis
 from node.features.operations.members.cli.node import get_status_from_admin_address
-from node.features.operations.members.cli.proxy_check import check_outbound
 from node.features.operations.members.diagnosis import DiskFacts, Finding
 from node.features.operations.members.links import probe_members
+from node.features.operations.members.proxy_check import check_outbound, find_problems
 from node.features.operations.members.status import get_cluster_status
 from node.features.placement.copies.api import get_blob_safety
 from node.features.placement.gc.unknown import UnknownContentQuery, get_unknown_blobs
@@ -37,6 +37,7 @@ from node.schemas.api import ApiRequest
 
 SYNC_SAMPLES = 5
 _SEVERITIES = ("error", "warning", "hint")
+_PROXY_FIX = "Check the proxy, [outbound], HTTP_PROXY and HTTPS_PROXY. Reload the node, or restart it for a variable."
 
 
 @click.command("doctor")
@@ -88,12 +89,25 @@ def _check_cluster(client: ApiClient) -> Iterator[Finding]:
     yield from diagnosis.check_cluster(status, status.time_ms or clock.wall_ms())
     if client.config is None:
         yield Finding("hint", "node", "no settings were checked", "Run this on each node, with --config.")
+    yield from _check_proxy_of_node(client)
     if status.has_quorum:
         try:
             yield from _check_data(client)
         except (RequestFailed, ApiError) as error:
             problem = f"the blobs and backups were not checked completely ({error.message})"
             yield Finding("warning", "blobs", problem, "Run this again, or run `meridian cluster blobs`.")
+
+
+def _check_proxy_of_node(client: ApiClient) -> Iterator[Finding]:
+    """Ask the node, because its variables and the configuration that it has loaded can differ from this command's."""
+    try:
+        report = client.call(check_outbound, ApiRequest())
+    except (RequestFailed, ApiError) as error:
+        problem = f"the proxy and the CA file of the running node were not checked ({error.message})"
+        yield Finding("warning", "proxy", problem, "Run this again. A node with release 0.10 has no such check.")
+    else:
+        for problem in report.problems:
+            yield Finding("error", "proxy", f"in the running node, {problem}", _PROXY_FIX)
 
 
 def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
@@ -107,7 +121,8 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
             free_bytes = disk.free_bytes(_existing_directory(config.data))
             yield from diagnosis.check_free_space(fit_to_volume(config), free_bytes)
     else:
-        yield Finding("warning", "node", f"the other members were not checked ({reason})", "Run this on one of them.")
+        problem = f"the node's proxy and the other members were not checked ({reason})"
+        yield Finding("warning", "node", problem, "Run this on another member.")
         yield from diagnosis.check_member_health(config.node.name, report.health)
 
 
@@ -131,7 +146,8 @@ def _check_data(client: ApiClient) -> Iterator[Finding]:
 def _check_node(config: Config) -> Iterator[Finding]:
     yield from diagnosis.check_settings(config)
     yield from _check_certificates(config)
-    yield from check_outbound(config.outbound)
+    for problem in asyncio.run(find_problems(config.outbound)):
+        yield Finding("error", "proxy", f"with this command's configuration and variables, {problem}", _PROXY_FIX)
     try:
         yield from diagnosis.check_disk(config, _measure_disk(config.data))
     except OSError as error:

@@ -1,37 +1,46 @@
-"""The checks of `meridian doctor` for the outbound proxy and the private CAs."""
+"""The checks of the outbound proxy and the private CAs. `meridian doctor` runs them itself, and in the node."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 
+from consensus.system.tasks import run_all
 from node import network
+from node.access import Action
 from node.config.loader import ConfigError
 from node.config.outbound import OutboundConfig
-from node.features.operations.members.diagnosis import Finding
+from node.management.operation import operation
+from node.management.services import Services
 from node.outbound import OutboundError, ProxyRefused, translated_errors, unguarded_client
+from node.schemas.api import ApiRequest
+from node.schemas.base import Schema
 
 PROBE_SECONDS = 5.0
 PROBE_HOST = "meridian-doctor.invalid"  # It cannot exist (RFC 6761), so no request gets past the proxy.
 
 
-def check_outbound(settings: OutboundConfig) -> Iterator[Finding]:
-    """Check the CA file, and that each proxy responds and accepts its credentials."""
+class OutboundProblems(Schema, frozen=True):
+    """The problems with the proxy and the CA file that a node uses. There are none if it uses neither."""
+
+    problems: tuple[str, ...]
+
+
+@operation("GET", "/outbound", Action.INSPECT)
+async def check_outbound(services: Services, _: ApiRequest) -> OutboundProblems:
+    """Check this node's `outbound.ca_file`, and that its proxy responds and accepts its credentials."""
+    return OutboundProblems(await find_problems(services.config.outbound))
+
+
+async def find_problems(settings: OutboundConfig) -> tuple[str, ...]:
+    """Check the CA file, and that each proxy of this process responds and accepts its credentials."""
     try:
-        network.check_ca_file(settings)
+        await asyncio.to_thread(network.check_ca_file, settings)
         proxies = {network.proxy_for(f"{scheme}://{PROBE_HOST}"): scheme for scheme in ("http", "https")}
     except ConfigError as error:
-        yield Finding("error", "outbound", str(error), "Correct it, and restart the node.")
-        return
+        return (str(error),)
 
-    for proxy, scheme in proxies.items():
-        if proxy is None:
-            continue
-        problem = asyncio.run(_probe(proxy, scheme))
-        if problem:
-            yield Finding(
-                "error", "proxy", problem, "Check the proxy, and outbound.proxy or HTTP_PROXY and HTTPS_PROXY."
-            )
+    problems = await run_all(_probe(proxy, scheme) for proxy, scheme in proxies.items() if proxy)
+    return tuple(problem for problem in problems if problem)
 
 
 async def _probe(proxy: str, scheme: str) -> str:

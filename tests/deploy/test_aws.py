@@ -124,8 +124,8 @@ def metric_maximum(moto: Moto, alarm_name: str) -> float:
     assert alarm["AlarmActions"]
     metric = {name: alarm[name] for name in ("Namespace", "MetricName", "Dimensions")}
     window = {"StartTime": time.time() - 1800, "EndTime": time.time() + 60, "Period": 3600, "Statistics": ["Maximum"]}
-    request = f"--cli-input-json={json.dumps(metric | window)}"
-    points = moto("cloudwatch", "get-metric-statistics", request, region=region)["Datapoints"]
+    request = ("--cli-input-json", json.dumps(metric | window))
+    points = moto("cloudwatch", "get-metric-statistics", *request, region=region)["Datapoints"]
     return float(max(point["Maximum"] for point in points))
 
 

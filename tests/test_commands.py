@@ -160,6 +160,11 @@ def test_commands_do_not_load_the_libraries_of_the_server() -> None:
     assert _modules_loaded_by(f"import {', '.join(modules)}") & {*SERVER_LIBRARIES, "httpx", "rich"} == set()
 
 
+def test_httpx_does_not_load_its_own_cli() -> None:
+    loaded = _modules_loaded_by("from node.cli.main import _skip_needless_work; _skip_needless_work(); import httpx")
+    assert not loaded & {"rich", "pygments"}
+
+
 def test_commands_for_this_machine_do_not_load_cryptography() -> None:
     program = "import node.cli.groups, node.cli.config, node.cli.local, node.features.operations.members.cli.node"
     assert "cryptography" not in _modules_loaded_by(program)

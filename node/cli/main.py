@@ -8,6 +8,8 @@ This module imports only the declarations of the commands, so that `meridian --h
 
 from __future__ import annotations
 
+import atexit
+import gc
 import sys
 
 import click
@@ -72,6 +74,7 @@ def cli() -> None:
 
 def main() -> None:
     """Run the CLI, and convert errors that the user can fix into a one-line message and an exit code."""
+    _skip_needless_work()
     try:
         code = cli.main(prog_name="meridian", standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
@@ -91,6 +94,14 @@ def main() -> None:
     except ImportError as error:
         code = _print_error(f"cannot load a required module: {error}; check the installation", EXIT_FAILED)
     sys.exit(code)
+
+
+def _skip_needless_work() -> None:
+    """Save about a quarter of the CPU time of a short command."""
+    # httpx imports its own CLI, and with it rich and pygments, unless that import fails.
+    sys.modules.setdefault("httpx._main", None)  # type: ignore[arg-type]
+    # At exit, the garbage collector would otherwise free every class and function, one by one.
+    atexit.register(gc.freeze)
 
 
 def _print_error(message: str, code: int) -> int:

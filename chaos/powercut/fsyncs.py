@@ -147,6 +147,9 @@ def _run_power_cuts(copy: Path, source_root: Path, path: str) -> str:
 
 
 def _find_calls(path: str, source: str) -> Iterator[FsyncRemoval]:
+    if not any(name in source for name in _CALLS):  # Parsing every module would take seconds.
+        return
+
     tree = ast.parse(source)
     statements = {id(node.value): node for node in ast.walk(tree) if isinstance(node, ast.Expr)}
     scopes = [

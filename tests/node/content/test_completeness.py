@@ -10,15 +10,12 @@ import ast
 import re
 from collections import Counter
 from collections.abc import Iterator
-from functools import cache
-from pathlib import Path
 
 import pytest
 
 from node.features.loaded import CONTROLLERS, OPERATIONS
 from tests.support.content_paths.table import WAYS
-
-NODE = Path(__file__).parents[3] / "node"
+from tests.support.project.sources import python_files, short_lived_syntax_trees
 
 # The entry points that neither return nor add a manifest or a blob. They handle names, results, settings or deletions.
 WITHOUT_CONTENT = """
@@ -119,9 +116,14 @@ _CONTENT_METHOD = re.compile(
 _MANIFEST_QUERY = re.compile(r"SELECT .*\bbytes\b.* contents\b", re.DOTALL)
 
 
-@cache
+@pytest.fixture(scope="module", autouse=True)
+def syntax_trees() -> Iterator[None]:
+    with short_lived_syntax_trees():
+        yield
+
+
 def modules() -> dict[str, ast.Module]:
-    return {str(path.relative_to(NODE)): ast.parse(path.read_text()) for path in sorted(NODE.rglob("*.py"))}
+    return {source.name.removeprefix("node/"): source.tree for source in python_files() if source.package == "node"}
 
 
 def handlers(module: ast.Module) -> Iterator[str]:

@@ -54,6 +54,13 @@ def cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def quick_usage_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the pauses of about a second in a usage report, for tests that call every page or operation."""
+    monkeypatch.setattr("node.features.lifecycle.usage.counting.FLUSH_SECONDS", 0.01)
+    monkeypatch.setattr("node.features.lifecycle.usage.sending.FLUSH_INTERVAL_MS", 0)
+
+
+@pytest.fixture
 async def secured(data_dir: Path, cheap_passwords: None) -> AsyncIterator[SecuredNode]:
     """An in-process node with authentication, and without any account."""
     async with secured_node(data_dir) as node:

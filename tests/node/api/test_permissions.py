@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 import httpx
+import pytest
 from starlette.routing import Route as StarletteRoute
 
 from node.access import Action
@@ -19,6 +20,8 @@ from node.auth.kinds import BUILT_IN_ROLES
 from node.features.loaded import OPERATIONS
 from node.management.operation import Operation
 from tests.support.access import SecuredNode, Sender, headers_of
+
+pytestmark = pytest.mark.usefixtures("quick_usage_reports")
 
 ROLES = ("reader", "writer", "maintainer", "auditor", "admin")
 ALL, OWN, OTHER = "**", "team/**", "other/**"  # Every request is about the repository team/app.

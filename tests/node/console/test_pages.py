@@ -17,6 +17,8 @@ from tests.support.console.images import push_built
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.management import document, drill_summary
 
+pytestmark = pytest.mark.usefixtures("quick_usage_reports")
+
 SCRIPT = "\"'></title></textarea><xss onx=1>`<xss>`"
 LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hide the effect of the others.
     "repositories": "q tags_after sort order view",

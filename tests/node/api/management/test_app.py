@@ -24,6 +24,8 @@ from node.resources.service import ResourceService
 from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.usefixtures("quick_usage_reports")
+
 JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
 CONTRADICTION = {"rules": [{"name": "a", "repositories": ["**"], "regions": ["eu"]}], "pull_only": ["eu"]}

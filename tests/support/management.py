@@ -10,7 +10,6 @@ from typing import Any
 
 import httpx
 
-from consensus.db import files
 from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.management.app import ManagementApp, with_management
@@ -20,8 +19,7 @@ from node.management.services import Services
 from node.resources.keys import Keyring
 from node.resources.kinds import ResourceKind
 from node.telemetry.audit import Auditor, no_audit
-from tests.support.consensus.state_node import create_state
-from tests.support.gateway.node import CLUSTER_ID, InProcessNode, healthy, in_process_node
+from tests.support.gateway.node import InProcessNode, healthy, in_process_node
 
 BASE_URL = f"http://localhost{PREFIX}"
 
@@ -86,11 +84,9 @@ async def managed_node(
     """Run the node `eu-1` in the region `eu`, without controllers, for the duration of the block.
 
     `kinds` are added to the resource kinds of the product. `caller` applies to the management API only. `sections`
-    overrides keys of the default configuration. The node starts at `cluster_version`, and without any event.
+    overrides keys of the default configuration.
     """
     sections["node"] = {"name": "eu-1", "region": "eu", "data_dir": str(directory), **sections.get("node", {})}
-    if files.current(directory / "state") is None:
-        create_state(directory / "state", CLUSTER_ID, cluster_version)
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(
             in_process_node(

@@ -267,8 +267,7 @@ async def test_apply_returns_deleted_rules_in_full_and_records_only_real_changes
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:
 
         async def version_and_events() -> tuple[int, list[str]]:
-            upgrade, *events = (await client.get("/api/v1/events")).json()["items"]
-            assert upgrade["type"] == "cluster.upgraded"
+            events = (await client.get("/api/v1/events")).json()["items"]
             return (await client.get(f"{REPLICATION_PATH}/policy")).json()["version"], [each["type"] for each in events]
 
         first = (await client.post("/api/v1/apply", json=request)).json()["changes"][0]["after"]["version"]

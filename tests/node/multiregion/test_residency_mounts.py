@@ -12,6 +12,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands import BlobDescriptor, Command, CommandResult, MountBlobIfUnchanged
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index
@@ -63,7 +64,7 @@ async def secret_in_eu(cluster: InProcessCluster) -> AsyncIterator[tuple[Cluster
         assert not await us.has_blob(DIGEST)
 
 
-@pytest.mark.parametrize("cluster_version", [2, 3])
+@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 @on_uvloop
 async def test_refused_mount_looks_like_missing_blob_in_every_region(
     cluster: InProcessCluster, cluster_version: int
@@ -84,7 +85,7 @@ async def test_refused_mount_looks_like_missing_blob_in_every_region(
         assert "peer_blob" not in peer_routes(eu)
 
 
-@pytest.mark.parametrize("cluster_version", [2, 3])
+@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 @pytest.mark.parametrize("names_source", [True, False])
 async def test_chain_of_mounts_can_only_add_denied_regions(
     data_dir: Path, cluster_version: int, names_source: bool

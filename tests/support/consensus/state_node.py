@@ -5,8 +5,10 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import cache
 from itertools import product
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from consensus.db import files, snapshot
@@ -34,12 +36,28 @@ V1 = Tag("v1")
 
 def create_state(directory: Path, cluster_id: str, cluster_version: int = MAX_CLUSTER_VERSION) -> Path:
     """Create an empty state at a cluster version, without the log entry and the event that would have raised it."""
-    path = files.create(directory, cluster_id)
-    with closing(sqlite3.connect(path)) as connection, connection:
-        connection.execute("PRAGMA synchronous = OFF")
-        connection.execute("BEGIN")
-        upgrade_schema(connection, INITIAL_CLUSTER_VERSION, cluster_version)
+    return write_state(directory, _empty_database(cluster_id, cluster_version))
+
+
+def write_state(directory: Path, database: bytes) -> Path:
+    """Create a state from the content of a database file, and return the path of that file."""
+    directory.mkdir(parents=True, exist_ok=True)
+    path = directory / files.database_name(1)
+    with path.open("xb") as file:
+        file.write(database)
+    (directory / files.CURRENT).write_text(f"{path.name}\n")
     return path
+
+
+@cache
+def _empty_database(cluster_id: str, cluster_version: int) -> bytes:
+    """Return the file of an empty state. Building its schema takes longer than most tests, so it is done only once."""
+    with TemporaryDirectory() as directory:
+        path = files.create(Path(directory), cluster_id)
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute("BEGIN")
+            upgrade_schema(connection, INITIAL_CLUSTER_VERSION, cluster_version)
+        return path.read_bytes()
 
 
 def mark_as_restored(directory: Path) -> None:
@@ -116,11 +134,11 @@ def lookup_cache_checker(reader: StateReader) -> Callable[[], None]:
     caches = {query: LookupCache(reader, query) for query in keys}
 
     def check() -> None:
-        for query, cache in caches.items():
+        for query, lookup_cache in caches.items():
             for key in product(NAMES, keys[query]):
                 with reader.snapshot() as txn:
                     value = query(txn, *key)
-                assert cache.find(*key) == CachedLookup(value, txn.applied, txn.generation, txn.mod_index)
+                assert lookup_cache.find(*key) == CachedLookup(value, txn.applied, txn.generation, txn.mod_index)
 
     return check
 

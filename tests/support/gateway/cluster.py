@@ -49,6 +49,7 @@ from node.storage.uploads import FilesystemUploads
 from node.telemetry.records import RequestRecord
 from replication.fetch.fetcher import Fetcher
 from replication.peers.client import PeerClient
+from tests.support.consensus.state_node import create_state
 from tests.support.gateway.controllers import watching
 from tests.support.gateway.node import CLUSTER_ID as STATE_CLUSTER_ID
 from tests.support.gateway.node import RequestRecorder, gateway_spec, healthy, remember
@@ -204,7 +205,7 @@ class InProcessCluster:
     def prepare_data_dir(self, name: str) -> Path:
         """Create the member's data directory, using the shared identity and blob store for its name."""
         data_dir = self.directory / name
-        (data_dir / "state").mkdir(parents=True)
+        create_state(data_dir / "state", STATE_CLUSTER_ID, self.cluster_version)
         shared = self.stores / name
         if not shared.exists():
             shared.mkdir(parents=True)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import httpx
 import msgspec
@@ -20,6 +20,8 @@ import msgspec
 from chaos.harness import images, oci
 from chaos.harness.client import upload_path
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
+from consensus.db import files
+from consensus.errors import LogUnavailable
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import StoreId
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, Proposer
@@ -48,6 +50,7 @@ from node.storage.filesystem import FilesystemStore
 from node.storage.uploads import FilesystemUploads
 from node.telemetry.audit import Auditor, no_audit
 from node.telemetry.records import RequestRecord
+from tests.support.consensus.state_node import create_state
 from tests.support.content import MIB
 from tests.support.gateway.controllers import watching
 
@@ -144,13 +147,15 @@ async def in_process_node(
 ) -> AsyncIterator[InProcessNode]:
     """Run a node for the duration of the block. `sections` overrides keys of the default configuration.
 
-    Every request comes from `caller`.
+    Every request comes from `caller`. A new node starts at `cluster_version`, and without any event.
 
     A write that the log has not accepted within `deadline_seconds` gets a 503. Use a short deadline only in tests that
     stop the log, because any disk is occasionally slow.
     """
     sections["node"] = {"data_dir": str(directory), **sections.get("node", {})}
     config = msgspec.convert(sections, Config)
+    if files.current(directory / "state") is None:
+        create_state(directory / "state", CLUSTER_ID, cluster_version)
     async with AsyncExitStack() as stack:
         state = stack.enter_context(closing(StateMachine.open(directory / "state", CLUSTER_ID)))
         log = StandaloneLog.open(directory / "wal")
@@ -186,10 +191,17 @@ async def in_process_node(
             )
 
 
+class _AbsentMetadataServer(MetadataClient):
+    """A client whose calls fail at once. The real one would wait a second for the server to start."""
+
+    async def _send(self, request: object, *, seconds: float | None = None) -> NoReturn:
+        raise LogUnavailable("no response from the metadata server")
+
+
 def _open_inputs(config: Config, proposer: Proposer, watch: StateWatch, stack: AsyncExitStack) -> GatewayInputs:
     runtime = stack.enter_context(tempfile.TemporaryDirectory())  # The path of a socket must be short.
     launch = msgspec.structs.replace(gateway_spec(config.data), config=config, runtime=runtime)
-    metadata = MetadataClient(launch.metadata_socket)  # No server listens, so the status has no leader, term or commit.
+    metadata = _AbsentMetadataServer(launch.metadata_socket)  # The status has no leader, term or commit.
     stack.push_async_callback(metadata.close)
 
     blobs = FilesystemStore.at(config.data / "blobs", store_id=STORE_ID, min_free_bytes=config.storage.min_free_bytes)

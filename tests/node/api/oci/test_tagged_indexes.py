@@ -9,6 +9,7 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from consensus.model.manifest import DOCKER_MANIFEST
+from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.gateway.node import (
     InProcessNode,
     descriptor_for_digest,
@@ -27,7 +28,7 @@ async def push_index(node: InProcessNode, tag: str, *children: str) -> str:
     return digest_of(content)
 
 
-@pytest.mark.parametrize("cluster_version", [2, 3])
+@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 async def test_descendant_of_tagged_index_cannot_be_deleted(data_dir: Path, cluster_version: int) -> None:
     async with in_process_node(data_dir, cluster_version=cluster_version) as node:
         child = await node.push_image("a", "own")
@@ -44,7 +45,7 @@ async def test_descendant_of_tagged_index_cannot_be_deleted(data_dir: Path, clus
             assert (await node.client.delete(f"/v2/{path}")).status_code == 202
 
 
-@pytest.mark.parametrize("cluster_version", [2, 3])
+@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 async def test_index_that_lost_a_descendant_cannot_be_tagged(data_dir: Path, cluster_version: int) -> None:
     async with in_process_node(data_dir, cluster_version=cluster_version) as node:
         child = await node.push_image("a", "*")

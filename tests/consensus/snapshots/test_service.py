@@ -31,17 +31,14 @@ class Sender:
     """A node that stores a snapshot and serves it."""
 
     store: SnapshotStore
-    state: StateMachine
 
     def take(self, upto: int) -> SnapshotMeta:
-        states.advance(self.state, upto)
-        return take_snapshot(self.store, self.state, term=2)
+        with states.state_at(upto) as state:
+            return take_snapshot(self.store, state, term=2)
 
 
-@contextmanager
-def sender(directory: Path) -> Iterator[Sender]:
-    with closing(StateMachine.open(directory / "state", CLUSTER)) as state:
-        yield Sender(SnapshotStore.open(directory / "state" / "snapshots"), state)
+def sender(directory: Path) -> Sender:
+    return Sender(SnapshotStore.open(directory / "snapshots"))
 
 
 @contextmanager
@@ -78,9 +75,8 @@ def channel_to(port: int) -> Iterator[grpc.Channel]:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Sender]:
-    with sender(tmp_path / "a") as opened:
-        yield opened
+def node(tmp_path: Path) -> Sender:
+    return sender(tmp_path / "a")
 
 
 @pytest.fixture
@@ -187,7 +183,7 @@ def test_transfer_resumes_after_sender_restart(tmp_path: Path, node: Sender, par
     with serve(FlakySender(node, chunks=2)) as (channel, port):
         receive_until_aborted(partial, channel)
     assert partial.offset == 2 * CHUNK_BYTES
-    restarted = Sender(SnapshotStore.open(tmp_path / "a" / "state" / "snapshots"), node.state)
+    restarted = sender(tmp_path / "a")
     flaky = FlakySender(restarted, chunks=100)
     with serve(flaky, port=port), channel_to(port) as again:
         fetch(partial, again)
@@ -214,7 +210,8 @@ def test_fetcher_switches_sender_when_one_is_down(tmp_path: Path, node: Sender, 
     node.take(2000)
     with serve(FlakySender(node, chunks=1)) as (channel, port):
         receive_until_aborted(partial, channel)
-    with sender(tmp_path / "b") as other, serve(real_service(other)) as (second, _), channel_to(port) as dead:
+    other = sender(tmp_path / "b")
+    with serve(real_service(other)) as (second, _), channel_to(port) as dead:
         metadata = other.take(2500)
         fetch(partial, dead, second)
     assert partial.verify(CLUSTER).metadata == metadata

@@ -2,9 +2,12 @@
 
 import shutil
 import tempfile
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import lru_cache
 from pathlib import Path
 
+from consensus.db import files
 from consensus.db.snapshot import SnapshotMeta
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
@@ -22,6 +25,7 @@ from consensus.state.commands import (
     RegisterProposer,
 )
 from consensus.state.machine import StateMachine
+from tests.support.consensus.state_node import write_state
 from tests.support.content import typed_digest
 
 CLUSTER = "c" * 32
@@ -61,13 +65,28 @@ def advance(state: StateMachine, upto: int) -> None:
         state.apply(entries(state.applied, min(upto, state.applied + 500)))
 
 
+@contextmanager
+def state_at(index: int) -> Iterator[StateMachine]:
+    """Yield a temporary state that has applied exactly the entries up to `index`."""
+    with tempfile.TemporaryDirectory() as directory:
+        write_state(Path(directory), _database_at(index))
+        with closing(StateMachine.open(Path(directory), CLUSTER)) as state:
+            yield state
+
+
+@lru_cache(maxsize=8)
+def _database_at(index: int) -> bytes:
+    """Return the database file of `state_at`. Many tests need the same index, and applying the entries is slow."""
+    with tempfile.TemporaryDirectory() as directory:
+        path = files.create(Path(directory), CLUSTER)
+        with closing(StateMachine.open(Path(directory), CLUSTER)) as state:
+            advance(state, index)
+        return path.read_bytes()
+
+
 def hash_at(index: int) -> str:
     """Return the hash of a state that has applied exactly the entries up to `index`."""
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        closing(StateMachine.open(Path(directory) / "state", CLUSTER)) as state,
-    ):
-        advance(state, index)
+    with state_at(index) as state:
         return state.hash()
 
 

@@ -43,6 +43,11 @@ def application_image() -> list[Path]:
     return [_rpm_database(), _web_application()]
 
 
+def spring_boot_image() -> list[Path]:
+    """A Spring Boot 2.6.1 web application as one jar. Its spring-beans 5.3.13 has CVE-2022-22965 (Spring4Shell)."""
+    return [_spring_boot_application()]
+
+
 def write_archive(layers: Sequence[Path], path: Path) -> Path:
     """Write an image in the format of `docker save`, which other scanners can read."""
     contents = [decompress(each.read_bytes()) for each in layers]
@@ -205,6 +210,40 @@ def _java_archives(root: Path) -> None:
         for jar in sorted(root.glob("opt/lib/log4j-*.jar")):
             archive.write(jar, f"WEB-INF/lib/{jar.name}")
             jar.unlink()
+
+
+_SPRING_BOOT_PROJECT = """
+<parent>
+  <groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-parent</artifactId><version>2.6.1</version>
+</parent>
+<dependencies>
+  <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
+</dependencies>
+<build><plugins>
+  <plugin><groupId>org.springframework.boot</groupId><artifactId>spring-boot-maven-plugin</artifactId></plugin>
+</plugins></build>
+"""
+_SPRING_BOOT_CLASS = """package com.example;
+@org.springframework.boot.autoconfigure.SpringBootApplication
+public class Shop {
+    public static void main(String[] args) { org.springframework.boot.SpringApplication.run(Shop.class, args); }
+}
+"""
+
+
+def _maven_package(jar: Path, source: Path, project: str, main_class: str) -> None:
+    """Build com.example:shop:1.0 in the directory `source`. `project` has the other elements of its POM."""
+    name = "<groupId>com.example</groupId><artifactId>shop</artifactId><version>1.0</version>"
+    _write(source / "pom.xml", f"<project><modelVersion>4.0.0</modelVersion>{name}{project}</project>")
+    _write(source / "src/main/java/com/example/Shop.java", main_class)
+    _run("mvn", "--quiet", "--batch-mode", "-Dmaven.test.skip", "package", cwd=source)
+    jar.parent.mkdir(parents=True, exist_ok=True)
+    (source / "target/shop-1.0.jar").rename(jar)
+
+
+@_layer
+def _spring_boot_application(root: Path) -> None:
+    _maven_package(root / "app/shop.jar", root.parent / "source", _SPRING_BOOT_PROJECT, _SPRING_BOOT_CLASS)
 
 
 _RPM_SPEC = """Name: {}

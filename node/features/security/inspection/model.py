@@ -13,6 +13,7 @@ from node.features.security.inspection.sandbox import IsolatedCall
 
 Severity = Literal["unknown", "low", "medium", "high", "critical"]
 SEVERITIES: tuple[Severity, ...] = ("unknown", "low", "medium", "high", "critical")
+CATALOG_REVISION = 1  # Raise it when the same content gives other packages. All images are then scanned again.
 MAX_PART_BYTES = 1_000_000  # Of a feed. One part fits in a request of the management API.
 
 Pem = Annotated[str, Meta(min_length=1, max_length=32_768)]
@@ -25,12 +26,31 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True):
 # Packages
 
 
+class Cataloger(_Value, frozen=True):
+    """What lists packages: a CATALOG_REVISION, which is 0 for release 0.10, and a version of syft or ""."""
+
+    revision: int = 0
+    syft: str = ""
+
+    def __str__(self) -> str:
+        reader = f"built-in reader {self.revision}"
+        return f"{reader} with syft {self.syft}" if self.syft else reader
+
+    def can_act_as(self, other: Cataloger) -> bool:
+        """Return whether a member that has this cataloger can give the results of `other`."""
+        return self.revision == other.revision and other.syft in ("", self.syft)
+
+
 class LayerRequest(_Value, frozen=True):
-    """The options for the layer in the stream, which is a tar archive, plain or compressed with gzip or zstd."""
+    """The options for the layer in the stream, which is a tar archive, plain or compressed with gzip or zstd.
+
+    `cataloger` is only copied into the result.
+    """
 
     size_bytes: int
     max_unpacked_bytes: int
     use_syft: bool
+    cataloger: Cataloger = Cataloger()
 
 
 class ImageRequest(_Value, frozen=True):

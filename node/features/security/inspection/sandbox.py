@@ -76,6 +76,11 @@ class IsolatedCall(Generic[Q, R]):
             await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
+def program_path() -> str:
+    """Return the PATH of the calls. It starts beside this Python, where the image and the bundle install syft."""
+    return os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)])
+
+
 def _prepare(scratch: Path, request: bytes) -> Path:
     scratch.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(dir=scratch)).absolute()
@@ -86,9 +91,10 @@ def _prepare(scratch: Path, request: bytes) -> Path:
 
 def _environment(work_directory: Path) -> dict[str, str]:
     """Return only the variables that the process needs, because the node's environment can hold credentials."""
-    inherited = {name: os.environ[name] for name in ("PATH", "LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
+    inherited = {name: os.environ[name] for name in ("LANG", "PYTHONDONTWRITEBYTECODE") if name in os.environ}
     return {
         **inherited,
+        "PATH": program_path(),
         "HOME": str(work_directory),
         "TMPDIR": str(work_directory),
         "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),

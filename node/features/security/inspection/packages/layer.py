@@ -18,7 +18,7 @@ import msgspec
 import zstandard
 
 from consensus.state.scans.commands import MAX_BODY_BYTES
-from node.features.security.inspection.model import LayerRequest
+from node.features.security.inspection.model import Cataloger, LayerRequest
 from node.features.security.inspection.packages import formats
 from node.features.security.inspection.packages.archive import LayerReader, normalize
 from node.features.security.inspection.packages.package import CatalogedPackage, parse_url, printable
@@ -64,6 +64,7 @@ class LayerCatalog(msgspec.Struct):
     files: dict[str, list[CatalogedPackage | str]] = {}  # Even an empty list replaces the file of a lower layer.
     hidden: list[str] = []  # Whiteouts, opaque directories, links and executables. Each hides a tree of lower layers.
     syft: str = ""  # Its version, if it ran.
+    cataloger: Cataloger = Cataloger()
 
 
 def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
@@ -78,6 +79,7 @@ def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
         if cataloger.for_syft:
             cataloger.run_syft()
 
+    cataloger.catalog.cataloger = request.cataloger
     result = zlib.compress(msgspec.msgpack.encode(cataloger.catalog), 9)
     if len(result) >= MAX_BODY_BYTES:
         raise InspectionFailed(_TOO_MANY)

@@ -61,6 +61,12 @@ def quick_usage_reports(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def quick_purges(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the second for which a purge waits for concurrent pushes. File times still advance meanwhile."""
+    monkeypatch.setattr("node.storage.filesystem.ERASE_DELAY_SECONDS", 0.02)
+
+
+@pytest.fixture
 async def secured(data_dir: Path, cheap_passwords: None) -> AsyncIterator[SecuredNode]:
     """An in-process node with authentication, and without any account."""
     async with secured_node(data_dir) as node:

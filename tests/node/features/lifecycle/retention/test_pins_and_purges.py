@@ -16,10 +16,13 @@ from consensus.proposer import Proposer
 from consensus.state.commands import Command, CommandResult, RecordBlobs
 from consensus.system import clock
 from node.features.lifecycle.retention import pins, purge
+from node.storage.base import ERASE_DELAY_SECONDS
 from node.storage.downloads import FilesystemDownloads
 from tests.support.access import secured_node
 from tests.support.lifecycle.retention import Repo, signature_tag
 from tests.support.management import document, problems
+
+pytestmark = pytest.mark.usefixtures("quick_purges")
 
 SECRET = digest_of(b"layer secret")
 
@@ -156,6 +159,13 @@ async def test_purge_deletes_a_blob_that_waits_for_garbage_collection(repo: Repo
     assert not repo.api.node.blobs.contains(Digest.parse(SECRET))
 
 
+@pytest.fixture
+def real_erase_delay(quick_purges: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Undo `quick_purges`. A push checks its blob again only if it has taken at least half of the real delay."""
+    monkeypatch.setattr("node.storage.filesystem.ERASE_DELAY_SECONDS", ERASE_DELAY_SECONDS)
+
+
+@pytest.mark.usefixtures("real_erase_delay")
 async def test_push_is_not_acknowledged_if_a_purge_erases_its_blob(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     propose = Proposer.propose
 
@@ -170,6 +180,7 @@ async def test_push_is_not_acknowledged_if_a_purge_erases_its_blob(repo: Repo, m
 
 
 @pytest.mark.parametrize("writer", ["client", "registry"])
+@pytest.mark.usefixtures("real_erase_delay")
 async def test_blob_that_is_recorded_after_the_last_check_of_an_erasure_is_kept(
     repo: Repo, monkeypatch: pytest.MonkeyPatch, writer: str
 ) -> None:

@@ -13,6 +13,8 @@ from tests.support.management import document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer
 from tests.support.security.node import ScanningNode
 
+pytestmark = pytest.mark.usefixtures("quick_purges")
+
 SUBJECT = image_of(b"subject")
 RELEASE = image_of(b"release")
 TAG = SUBJECT.digest.replace(":", "-")

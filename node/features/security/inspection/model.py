@@ -42,7 +42,7 @@ class Cataloger(_Value, frozen=True):
 
 
 class LayerRequest(_Value, frozen=True):
-    """The options for the layer in the stream, which is a tar archive, plain or compressed with gzip or zstd.
+    """The options for the layer in the stream, which is a tar archive that may be compressed.
 
     `cataloger` is only copied into the result.
     """

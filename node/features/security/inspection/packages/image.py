@@ -1,6 +1,5 @@
 """The inventory of an image, which applies the catalogs of its layers as a container runtime applies the layers."""
 
-import zlib
 from typing import IO, Any, NamedTuple
 
 import msgspec
@@ -12,9 +11,8 @@ from cyclonedx.schema.schema import SchemaVersion1Dot6
 
 from consensus.version import RELEASE
 from node.features.security.inspection.model import ImageRequest, PackageList
-from node.features.security.inspection.packages.archive import parents
-from node.features.security.inspection.packages.layer import LayerCatalog
 from node.features.security.inspection.packages.package import OS_TYPES, CatalogedPackage, within_limits
+from node.features.security.inspection.packages.stack import LayerStack
 
 MAX_OCCURRENCES = 5  # The paths that the SBOM lists for one package.
 
@@ -26,15 +24,15 @@ class _Installed(NamedTuple):
 
 def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
     """Implement CATALOG_IMAGE."""
-    image = _apply_layers(request.layers)
-    sentences = []
+    image = LayerStack(request.layers)
+    sentences = image.doubts()
     installed = []
-    for path in sorted(image.files):  # The os-release in /etc thus comes before the one in /usr/lib.
-        for result in image.files[path]:
+    for file in image.files():  # They are sorted, so the os-release in /etc comes before the one in /usr/lib.
+        for result in file.results:
             if isinstance(result, str):
                 sentences.append(result)
             else:
-                installed.append(_Installed(path, result))
+                installed.append(_Installed(file.path, result))
 
     system = next((package for _, package in installed if package.type == "os"), None)
     distro = f"{system.name}-{system.version}".rstrip("-") if system else ""
@@ -51,17 +49,6 @@ def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
         components.append(_component("os", system.name, system.version, type=ComponentType.OPERATING_SYSTEM))
     engine = f"meridian {RELEASE}, syft {image.syft}" if image.syft else f"meridian {RELEASE}"
     return PackageList(urls, not_covered, os=distro, engine=engine, sbom=_encode_sbom(request.digest, components))
-
-
-def _apply_layers(encoded_layers: tuple[bytes, ...]) -> LayerCatalog:
-    """Return the catalog of the files that are visible after the last layer."""
-    image = LayerCatalog()
-    for encoded in encoded_layers:
-        layer = msgspec.msgpack.decode(zlib.decompress(encoded), type=LayerCatalog)
-        hidden = set(layer.hidden)
-        visible = {path: results for path, results in image.files.items() if hidden.isdisjoint((path, *parents(path)))}
-        image = LayerCatalog(files=visible | layer.files, syft=layer.syft or image.syft)
-    return image
 
 
 def _group_by_url(installed: list[_Installed], distro: str) -> dict[str, list[_Installed]]:

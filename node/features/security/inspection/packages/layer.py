@@ -1,12 +1,10 @@
 """The catalog of one layer. It does not depend on other layers, so all images that have the layer share it."""
 
-import gzip
 import io
 import re
 import shutil
 import sqlite3
 import subprocess
-import tarfile
 import tempfile
 import zlib
 from collections.abc import Iterable, Iterator
@@ -15,17 +13,26 @@ from pathlib import Path
 from typing import IO
 
 import msgspec
-import zstandard
 
 from consensus.state.scans.commands import MAX_BODY_BYTES
 from node.features.security.inspection.model import Cataloger, LayerRequest
-from node.features.security.inspection.packages import formats
-from node.features.security.inspection.packages.archive import LayerReader, normalize
+from node.features.security.inspection.packages import formats, links
+from node.features.security.inspection.packages.archive import LayerEntry, LayerReader
+from node.features.security.inspection.packages.filesystem import (
+    OPAQUE_WHITEOUT,
+    WHITEOUT_PREFIX,
+    EntryType,
+    FileSystem,
+    PathEntry,
+    normalize,
+)
 from node.features.security.inspection.packages.package import CatalogedPackage, parse_url, printable
 from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_CATALOG_BYTES = 16 * 1024**2  # Before compression.
+MAX_PATHS_BYTES = 128 * 1024**2  # Of all entries.
 MAX_REPLACED = 10_000
+MAX_COPIES_BYTES = 256 * 1024**2  # Of the files that a link may turn into package files.
 MAX_SYFT_DEPTH = 64  # Of the directories above a file.
 
 _NESTED_ROOT = "OS packages of a nested root file system"
@@ -52,19 +59,39 @@ _KINDS = {
 _PATTERNS = {kind: re.compile(pattern, re.S) for kind, pattern in _KINDS.items()}
 _DATABASES = {"dpkg": formats.read_dpkg, "apk": formats.read_apk, "rpm": formats.read_rpm}
 _PARSERS = _DATABASES | {"os-release": formats.read_os_release, "Python": formats.read_python, "npm": formats.read_npm}
-_TOO_MANY = "the layer has too many packages or deleted files"
-_WHITEOUT_PREFIX = ".wh."  # See image-spec, layer.md.
-_OPAQUE_WHITEOUT = ".wh..wh..opq"
+_TOO_MANY = "the layer has too many packages, directories, links or deleted files"
+# The usual first four bytes of the files that _PARSERS read.
+_PARSER_MAGIC = re.compile(rb"\{|Meta|Name|Pack|[CP]:|SQLi|PRET|NAME|VERS|ID=")
 _EXECUTABLE_MAGIC = (b"\x7fELF", b"MZ", b"\xcf\xfa\xed\xfe")  # Linux, Windows and macOS.
 
 
-class LayerCatalog(msgspec.Struct):
-    """The result of CATALOG_LAYER, which is stored as compressed MessagePack. Fields are only ever added."""
+Results = list[CatalogedPackage | str]  # A string is a `not_covered` sentence.
 
-    files: dict[str, list[CatalogedPackage | str]] = {}  # Even an empty list replaces the file of a lower layer.
-    hidden: list[str] = []  # Whiteouts, opaque directories, links and executables. Each hides a tree of lower layers.
+
+class LayerCatalog(msgspec.Struct):
+    """The result of CATALOG_LAYER, which is stored as compressed MessagePack. Fields are only ever added.
+
+    Attributes:
+        files: The results of the last entry of each path that has any, or that is a package file.
+        hidden: Whiteouts, opaque directories, and some links and executables. Release 0.10 uses it for `entries`.
+        entries: All entries in order, or None in a result of release 0.10.
+        readings: Further results by an entry's position and by kind. They belong to entries whose path occurs again,
+            and to files that a link turns into package files.
+        omits_files: Whether regular files without results were left out of `entries` to fit the size limit.
+    """
+
+    files: dict[str, Results] = {}
+    hidden: list[str] = []
     syft: str = ""  # Its version, if it ran.
     cataloger: Cataloger = Cataloger()
+    entries: list[PathEntry] | None = None
+    readings: dict[int, dict[str, Results]] = {}
+    omits_files: bool = False
+
+
+def kind_of(path: str) -> str:
+    """Return the kind of package file that a path has, or ""."""
+    return next((kind for kind, pattern in _PATTERNS.items() if pattern.fullmatch(path)), "")
 
 
 def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
@@ -72,54 +99,93 @@ def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
     with tempfile.TemporaryDirectory() as directory:
         cataloger = _Cataloger(Path(directory), request, stream)
         try:
-            for path, entry, content in cataloger.layer.entries():
-                cataloger.add(path, entry, content)
-        except (*formats.PARSE_ERRORS, IndexError, tarfile.TarError, gzip.BadGzipFile, zstandard.ZstdError) as error:
+            for item in cataloger.layer.entries():
+                cataloger.add(item)
+        except formats.PARSE_ERRORS as error:
             raise InspectionFailed(f"the layer is not a valid tar archive: {printable(str(error))}") from None
+        cataloger.read_linked_files()
         if cataloger.for_syft:
             cataloger.run_syft()
 
     cataloger.catalog.cataloger = request.cataloger
-    result = zlib.compress(msgspec.msgpack.encode(cataloger.catalog), 9)
+    result = _encode(cataloger.catalog)
+    if len(result) >= MAX_BODY_BYTES:
+        result = _encode(_without_plain_files(cataloger.catalog))
     if len(result) >= MAX_BODY_BYTES:
         raise InspectionFailed(_TOO_MANY)
     return result
 
 
+def _encode(catalog: LayerCatalog) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(catalog), 9)
+
+
+def _without_plain_files(catalog: LayerCatalog) -> LayerCatalog:
+    """Leave out the regular files that matter only if they replace something. The other entries keep their position."""
+    entries = list(catalog.entries or ())
+    link_targets = {normalize(entry.target) for entry in entries if entry.type == EntryType.HARD_LINK}
+    needed = {*catalog.files, *catalog.hidden, *link_targets}
+    omitted = PathEntry(EntryType.FILE, "")
+
+    for position, entry in enumerate(entries):
+        is_plain = entry.type == EntryType.FILE and WHITEOUT_PREFIX not in entry.path and not entry.is_redirected
+        if is_plain and entry.path not in needed and position not in catalog.readings:
+            entries[position] = omitted
+    return msgspec.structs.replace(catalog, entries=entries, omits_files=True)
+
+
 class _Cataloger:
     def __init__(self, directory: Path, request: LayerRequest, stream: IO[bytes]) -> None:
-        self.catalog = LayerCatalog()
+        self._entries: list[PathEntry] = []
+        self.catalog = LayerCatalog(entries=self._entries)
         self.layer = LayerReader(request, stream)
         self.for_syft: list[str] = []  # The paths of files for syft. Each is in a directory named after its position.
         self._directory = directory
         self._file = directory / "file"
         self._size_bytes = 0
+        self._paths_bytes = 0
+        self._positions: dict[str, int] = {}  # Of the entries that `catalog.files` describes.
+        self._copies_file = directory / "copies"
+        self._copies: dict[int, range] = {}  # The place in that file of an entry's content, by the entry's position.
+        self._copies_bytes = 0
         self._syft = shutil.which("syft") if request.use_syft else None
 
-    def add(self, path: str, entry: tarfile.TarInfo, content: IO[bytes] | None) -> None:
-        name = path.rpartition("/")[2]
-        if name.startswith(_WHITEOUT_PREFIX):
-            directory = path.removesuffix(name)
-            deleted = directory if name == _OPAQUE_WHITEOUT else directory + name.removeprefix(_WHITEOUT_PREFIX)
-            self._count(deleted)
-            self.catalog.hidden.append(deleted.rstrip("/"))
+    def add(self, item: LayerEntry) -> None:
+        path = item.entry.path
+        self._entries.append(item.entry)
+        self._paths_bytes += len(path) + len(item.entry.target)
+        if self._paths_bytes > MAX_PATHS_BYTES:
+            raise InspectionFailed(_TOO_MANY)
+        if item.entry.type == EntryType.GLOBAL_HEADER:
             return
 
-        is_executable = entry.mode & 0o111
-        hides_lower_layers = path and not entry.isdir() and (is_executable or not content)
-        if hides_lower_layers and len(self.catalog.hidden) < MAX_REPLACED:
-            self.catalog.hidden.append(path)
+        self._add_hidden(item)
+        if path.rpartition("/")[2].startswith(WHITEOUT_PREFIX):
+            return
 
-        kind = next((kind for kind, pattern in _PATTERNS.items() if pattern.fullmatch(path)), "")
-        results = []
-        for result in self._inspect(kind, path, entry, content):
-            self._count(result)
-            results.append(result)
-
-        self.catalog.files.pop(path, None)
+        kind = kind_of(path)
+        results = self._counted(self._inspect(kind, item))
+        if path in self.catalog.files:  # A link can keep the earlier entry of this path in the image.
+            self._add_reading(self._positions.pop(path), kind, self.catalog.files.pop(path))
         if results or kind:
             self._count(path)
             self.catalog.files[path] = results
+            self._positions[path] = len(self._entries) - 1
+
+    def read_linked_files(self) -> None:
+        """Parse the files that the layer's own links turn into package files, such as those of npm workspaces."""
+        if not self._copies or not any(entry.target for entry in self._entries):
+            return
+
+        files = FileSystem(is_overlay=True)
+        files.apply(self._entries)
+        with self._copies_file.open("rb") as copies:
+            for path, kind, node in links.linked_files(files, kind_of):
+                place = self._copies.get(node.position)
+                if place and kind in _PARSERS and kind not in self.catalog.readings.get(node.position, ()):
+                    copies.seek(place.start)
+                    self._file.write_bytes(copies.read(len(place)))
+                    self._add_reading(node.position, kind, self._counted(self._run_parser(kind, path)))
 
     def run_syft(self) -> None:
         command = [str(self._syft), "scan", "dir:syft", "--override-default-catalogers=all", "--output=syft-json"]
@@ -141,23 +207,55 @@ class _Cataloger:
             if package := parse_url(artifact["purl"]):
                 _add_syft_package(results, package)
 
-    def _inspect(
-        self, kind: str, path: str, entry: tarfile.TarInfo, content: IO[bytes] | None
-    ) -> Iterable[CatalogedPackage | str]:
-        if entry.islnk():
-            unknown = [f"The file /{printable(path)} is a hard link to a file that was not cataloged."] if kind else []
-            return self.catalog.files.get(normalize(entry.linkname), unknown)
+    def _add_hidden(self, item: LayerEntry) -> None:
+        path = item.entry.path
+        name = path.rpartition("/")[2]
+        if name.startswith(WHITEOUT_PREFIX):
+            directory = path.removesuffix(name)
+            deleted = directory if name == OPAQUE_WHITEOUT else directory + name.removeprefix(WHITEOUT_PREFIX)
+            self._count(deleted)
+            self.catalog.hidden.append(deleted.rstrip("/"))
+            return
 
-        has_content = content and entry.size
-        if kind and (has_content or path.startswith("nix/store/")):  # A Nix package is a directory.
+        is_executable = item.header.mode & 0o111
+        is_plain = item.entry.type == EntryType.DIRECTORY or (item.entry.type == EntryType.FILE and not is_executable)
+        if path and not is_plain and len(self.catalog.hidden) < MAX_REPLACED:
+            self.catalog.hidden.append(path)
+
+    def _inspect(self, kind: str, item: LayerEntry) -> Iterable[CatalogedPackage | str]:
+        entry, header, content = item
+        path = entry.path
+        if entry.type == EntryType.HARD_LINK:  # Only release 0.10 uses these results.
+            unknown = [f"The file /{printable(path)} is a hard link to a file that was not cataloged."] if kind else []
+            return self.catalog.files.get(normalize(entry.target), unknown)
+
+        if kind and (content or path.startswith("nix/store/")):  # A Nix package is a directory.
             return self._parse(kind, path, content)
-        if content and content.read(4).startswith(_EXECUTABLE_MAGIC):
+        if not content:
+            return ()
+
+        magic = content.read(4)
+        if magic.startswith(_EXECUTABLE_MAGIC):
             return formats.read_go(content, path)
+        if _PARSER_MAGIC.match(magic) and header.size_bytes <= formats.MAX_READ_BYTES:
+            self._keep_copy(magic + content.read())
         return ()
+
+    def _keep_copy(self, content: bytes) -> None:
+        """Keep the content of the latest entry for `read_linked_files`."""
+        end = self._copies_bytes + len(content)
+        if end <= MAX_COPIES_BYTES:
+            with self._copies_file.open("ab") as copies:
+                copies.write(content)
+            self._copies[len(self._entries) - 1] = range(self._copies_bytes, end)
+            self._copies_bytes = end
 
     def _parse(self, kind: str, path: str, content: IO[bytes] | None) -> Iterator[CatalogedPackage | str]:
         with self._file.open("wb") as copy:
             shutil.copyfileobj(content or io.BytesIO(), copy)
+        with self._file.open("rb") as copy:  # A program is a program under any name, and can get another one by a link.
+            if copy.read(4).startswith(_EXECUTABLE_MAGIC):
+                self._add_reading(len(self._entries) - 1, "", self._counted(formats.read_go(copy, path)))
 
         if kind in _PARSERS:
             yield from self._run_parser(kind, path)
@@ -187,6 +285,16 @@ class _Cataloger:
         with suppress(OSError, ValueError):  # If the name is invalid on this file system, it stays not covered.
             target.parent.mkdir(parents=True)
             self._file.rename(target)
+
+    def _add_reading(self, position: int, kind: str, results: Results) -> None:
+        self.catalog.readings.setdefault(position, {})[kind] = results
+
+    def _counted(self, results: Iterable[CatalogedPackage | str]) -> Results:
+        counted = []
+        for result in results:
+            self._count(result)
+            counted.append(result)
+        return counted
 
     def _count(self, value: CatalogedPackage | str) -> None:
         """Count a value against the catalog's size limit."""

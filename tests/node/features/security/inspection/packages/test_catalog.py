@@ -155,7 +155,7 @@ def test_nested_jars() -> None:
         ({"nix/store/abc-bash": link("", tarfile.DIRTYPE)}, "Nix packages"),
         ({"testdata/var/lib/dpkg/status": "broken"}, "nested root file system"),
         ({"etc/os-release": "ID=debian"}, "no readable database"),
-        ({"blob": "{}", "node_modules/a/package.json": link("blob", tarfile.LNKTYPE)}, "is a hard link"),
+        ({"blob": "?", "node_modules/a/package.json": link("blob", tarfile.LNKTYPE)}, "is a link to a file"),
         (npm_package("a", "1" * 600), "more than 504 characters"),
     ],
 )
@@ -189,7 +189,7 @@ def test_too_many_packages_fail(limit: str, monkeypatch: pytest.MonkeyPatch) -> 
         ({"app/node_modules/lodash/.wh.package.json": ""}, True),
         ({".wh.app": ""}, True),
         ({"app/.wh..wh..opq": ""}, True),
-        ({".wh..wh..opq": ""}, True),
+        ({".wh..wh..opq": ""}, False),  # overlayfs ignores that the root is opaque.
         ({"app/node_modules": link("/elsewhere")}, True),
         ({"app/node_modules/lodash/package.json": "{}"}, True),
         ({"app/node_modules/lodash/package.json": link("", tarfile.DIRTYPE)}, True),

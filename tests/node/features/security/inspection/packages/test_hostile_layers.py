@@ -43,11 +43,7 @@ def sparse(size: int) -> bytes:
 
 
 CASES = {
-    "parent directory": (layer({"a/../../etc/passwd": "x"}), "leads outside its root"),
-    "absolute parent directory": (layer({"/../x": "x"}), "leads outside its root"),
-    "hard link": (layer({"a/b": link("../x", tarfile.LNKTYPE)}), "leads outside its root"),
-    "symbolic link": (layer({"a/b": link("../../x")}), "leads outside its root"),
-    "write through a link": (layer({"a": link("/etc"), "./a/b/c": "x"}), "writes /a/b/c through"),
+    "loop of links": (layer({"a": link("b"), "b": link("a"), "./a/b/c": "x"}), "writes /a/b/c through a loop"),
     "pax header": (bomb(header("a", 1024 * MIB, tarfile.XHDTYPE)), "tar header of more than"),
     "long name": (bomb(PLAIN[:2560] + header("a", 1024 * MIB, tarfile.GNUTYPE_LONGNAME)), "tar header of more than"),
     "chain of headers": (header("a", 0, tarfile.XHDTYPE) * 5000, "not a valid tar"),
@@ -132,10 +128,11 @@ def test_damage_causes_no_other_error(changes: dict[int, int]) -> None:
 
 @pytest.mark.parametrize(
     ("case", "reason"),
-    [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "outside its root")],
+    [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "loop of symbolic links")],
 )
 async def test_sandbox_needs_little_memory_and_leaves_no_files(case: str, reason: str, tmp_path: Path) -> None:
-    traversal = layer({f"{tmp_path}/a.jar": "x", "link": link(str(tmp_path)), "../../../../a.jar": "x"})
+    outside = {f"{tmp_path}/a.jar": "x", "link": link(str(tmp_path)), "link/b.jar": "x", "../../../../a.jar": "x"}
+    traversal = layer(outside | {"a.json": "{}", "loop": link("loop"), "loop/a": ""})
     content = {"bomb": bomb(header("a", 1024 * MIB)), "traversal": traversal}.get(case) or CASES[case][0]
 
     async def stream() -> AsyncIterator[bytes]:

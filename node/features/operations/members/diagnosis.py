@@ -18,6 +18,7 @@ from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
 from node.features.placement.settings.api import SettingsReport
+from node.features.security.scanning.catalogers import CatalogerChoice
 from node.health import clock_check
 from node.health.checks import Check
 from node.health.effects import faults
@@ -281,6 +282,23 @@ def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
     if report.initial is None and report.unchecked_members:
         problem = f"garbage collection may be waiting for the settings of {', '.join(report.unchecked_members)}"
         yield Finding("hint", "settings", problem, "Start or upgrade these members.")
+
+
+def check_catalogers(choice: CatalogerChoice) -> Iterator[Finding]:
+    """Report members that differ in what lists the packages of images, and what the cluster therefore uses."""
+    members_by_cataloger = defaultdict(list)
+    for member, cataloger in choice.members.items():
+        members_by_cataloger[cataloger].append(member)
+    if len(members_by_cataloger) < 2:
+        return
+
+    groups = [f"{', '.join(members)}: {cataloger}" for cataloger, members in members_by_cataloger.items()]
+    problem = f"the members have different catalogers ({'; '.join(groups)}), so scans use {choice.cataloger}"
+    unfit = [member for member, cataloger in choice.members.items() if not cataloger.can_act_as(choice.cataloger)]
+    if unfit:
+        problem += f" and do not run on {', '.join(unfit)}"
+    fix = "Install the same release and the same syft on every member, or set use_syft to false in the ScanPolicy."
+    yield Finding("warning", "scanning", problem, fix)
 
 
 def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:

@@ -100,7 +100,7 @@ async def request_scan(services: Services, request: ScanRequest) -> ScanReport:
 
     def plan(txn: ReadTxn) -> tuple[Digest, Assignments]:
         builder = _builder(request, txn)
-        jobs = list(builder.jobs if request.rescan else builder.missing)
+        jobs = list(builder.jobs) if request.rescan else builder.jobs_to_request()
         _, digest = request.resolve(txn)
         return digest, plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.this_member.member)
 

@@ -12,6 +12,7 @@ from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
 from consensus.state.view import ReadTxn
 from node.cluster.stores import member_stores
 from node.features.security.scanning import queries
+from node.features.security.scanning.catalogers import may_scan
 from replication.placement.rules import denied_regions
 
 BATCH_SIZE = 200  # Jobs per command.
@@ -31,7 +32,7 @@ class _Candidate(NamedTuple):
 
 
 def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> str:
-    """Return the allowed member that stores the most of a manifest's blobs.
+    """Return the allowed member that stores the most of a manifest's blobs. A scan needs the cluster's cataloger.
 
     Ties are broken by repository, because its images share layers that should be scanned only once.
     """
@@ -43,7 +44,8 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
     candidates = []
     for member in membership.members if membership else ():
         may_be_denied = member.region in denied if member.region else bool(denied)
-        if may_be_denied or member.name in unreachable:
+        lacks_cataloger = job.kind is JobKind.SCAN and not may_scan(txn, member.name)
+        if may_be_denied or lacks_cataloger or member.name in unreachable:
             continue
         tie_breaker = sha256(f"{member.name} {job.repository}".encode()).digest()
         candidates.append(_Candidate(not member.leaving, bytes_by_member.get(member.id, 0), tie_breaker, member.name))

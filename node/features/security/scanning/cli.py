@@ -61,6 +61,8 @@ def scan(
 
     if report.status == "pending" or (wait and not is_finished):
         advice = f"within {timeout:g} s. Raise --timeout" if wait else "yet. Add --wait"
+        if report.reason and report.status != "failed":
+            warn(printable(report.reason))
         click.echo(f"meridian: the scan of {image} has not finished {advice}, or try again later.", err=True)
         click.get_current_context().exit(NOT_READY)
     if report.status == "failed":
@@ -114,7 +116,8 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
         message = f"cannot request a scan without the permission push on {report.repository}: {error.message}"
         if rescan:
             raise click.ClickException(message) from error
-        warn(message)  # The scan that follows a push may still come.
+        if not report.in_progress:
+            warn(message)  # The scan that follows a push may still come.
         return report
 
 
@@ -127,6 +130,7 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         "status": f"{report.status}, a scan is in progress" if report.in_progress else report.status,
         "os": report.os or "-",
         "packages": report.packages,
+        "cataloger": "; ".join(report.catalogers) or "-",
         "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
         "advisories": report.advisories or "none. Import some with `meridian advisories import FILE`.",
     }

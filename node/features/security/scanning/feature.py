@@ -4,14 +4,17 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import metrics, pages, planner, worker
+    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan, search_contents
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
+    from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
+        internal_kinds=(InternalKind(catalogers.CHOICE_KIND),),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
-        operations=(get_scan, request_scan, search_contents),
+        operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
+        peer_calls=(catalogers.member_cataloger,),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -22,10 +22,10 @@ from consensus.system import clock
 from node.access import ReadGrant
 from node.errors import BlobUnknown, RegionDenied, RuleViolated
 from node.features.security.inspection import model
-from node.features.security.inspection.model import SEVERITIES, PackageList, Verification
+from node.features.security.inspection.model import SEVERITIES, Cataloger, PackageList, Verification
 from node.features.security.inspection.packages.package import within_limits
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
-from node.features.security.scanning import queries
+from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.adapter import scan_externally
 from node.features.security.scanning.assignment import assign, choose_member
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
@@ -61,6 +61,10 @@ VERIFY_LIMITS = ProcessLimits(seconds=60, memory_bytes=1024**3)
 R = TypeVar("R")
 
 
+class _CatalogerChanged(Exception):
+    """The cluster's cataloger or this member's has changed during a scan."""
+
+
 class _Inputs(NamedTuple):
     manifest: ManifestInfo | None
     settings: ScanSettings
@@ -83,9 +87,12 @@ class JobRun:
         self._this_member = context.cluster.this_member
         self._scratch = context.config.data / SCRATCH_DIRECTORY
         self._fetch = partial(context.fetch_blobs, Purpose.SCAN, job.repository)
+        self._cataloger = Cataloger()
 
     async def run(self, *, is_last_attempt: bool) -> None:
         """Finish the job, or hand it over if a residency rule now denies this region.
+
+        A scan stays queued if this member lacks the cluster's cataloger, or if either changes in the meantime.
 
         Raises:
             StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
@@ -104,10 +111,20 @@ class JobRun:
             )
             return
 
+        if self._job.kind is JobKind.SCAN:
+            cataloger = await catalogers.usable_cataloger(self._context)
+            if cataloger is None:
+                return
+            self._cataloger = cataloger
+
+        with suppress(_CatalogerChanged):
+            await self._work(inputs.manifest, is_last_attempt=is_last_attempt)
+
+    async def _work(self, manifest: ManifestInfo | None, *, is_last_attempt: bool) -> None:
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
         try:
             async with while_space_lasts(self._context.config):
-                outcome = await work[self._job.kind](inputs.manifest) if inputs.manifest else None
+                outcome = await work[self._job.kind](manifest) if manifest else None
             await self._finish(outcome)
         except (InspectionFailed, InvalidName, BlobUnknown) as error:
             await self._fail(str(error), is_temporary=False)
@@ -133,11 +150,18 @@ class JobRun:
         stored = stored_result(reader, manifest, self._job.kind, result_type, self._job.scanner)
         return stored.result if stored else None
 
+    async def _check_cataloger(self) -> None:
+        if await catalogers.usable_cataloger(self._context) != self._cataloger:
+            raise _CatalogerChanged
+
     async def _finish(self, outcome: _Outcome | None) -> None:
         job = self._job
         if outcome is None:
             await self._context.propose(FinishJob(job, None))
             return
+
+        if job.kind is JobKind.SCAN:
+            await self._check_cataloger()
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
         resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.kind is JobKind.EXTERNAL else ""
@@ -150,6 +174,7 @@ class JobRun:
         FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()
 
     async def _fail(self, reason: str, *, is_temporary: bool) -> None:
+        outcome: _Outcome | None
         if self._job.kind is JobKind.SIGNATURE:
             # Earlier claims are still true. Without a fingerprint, the job is queued again.
             earlier = await self._context.read(self._earlier_verification)
@@ -158,14 +183,22 @@ class JobRun:
             result = replace(earlier, signers=signers, verification=verification)
             outcome = _Outcome(result, "signature.rejected", reason)
         elif self._job.kind is JobKind.SCAN:
-            version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
-            outcome = _Outcome(ScanResult(error=reason, policy_version=version), "scan.failed", reason)
+            outcome = await self._failed_scan(reason, is_temporary=is_temporary)
         else:
             # A scanner's outage must not block the images that it has passed.
             previous = await self._context.read(self._last_successful_report)
             report = replace(previous, rescan_error=reason) if previous else ExternalReport(error=reason)
             outcome = _Outcome(report, "scan.failed", reason)
         await self._finish(outcome)
+
+    async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome | None:
+        earlier = await self._context.read(partial(self._earlier_result, result_type=ScanResult))
+        if is_temporary and earlier and not earlier.error and earlier.cataloger != self._cataloger:
+            return None  # An outage must not block an image that is only scanned again for a new cataloger.
+
+        version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
+        result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
+        return _Outcome(result, "scan.failed", reason)
 
     async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
         policy = self._settings.policy
@@ -176,13 +209,20 @@ class JobRun:
             return None
 
         previous, stored_layers = await self._context.read(partial(self._earlier_scan, manifest))
-        inventory = await self._catalog(manifest, stored_layers, limits)
+        reusable_layers = await asyncio.to_thread(self._of_this_cataloger, stored_layers)
+        inventory = await self._catalog(manifest, reusable_layers, limits)
 
         sbom = await self._store_sbom(manifest, inventory) if policy.store_sbom else ""
         if previous and not sbom:  # Other repositories share the result and keep their SBOM.
             sbom = previous.sbom
 
-        result = ScanResult(not_covered=inventory.not_covered, os=inventory.os, engine=inventory.engine, sbom=sbom)
+        result = ScanResult(
+            not_covered=inventory.not_covered,
+            os=inventory.os,
+            engine=inventory.engine,
+            sbom=sbom,
+            cataloger=self._cataloger,
+        )
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 
     async def _read_sboms(self, manifest: ManifestInfo, limits: ProcessLimits) -> _Outcome:
@@ -199,17 +239,23 @@ class JobRun:
         if len(layers) > MAX_SBOMS:
             notes.append(f"Only its first {MAX_SBOMS} documents are read.")
         urls, not_covered = within_limits(packages, notes)
-        return _Outcome(ScanResult(not_covered=not_covered), packages=urls)
+        return _Outcome(ScanResult(not_covered=not_covered, cataloger=self._cataloger), packages=urls)
 
     def _earlier_scan(self, image: ManifestInfo, txn: ReadTxn) -> tuple[ScanResult | None, dict[Digest, bytes]]:
         """Return the image's last result and those of its layers. A request to repeat a scan reuses no layer."""
         stored = stored_result(ManifestReader(txn, self._job.repository), image, JobKind.SCAN, ScanResult)
         previous = stored.result if stored else None
-        if previous and not previous.error and queries.queued_priority(txn, self._job) is JobPriority.REQUEST:
+        is_repeated = previous and not previous.error and previous.cataloger == self._cataloger
+        if is_repeated and queries.queued_priority(txn, self._job) is JobPriority.REQUEST:
             return previous, {}
 
         layers = [Digest.parse(layer.digest) for layer in image.layers[:MAX_LAYERS] if not layer.is_foreign]
         return previous, queries.layer_results(txn, layers)
+
+    def _of_this_cataloger(self, results: dict[Digest, bytes]) -> dict[Digest, bytes]:
+        return {
+            layer: body for layer, body in results.items() if catalogers.cataloger_of_layer(body) == self._cataloger
+        }
 
     async def _catalog(self, image: ManifestInfo, results: dict[Digest, bytes], limits: ProcessLimits) -> PackageList:
         """List an image's packages, reading only the layers that `results` lacks."""
@@ -238,15 +284,16 @@ class JobRun:
         return replace(inventory, not_covered=(*inventory.not_covered, *notes[:5]))
 
     async def _catalog_layer(self, grant: ReadGrant, size_bytes: int, limits: ProcessLimits) -> bytes:
-        request = model.LayerRequest(
-            size_bytes, self._settings.policy.max_unpacked_bytes, self._settings.policy.use_syft
-        )
+        use_syft = bool(self._cataloger.syft)
+        request = model.LayerRequest(size_bytes, self._settings.policy.max_unpacked_bytes, use_syft, self._cataloger)
         SCANNED_LAYERS.inc()
         try:
             async with aclosing(self._this_member.stream_blob(grant)) as stream:
                 body = await model.CATALOG_LAYER.run(request, self._scratch, limits, stream)
         except InspectionFailed as error:
             raise InspectionFailed(f"layer {str(grant.digest)[:19]}: {error}") from error
+
+        await self._check_cataloger()
         await self._context.propose(RecordLayer(grant.digest, body))
         return body
 

@@ -41,7 +41,7 @@ class ScanPolicy(ResourceSpec, frozen=True):
         Meta(description="The repositories to scan on push. The default is all, once the cluster has advisories."),
     ] = None
     store_sbom: Annotated[bool, Meta(description="Whether to attach a CycloneDX SBOM to each scanned image.")] = True
-    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, on members that have it.")] = True
+    use_syft: Annotated[bool, Meta(description="Whether to use syft as well, if the members have it.")] = True
     timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
     max_memory_bytes: Annotated[
         int, Meta(ge=GIB // 4, le=1024 * GIB, description="The memory limit of the scanning process.")

@@ -7,8 +7,10 @@ change and once an hour. The queue is in the log, and a job leaves it only toget
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
@@ -24,7 +26,7 @@ from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import TooLarge
-from node.features.security.scanning import kinds, queries
+from node.features.security.scanning import catalogers, kinds, queries
 from node.features.security.scanning.assignment import (
     BATCH_SIZE,
     NO_MEMBER,
@@ -49,7 +51,7 @@ from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
 from node.metadata.background_reads import throttle
-from node.metadata.watch import CLUSTER_VERSION, writes_while
+from node.metadata.watch import CLUSTER_VERSION, MEMBERSHIP, writes_while
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from replication.placement.queries import ProjectPosition, project_manifests
@@ -58,7 +60,7 @@ SWEEP_SECONDS = 3600.0
 CHECK_SECONDS = 2.0  # The interval between checks of the members that have jobs.
 MAX_BACKLOG = 1000  # The examination of all manifests pauses while it has queued more jobs than this.
 
-_SWEEP_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, FEED_KIND, *SIGNER_KINDS)
+_SWEEP_KINDS = (kinds.SCAN_POLICY.name, kinds.EXTERNAL_SCANNER.name, FEED_KIND, catalogers.CHOICE_KIND, *SIGNER_KINDS)
 JOB_QUEUE = writes_while(has_jobs)
 
 _Manifest = tuple[RepositoryName, Digest]
@@ -136,6 +138,15 @@ class _Planner:
             else:
                 await self._context.until(has_jobs, JOB_QUEUE)
 
+    async def choose_cataloger(self) -> None:
+        """Keep the cluster's cataloger recorded. A cluster that does not scan makes no calls and no writes for it."""
+        changes = self._context.watch(*_SWEEP_KINDS, CLUSTER_VERSION, MEMBERSHIP, has_jobs)
+        while True:
+            if await self._context.read(_needs_cataloger):
+                await catalogers.update_choice(self._context, self._unreachable)
+            is_busy = await self._context.read(has_jobs)
+            await changes.wait(CHECK_SECONDS if is_busy else math.inf)
+
     async def _sweep(self) -> None:
         cursor = queries.ManifestCursor()
         while page := await self._context.read(partial(queries.manifests_before, cursor=cursor, limit=BATCH_SIZE)):
@@ -184,12 +195,16 @@ class _Planner:
         return _Work(assignments, obsolete)
 
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
-        """Return other members for the jobs of a member that is unreachable or has been removed."""
-        if member in self._available_members(txn):
+        """Return other members for the jobs of a member that is unreachable or removed, or lacks the cataloger."""
+        if member not in self._available_members(txn):
+            moved_kinds = list(JobKind)
+        elif not catalogers.may_scan(txn, member):
+            moved_kinds = [JobKind.SCAN]
+        else:
             return []
 
         moves = []
-        for job in queries.jobs_of(txn, member, 5 * BATCH_SIZE):
+        for job in chain.from_iterable(queries.jobs_of(txn, member, kind, 5 * BATCH_SIZE) for kind in moved_kinds):
             successor = choose_member(txn, job, self._unreachable)
             if successor != member:
                 moves.append((job, successor))
@@ -222,6 +237,10 @@ def _is_in_use(txn: ReadTxn) -> bool:
     return ScanSettings(txn).is_active or has_results(txn)
 
 
+def _needs_cataloger(txn: ReadTxn) -> bool:
+    return txn.cluster_version >= catalogers.CHOICE_VERSION and (_is_in_use(txn) or has_jobs(txn))
+
+
 def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
     repository = reader.repository.value
     checks_content = settings.checks_content(repository, is_own_sbom=attachment.is_own_sbom)
@@ -244,10 +263,16 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:
     can_have_packages = manifest.kind == "image" or manifest.sbom_layers
-    if not can_have_packages or not settings.scans_on_push(reader.repository.value):
+    if not can_have_packages:
         return False
+    if not is_push and catalogers.reason_to_wait(reader.txn, reader.repository):
+        return False  # Jobs that cannot run would fill the backlog, and so stop the examination of other manifests.
 
     scan = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
+    if scan and catalogers.is_outdated(reader.txn, scan.result.cataloger):
+        return True
+    if not settings.scans_on_push(reader.repository.value):
+        return False
     if scan is None:
         return True
     if scan.result.error:
@@ -296,6 +321,7 @@ async def plan_scans(context: ControllerContext) -> None:
             planner.sweep_repeatedly(),
             planner.sweep_projects(index),
             planner.replace_members(),
+            planner.choose_cataloger(),
         ]
     )
 

@@ -99,10 +99,10 @@ def has_longer_backlog_than(txn: ReadTxn, count: int) -> bool:
     return bool(txn.query("SELECT 1 FROM jobs WHERE priority = ? LIMIT 1 OFFSET ?", JobPriority.BACKLOG.value, count))
 
 
-def jobs_of(txn: ReadTxn, member: str, limit: int) -> list[Job]:
-    """Return up to `limit` jobs of a member, in no particular order."""
-    query = "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? LIMIT ?"
-    return [_decode_job(*row) for row in txn.query(query, member, limit)]
+def jobs_of(txn: ReadTxn, member: str, kind: JobKind, limit: int) -> list[Job]:
+    """Return up to `limit` jobs of one kind that a member has, the most urgent ones first."""
+    query = "SELECT kind, repository, digest, scanner FROM jobs WHERE member = ? AND kind = ? ORDER BY priority LIMIT ?"
+    return [_decode_job(*row) for row in txn.query(query, member, kind.value, limit)]
 
 
 def next_jobs(

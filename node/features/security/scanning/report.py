@@ -10,11 +10,11 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest
-from consensus.state.scans.commands import Job, JobKind
+from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.queries import matched_feeds
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
-from node.features.security.scanning import queries
+from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
@@ -86,7 +86,8 @@ class ScanReport(Schema, frozen=True):
         not_covered: What could not be judged. The image is clean only if this and `findings` are both empty.
         warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
-        needs_request: Whether the report lacks a result for which no scan is queued.
+        needs_request: Whether a request would queue a scan, or move one ahead in the queue.
+        catalogers: What listed the packages. There is more than one while images are scanned with a new one.
     """
 
     repository: str
@@ -105,6 +106,7 @@ class ScanReport(Schema, frozen=True):
     warnings: tuple[str, ...]
     sboms: tuple[str, ...]
     needs_request: bool = False
+    catalogers: tuple[str, ...] = ()
 
 
 class _Package(NamedTuple):
@@ -150,6 +152,7 @@ class ReportBuilder:
         self._findings: dict[_FindingKey, ScanFinding] = {}
         self._not_covered: dict[str, set[str]] = {}  # Each reason, with the packages to which it applies.
         self._scans: list[StoredResult[ScanResult]] = []
+        self._outdated: set[Job] = set()
         self._errors: list[str] = []
         self._warnings: list[str] = []
         self._is_pending = False
@@ -176,15 +179,15 @@ class ReportBuilder:
         counts = Counter(finding.severity for finding in findings)
         not_covered = sorted(self._not_covered.items())[:MAX_NOT_COVERED]
         systems = {scan.result.os for scan in self._scans if scan.result.os}
-        queued = {job for job in self.jobs if queries.is_queued_in_any_repository(self._reader.txn, job)}
 
         return ScanReport(
             repository=self._reader.repository.value,
             digest=str(self._digest),
             status=self._status(),
-            reason=self._errors[0] if self._errors else "",
-            in_progress=bool(queued) or self._is_matching,
-            needs_request=not queued.issuperset(self.missing),
+            reason=self._errors[0] if self._errors else self._reason_to_wait(),
+            in_progress=any(map(self._is_queued, self.jobs)) or self._is_matching,
+            needs_request=bool(self.jobs_to_request()),
+            catalogers=tuple(sorted({str(scan.result.cataloger) for scan in self._scans})),
             scanned=timestamp(max(scan.time_ms for scan in self._scans)) if self._scans else None,
             advisories=matched_feeds(self._reader.txn).digest,
             os=", ".join(sorted(systems)),
@@ -196,6 +199,26 @@ class ReportBuilder:
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
+
+    def jobs_to_request(self) -> list[Job]:
+        """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
+        jobs = []
+        for job in self.jobs:
+            priority = queries.queued_priority(self._reader.txn, job)
+            is_needed = job in self.missing or job in self._outdated or priority is JobPriority.BACKLOG
+            if is_needed and priority is not JobPriority.REQUEST:
+                jobs.append(job)
+        return jobs
+
+    def _is_queued(self, job: Job) -> bool:
+        """Another repository's job counts only until there is a result, because it may wait in the backlog."""
+        if job in self.missing:
+            return queries.is_queued_in_any_repository(self._reader.txn, job)
+        return queries.queued_priority(self._reader.txn, job) is not None
+
+    def _reason_to_wait(self) -> str:
+        needs_scan = any(job.kind is JobKind.SCAN for job in (*self.missing, *self._outdated))
+        return catalogers.reason_to_wait(self._reader.txn, self._reader.repository) if needs_scan else ""
 
     def _status(self) -> ScanStatus:
         if self._errors:
@@ -351,6 +374,10 @@ class ReportBuilder:
         stored = stored_result(self._reader, manifest, kind, result_type, scanner)
         if stored is None:
             self.missing[job] = None
+        elif isinstance(stored.result, ScanResult) and catalogers.is_outdated(
+            self._reader.txn, stored.result.cataloger
+        ):
+            self._outdated.add(job)
         return stored
 
     def _count(self) -> None:

@@ -7,7 +7,7 @@ from typing import Generic, NamedTuple, TypeVar
 import msgspec
 
 from consensus.state.scans.commands import Job, JobKind
-from node.features.security.inspection.model import Severity, Verification
+from node.features.security.inspection.model import Cataloger, Severity, Verification
 from node.features.security.scanning import queries
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
@@ -28,6 +28,7 @@ class ScanResult(_Stored, frozen=True):
         error: The reason why the scan failed, or "".
         policy_version: The version of the ScanPolicy with which the scan failed, or ALWAYS_RETRY.
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
+        cataloger: What made the result. `engine` names only the programs that this image needed.
     """
 
     error: str = ""
@@ -36,6 +37,7 @@ class ScanResult(_Stored, frozen=True):
     os: str = ""
     engine: str = ""
     sbom: str = ""
+    cataloger: Cataloger = Cataloger()
 
 
 class ExternalFinding(_Stored, frozen=True):

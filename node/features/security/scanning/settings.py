@@ -37,11 +37,16 @@ def _decode_policy(rows: ResourceRows) -> ScanPolicy:
     return msgspec.json.decode(rows[0][2], type=ScanPolicy) if rows else ScanPolicy()
 
 
+def scan_policy(txn: ReadTxn) -> ScanPolicy:
+    """Return the ScanPolicy, or its defaults."""
+    return txn.compiled((kinds.SCAN_POLICY.name,), _decode_policy)
+
+
 class ScanSettings:
     """The settings as of one transaction. The object can be used after it, and in any thread."""
 
     def __init__(self, txn: ReadTxn) -> None:
-        self.policy = txn.compiled((kinds.SCAN_POLICY.name,), _decode_policy)
+        self.policy = scan_policy(txn)
         self._exceptions = txn.indexed(_EXCEPTIONS)
         self._omits_project_exceptions = False
         self.vex = txn.indexed(_VEX_SOURCES)

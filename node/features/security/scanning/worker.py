@@ -18,12 +18,13 @@ from consensus.model.projects import project_of
 from consensus.state.cluster import get_membership
 from consensus.state.rules import quotas
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority
+from consensus.state.scans.queries import has_jobs
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns
 from node.errors import RegistryError
-from node.features.security.scanning import queries
+from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
 from node.features.security.scanning.planner import JOB_QUEUE
@@ -55,15 +56,41 @@ class JobScheduler:
     """The choice of the next job of one kind. Projects take turns, and each runs its own jobs by priority and age.
 
     A project without a running job may use one slot beyond the concurrency, so that it need not wait for long jobs.
+    While a job of the backlog runs, another slot is reserved for a requested job.
     """
 
     def __init__(self, kind: JobKind) -> None:
         self._kind = kind
         self._turns = Turns()
         self._started = 0
+        self._running_backlog: set[Job] = set()
+        self._in_reserved_slot: Job | None = None
 
     def choose(self, waiting: Mapping[Job, JobPriority], running: Set[Job], failed: Container[Job]) -> Job | None:
         """Return the job to start now, or None. `waiting` has the oldest jobs of each project first."""
+        self._running_backlog.intersection_update(running)
+        if self._in_reserved_slot not in running:
+            self._in_reserved_slot = None
+
+        job = self._choose_by_turn(waiting, running - {self._in_reserved_slot}, failed)
+        if job is None and self._running_backlog and self._in_reserved_slot is None:
+            job = self._in_reserved_slot = self._choose_request(waiting, failed)
+        if job is None:
+            return None
+
+        self._started += 1
+        self._turns.record(_project_of_job(job))
+        if waiting[job] is JobPriority.BACKLOG:
+            self._running_backlog.add(job)
+        return job
+
+    def _choose_request(self, waiting: Mapping[Job, JobPriority], failed: Container[Job]) -> Job | None:
+        requests = [job for job in waiting if waiting[job] is JobPriority.REQUEST and job not in failed]
+        return min(requests, key=lambda job: self._turns.last_turn(_project_of_job(job)), default=None)
+
+    def _choose_by_turn(
+        self, waiting: Mapping[Job, JobPriority], running: Set[Job], failed: Container[Job]
+    ) -> Job | None:
         busy = Counter(_project_of_job(job) for job in running if job.kind is self._kind)
         if busy.total() > CONCURRENCY[self._kind]:
             return None
@@ -83,11 +110,7 @@ class JobScheduler:
                 waiting[job],
             )
 
-        job = min(candidates, key=order, default=None)
-        if job:
-            self._started += 1
-            self._turns.record(_project_of_job(job))
-        return job
+        return min(candidates, key=order, default=None)
 
 
 class _Worker:
@@ -101,15 +124,24 @@ class _Worker:
     async def run(self) -> None:
         async with task_group() as group:
             while True:
+                may_scan = await self._context.read(has_jobs) and await self._may_scan()
                 taken = Counter(map(_project_of_job, {*self._failed, *self._running}))
                 queued = await self._context.read(partial(self._queued, taken))
                 self._failed = {job: self._failed[job] for job in queued if job in self._failed}
+                if not may_scan:
+                    queued = {job: priority for job, priority in queued.items() if job.kind is not JobKind.SCAN}
 
                 now = clock.monotonic()
                 self._start_due_jobs(group, queued, now)
 
                 retry_delays = [failure.retry_at - now for failure in self._failed.values() if failure.retry_at > now]
                 await self._changes.wait(min(retry_delays, default=math.inf))
+
+    async def _may_scan(self) -> bool:
+        """Return whether this member has the cluster's cataloger. If not, the leader moves its scans to another one."""
+        if await self._context.read(_awaits_cataloger):
+            return False
+        return await catalogers.usable_cataloger(self._context) is not None
 
     def _start_due_jobs(self, group: asyncio.TaskGroup, queued: dict[Job, JobPriority], now: float) -> None:
         for kind, scheduler in self._schedulers.items():
@@ -155,6 +187,10 @@ class _Worker:
         finally:
             self._running.remove(job)
             self._changes.wake()
+
+
+def _awaits_cataloger(txn: ReadTxn) -> bool:
+    return txn.cluster_version >= catalogers.CHOICE_VERSION and catalogers.recorded_choice(txn) is None
 
 
 def _project_of_job(job: Job) -> str:

@@ -15,6 +15,9 @@ Severity = Literal["unknown", "low", "medium", "high", "critical"]
 SEVERITIES: tuple[Severity, ...] = ("unknown", "low", "medium", "high", "critical")
 CATALOG_REVISION = 1  # Raise it when the same content gives other packages. All images are then scanned again.
 MAX_PART_BYTES = 1_000_000  # Of a feed. One part fits in a request of the management API.
+# Raise these when the same input gives another result. Files are then converted again, or packages matched again.
+FEED_REVISION = 1
+MATCH_REVISION = 1
 
 Pem = Annotated[str, Meta(min_length=1, max_length=32_768)]
 
@@ -90,7 +93,7 @@ class Advisory(_Value, frozen=True):
 
     Attributes:
         id: The CVE id if there is one, otherwise the record's id. `aliases` has all other ids.
-        score: The CVSS base score, from 0 to 10.
+        score: The CVSS base score, from 0 to 10. It is lowered into the range of a distribution's own severity.
         fixed_in: The lowest later version that has a fix, or "".
         epss: The probability of exploitation within 30 days (https://www.first.org/epss/).
         known_exploited: Whether CISA's catalog of known exploited vulnerabilities lists it.

@@ -141,6 +141,6 @@ def _parse(text: bytes) -> tuple[FeedRecord | ExploitRecord, set[str]]:
         return ExploitRecord(document["cveID"], None), {"KEV"}
 
     record = osv.parse_record(document)
-    if document.get("withdrawn"):
+    if osv.is_withdrawn(document):
         return record, {"withdrawn"}
     return record, {package.ecosystem for package in record.affected}

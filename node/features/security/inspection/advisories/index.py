@@ -1,13 +1,41 @@
 """The SQLite index of all feeds, in which `match_packages` looks up packages."""
 
+import re
 import sqlite3
 import tempfile
+from collections import defaultdict
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 
-from node.features.security.inspection.advisories import queries
+from node.features.security.inspection.advisories import queries, ratings
 from node.features.security.inspection.advisories.parts import CVE, ECOSYSTEMS, FeedRecord, read_part
 from node.features.security.inspection.model import IndexRequest
+
+MIN_RECORDS_FOR_TREND = 100
+MAX_YEARS_BEHIND = 1
+
+_ANNOUNCEMENTS = ("DSA-", "DLA-", "DTSA-", "USN-", "LSN-")
+
+
+@dataclass
+class _Coverage:
+    """The records of one ecosystem or release. `newest_year` is the highest year in the id of a CVE."""
+
+    records: int = 0
+    has_only_announcements: bool = True
+    newest_year: int = 0
+
+    def add(self, record: FeedRecord) -> None:
+        self.records += 1
+        self.has_only_announcements &= record.id.startswith(_ANNOUNCEMENTS)
+        self.newest_year = max([self.newest_year, *(int(cve.split("-")[1]) for cve in record.covers)])
+
+    def has_ended_before(self, later: "_Coverage") -> bool:
+        """At the end of a release's life, Debian and Ubuntu remove it from their CVE records. Others add no more."""
+        if self.has_only_announcements and not later.has_only_announcements:
+            return True
+        return self.records >= MIN_RECORDS_FOR_TREND and later.newest_year - self.newest_year > MAX_YEARS_BEHIND
 
 
 def build_index(request: IndexRequest, stream: object = None) -> list[str]:
@@ -18,8 +46,14 @@ def build_index(request: IndexRequest, stream: object = None) -> list[str]:
             queries.create_tables(db)
             for feed, paths in request.feeds.items():
                 _load_feed(db, feed, paths)
+
+            coverage: dict[str, _Coverage] = defaultdict(_Coverage)
             for record in queries.staged_records(db):
                 _add_record(db, record)
+                for ecosystem in _covered_by(record):
+                    coverage[ecosystem].add(record)
+            for ecosystem in coverage:
+                queries.mark_covered(db, ecosystem, _has_ended(ecosystem, coverage))
             used = queries.used_feeds(db)
 
         draft.replace(request.path)
@@ -38,15 +72,27 @@ def _load_feed(db: sqlite3.Connection, feed: str, paths: tuple[str, ...]) -> Non
 def _add_record(db: sqlite3.Connection, record: FeedRecord) -> None:
     queries.add_record(db, record)
 
-    # The export of one ecosystem has a few records that also affect others, which does not make those covered.
-    ecosystems = {package.ecosystem for package in record.affected}
-    without_releases = {ecosystem.partition(":")[0] for ecosystem in ecosystems}
-    purl_types = {ECOSYSTEMS[name].purl_type for name in without_releases if name in ECOSYSTEMS}
-    if len(purl_types) == 1:
-        queries.mark_covered(db, ecosystems)
-
     if record.affected and len(record.covers) <= 1:  # The rating of several CVEs is only that of the worst one.
-        rating = max(package.rating for package in record.affected)
+        rating = max(map(ratings.general_rating, record.affected))
         ids = record.covers or (record.id, *record.aliases)
         for cve in filter(CVE.match, ids):
             queries.add_rating(db, cve, rating)
+
+
+def _covered_by(record: FeedRecord) -> set[str]:
+    """The export of one ecosystem has a few records that also affect others, which does not make those covered."""
+    ecosystems = {package.ecosystem for package in record.affected}
+    without_releases = {ecosystem.partition(":")[0] for ecosystem in ecosystems}
+    purl_types = {ECOSYSTEMS[name].purl_type for name in without_releases if name in ECOSYSTEMS}
+    return ecosystems if len(purl_types) == 1 else set()
+
+
+def _has_ended(ecosystem: str, coverage: dict[str, _Coverage]) -> bool:
+    distribution = ecosystem.partition(":")[0]
+    releases = [name for name in coverage if name.startswith(f"{distribution}:")]
+    later = [coverage[name] for name in releases if _release_number(name) > _release_number(ecosystem)]
+    return any(map(coverage[ecosystem].has_ended_before, later))
+
+
+def _release_number(ecosystem: str) -> list[int]:
+    return [int(number) for number in re.findall(r"[0-9]+", ecosystem)]

@@ -1,26 +1,20 @@
 """The matching of package URLs against the index."""
 
-import re
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from msgspec.msgpack import encode
 from msgspec.structs import replace
 from packageurl import PackageURL
 
 from consensus.system import clock
-from node.features.security.inspection.advisories import queries
-from node.features.security.inspection.advisories.parts import (
-    CVE,
-    ECOSYSTEMS,
-    FeedRecord,
-    OsvEcosystem,
-    Rating,
-)
-from node.features.security.inspection.advisories.ranges import RangeMatch, evaluate, parse_version
+from node.features.security.inspection.advisories import queries, ratings
+from node.features.security.inspection.advisories.hits import Hit, cves_fixed_in, find_hits
+from node.features.security.inspection.advisories.lookup import Lookup, identify, identify_owner
+from node.features.security.inspection.advisories.parts import CVE, FeedRecord, Rating
+from node.features.security.inspection.advisories.ranges import parse_version
 from node.features.security.inspection.model import SEVERITIES, Advisory, MatchRequest, PackageMatches
 
 MAX_RESULT_BYTES = 800_000  # For one package.
@@ -29,33 +23,12 @@ MAX_CALL_SECONDS = 20.0
 MAX_ALIASES = 10
 
 
-class _NameAndVersion(NamedTuple):
-    name: str
-    version: str
-
-
-class _Lookup(NamedTuple):
-    """A package's ecosystem with its release, its version scheme, and the names that advisories use for it."""
-
-    ecosystem: str
-    scheme: str
-    names: list[_NameAndVersion]
-
-
-class _Hit(NamedTuple):
-    """A record that affects the package."""
-
-    record: FeedRecord
-    rating: Rating
-    fixed_in: str
-
-
 @dataclass(eq=False)
 class _Group:
     """The ids and records of one vulnerability."""
 
     ids: set[str]
-    hits: list[_Hit]
+    hits: list[Hit]
 
 
 def match_packages(request: MatchRequest, stream: object = None) -> list[PackageMatches]:
@@ -80,107 +53,65 @@ def match_packages(request: MatchRequest, stream: object = None) -> list[Package
 
 def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
     try:
-        lookup = _identify(PackageURL.from_string(purl))
-        return _fit(_match(db, lookup))
+        parsed = PackageURL.from_string(purl)
+        return _fit(_match(db, identify(parsed), identify_owner(parsed)))
     except LookupError as error:
         return PackageMatches(not_covered=str(error)[:200])
     except (AttributeError, TypeError, ValueError, RecursionError):
         return PackageMatches(not_covered="the package URL is malformed")
 
 
-def _identify(purl: Any) -> _Lookup:
-    """Return how advisories name a package. Raise LookupError if its type or distribution is not supported."""
-    candidates = [name for name, ecosystem in ECOSYSTEMS.items() if ecosystem.purl_type == purl.type]
-    if not candidates:
-        raise LookupError(f"packages of type {purl.type} are not supported")
+def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> PackageMatches:
+    if owner and _is_left_to_owner(db, lookup, owner):
+        return PackageMatches()
 
-    distro, _, release = purl.qualifiers.get("distro", "").lower().partition("-")
-    label = next((name for name in candidates if ECOSYSTEMS[name].distro in ("", distro)), "")
-    ecosystem = ECOSYSTEMS.get(label)
-    if ecosystem is None or (ecosystem.release_parts and not release):
-        described = purl.qualifiers.get("distro", "of the package")
-        raise LookupError(f"the distribution {described} is unknown or not supported")
-
-    if not ecosystem.distro:
-        return _Lookup(label, ecosystem.scheme, [_library_name(purl, label)])
-    if ecosystem.release_parts:
-        label += ":" + ".".join(release.split(".")[: ecosystem.release_parts])
-    return _Lookup(label, ecosystem.scheme, _os_package_names(purl, ecosystem))
-
-
-def _library_name(purl: Any, ecosystem: str) -> _NameAndVersion:
-    path = [purl.namespace, purl.name]
-    if ecosystem == "Go":
-        path.append(purl.subpath)  # syft splits long module paths.
-    separator = ":" if ecosystem == "Maven" else "/"
-    return _NameAndVersion(separator.join(filter(None, path)), purl.version or "")
-
-
-def _os_package_names(purl: Any, ecosystem: OsvEcosystem) -> list[_NameAndVersion]:
-    """Return the binary package, its source package or both, depending on which the distribution's advisories name."""
-    binary = _NameAndVersion(purl.name, purl.version or "")
-
-    upstream = purl.qualifiers.get("upstream", purl.name)[:512]
-    upstream = re.sub(r"-([^-]+-[^-]+)\.src\.rpm$", r"@\1", upstream)  # bash-5.1-6.src.rpm becomes bash@5.1-6.
-    source_name, _, source_version = upstream.partition("@")
-    source = _NameAndVersion(source_name, source_version or binary.version)
-
-    has_epoch = binary.version and "epoch" in purl.qualifiers
-    names = []
-    for kind in ecosystem.names:
-        package = binary if kind == "binary" else source
-        if has_epoch and ":" not in package.version:
-            package = package._replace(version=f"{purl.qualifiers['epoch']}:{package.version}")
-        if package not in names:
-            names.append(package)
-    return names
-
-
-def _match(db: sqlite3.Connection, lookup: _Lookup) -> PackageMatches:
-    reasons = []
-    if not queries.is_covered(db, lookup.ecosystem):
-        reasons.append(f"no advisories for {lookup.ecosystem} have been imported")
-
-    hits = []
-    for name, version in lookup.names:
-        if parse_version(lookup.scheme, version) is None:
+    scheme = lookup.ecosystem.scheme
+    reasons = [_gap_in_feeds(db, lookup.label)]
+    for _, version, _ in lookup.names:
+        if parse_version(scheme, version) is None:
             reasons.append(f"the version {version} cannot be parsed" if version else "the package has no version")
 
-        for entry in queries.entries(db, lookup.ecosystem, name):
-            try:
-                match = evaluate(entry.package, lookup.scheme, version)
-            except Exception:  # An error in one record must not hide the others.
-                match = RangeMatch(is_affected=None)
+    hits, doubts = find_hits(db, lookup)
+    groups = _group(hits)
+    if owner and groups:
+        left_to_owner = cves_fixed_in(db, owner)
+        groups = [group for group in groups if not _has_only_cves_of(group, left_to_owner)]
 
-            if match.is_affected:
-                hits.append(_Hit(entry.record(), entry.package.rating, match.fixed_in))
-            elif match.is_affected is None:
-                reasons.append(f"advisory {entry.record().id} has no versions that can be evaluated")
-
-    advisories = [_merge(db, group, lookup.scheme) for group in _group(hits)]
+    advisories = [_merge(db, group, scheme) for group in groups]
     advisories.sort(key=lambda advisory: advisory.id)
-    return PackageMatches(tuple(advisories), not_covered=reasons[0][:200] if reasons else "")
+    reason = next(filter(None, reasons + doubts), "")
+    return PackageMatches(tuple(advisories), not_covered=reason[:200])
 
 
-def _group(hits: list[_Hit]) -> list[_Group]:
+def _is_left_to_owner(db: sqlite3.Connection, lookup: Lookup, owner: Lookup) -> bool:
+    """Distributions file the flaws of a Go module under its own package, and not under each program that links it."""
+    return owner.ecosystem.lists_unfixed and lookup.label != "Go" and not _gap_in_feeds(db, owner.label)
+
+
+def _gap_in_feeds(db: sqlite3.Connection, ecosystem: str) -> str:
+    if not queries.is_covered(db, ecosystem):
+        return f"no advisories for {ecosystem} have been imported"
+    if queries.has_ended(db, ecosystem):
+        return f"the feeds have only old advisories for {ecosystem}, which seems to be past its end of life"
+    return ""
+
+
+def _has_only_cves_of(group: _Group, cves: set[str]) -> bool:
+    own = set(filter(CVE.match, group.ids))
+    return bool(own) and own <= cves
+
+
+def _group(hits: list[Hit]) -> list[_Group]:
     """Group the hits by vulnerability. Records that share an id, even indirectly, are in one group."""
     group_by_id: dict[str, _Group] = {}
     for hit in hits:
-        for ids in _vulnerabilities_of(hit.record):
-            overlapping = dict.fromkeys(group_by_id[name] for name in ids if name in group_by_id)
-            merged = _Group(ids, [hit])
-            for group in overlapping:
-                merged.ids |= group.ids
-                merged.hits += group.hits
-            group_by_id |= dict.fromkeys(merged.ids, merged)
+        overlapping = dict.fromkeys(group_by_id[name] for name in sorted(hit.ids) if name in group_by_id)
+        merged = _Group(set(hit.ids), [hit])
+        for group in overlapping:
+            merged.ids |= group.ids
+            merged.hits += group.hits
+        group_by_id |= dict.fromkeys(merged.ids, merged)
     return list(dict.fromkeys(group_by_id.values()))
-
-
-def _vulnerabilities_of(record: FeedRecord) -> list[set[str]]:
-    """Return the ids of each vulnerability in a record. Only a distribution's advisory can have several."""
-    if record.covers:
-        return [{cve} for cve in record.covers]
-    return [{record.id, *record.aliases}]
 
 
 def _merge(db: sqlite3.Connection, group: _Group, scheme: str) -> Advisory:
@@ -190,11 +121,7 @@ def _merge(db: sqlite3.Connection, group: _Group, scheme: str) -> Advisory:
     cves = sorted(filter(CVE.match, group.ids))
     primary, *aliases = dict.fromkeys(cves + _ids_other_than_cves(records))
 
-    rank, score = max(hit.rating for hit in group.hits)
-    if SEVERITIES[rank] == "unknown":  # The records of other packages may rate the same CVE.
-        for cve in cves:
-            rank, score = max([(rank, score), *queries.ratings(db, cve)])
-
+    rank, score = _rate(db, group.hits, cves)
     fixes = sorted(hit.fixed_in for hit in group.hits if parse_version(scheme, hit.fixed_in) is not None)
     exploits = list(queries.exploits(db, cves))
     return Advisory(
@@ -207,6 +134,22 @@ def _merge(db: sqlite3.Connection, group: _Group, scheme: str) -> Advisory:
         epss=max((exploit.epss for exploit in exploits if exploit.epss is not None), default=None),
         known_exploited=any(exploit.epss is None for exploit in exploits),
     )
+
+
+def _rate(db: sqlite3.Connection, hits: list[Hit], cves: list[str]) -> Rating:
+    """Prefer the distribution's rating of the CVE, then that of its advisory for several CVEs, and then any other."""
+    by_distro = [hit for hit in hits if hit.package.is_rated_by_distro]
+    of_this_cve = [hit for hit in by_distro if hit.package.covers or len(hit.record.covers) <= 1]
+    of_own_record = [hit for hit in of_this_cve if hit.record.is_about_one_cve]
+    if by_distro:
+        rank, _ = max(hit.package.rating for hit in of_own_record or of_this_cve or by_distro)
+        return ratings.with_capped_score(rank, (hit.package.rating[1] for hit in hits))
+
+    rating = max(hit.package.rating for hit in hits)
+    if rating[0] == ratings.UNKNOWN:  # The records of other packages may rate the same CVE.
+        for cve in cves:
+            rating = max([rating, *queries.ratings(db, cve)])
+    return rating
 
 
 def _ids_other_than_cves(records: list[FeedRecord]) -> list[str]:

@@ -3,11 +3,11 @@
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
-from functools import lru_cache
 from typing import Any
 
-import cvss
+from msgspec.structs import replace
 
+from node.features.security.inspection.advisories import ratings
 from node.features.security.inspection.advisories.parts import (
     CVE,
     ECOSYSTEMS,
@@ -16,24 +16,13 @@ from node.features.security.inspection.advisories.parts import (
     AffectedPackage,
     FeedRecord,
     RangeEvents,
-    Rating,
     index_key,
 )
-from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.inspection.model import SEVERITIES
 
 MAX_SUMMARY_CHARACTERS = 160
 
-_CVSS = {"CVSS_V4": cvss.CVSS4, "CVSS_V3": cvss.CVSS3, "CVSS_V2": cvss.CVSS2}  # In order of preference.
-_SEVERITY_WORDS: dict[str, Severity] = {
-    "unimportant": "low",
-    "negligible": "low",
-    "low": "low",
-    "medium": "medium",
-    "moderate": "medium",
-    "high": "high",
-    "important": "high",
-    "critical": "critical",
-}
+_REJECTED = ("** REJECT **", "Rejected reason:")  # How the description of a rejected CVE starts.
 
 
 def parse_record(record: dict[str, Any]) -> FeedRecord:
@@ -44,11 +33,13 @@ def parse_record(record: dict[str, Any]) -> FeedRecord:
     """
     time = datetime.fromisoformat(record["modified"])
     modified = time.replace(tzinfo=time.tzinfo or UTC).timestamp()
-    if record.get("withdrawn"):
+    if is_withdrawn(record):
         return FeedRecord(record["id"], modified)
 
-    entries = [entry for entry in record.get("affected") or () if _ecosystem_of(entry) in ECOSYSTEMS]
-    affected = tuple(_parse_entry(entry, record) for entry in entries)
+    entries = [entry for entry in record.get("affected") or () if _is_supported(entry)]
+    linked_rank = ratings.linked_rank(record) if record["id"].startswith("RH") else ratings.UNKNOWN
+    packages = [package for entry in entries for package in _parse_entry(entry, record, linked_rank)]
+    affected = tuple(dict.fromkeys(packages))  # Red Hat repeats a package for each of its repositories.
 
     aliases = _matching(ID, record.get("aliases") or ())
     upstream = _matching(ID, record.get("upstream") or ())
@@ -58,6 +49,19 @@ def parse_record(record: dict[str, Any]) -> FeedRecord:
         covers = _matching(CVE, (record["id"], *aliases, *upstream)) or _matching(CVE, related)
 
     return FeedRecord(record["id"], modified, aliases, covers, _summary_of(record), affected)
+
+
+def is_withdrawn(record: dict[str, Any]) -> bool:
+    """Return whether a record was withdrawn, or describes a rejected CVE."""
+    texts = (record.get("summary") or "", record.get("details") or "")
+    return bool(record.get("withdrawn")) or any(text.startswith(_REJECTED) for text in texts)
+
+
+def _is_supported(entry: dict[str, Any]) -> bool:
+    if _ecosystem_of(entry) != "Red Hat":
+        return _ecosystem_of(entry) in ECOSYSTEMS
+    label, _ = index_key(entry["package"]["ecosystem"], "")
+    return bool(re.fullmatch(r"Red Hat:[0-9.]+", label))  # Products such as OpenShift have their own builds.
 
 
 def _ecosystem_of(entry: dict[str, Any]) -> str:
@@ -79,7 +83,7 @@ def _summary_of(record: dict[str, Any]) -> str:
     return summary
 
 
-def _parse_entry(entry: dict[str, Any], record: dict[str, Any]) -> AffectedPackage:
+def _parse_entry(entry: dict[str, Any], record: dict[str, Any], linked_rank: int) -> list[AffectedPackage]:
     ecosystem, name = index_key(entry["package"]["ecosystem"], entry["package"]["name"])
     ranges = tuple(
         (version_range["type"], _events_of(version_range))
@@ -90,7 +94,34 @@ def _parse_entry(entry: dict[str, Any], record: dict[str, Any]) -> AffectedPacka
     versions = entry.get("versions") or ()
     if ranges and ecosystem.startswith(("Debian", "Ubuntu")):
         versions = ()  # They also list every version in their ranges, which makes up most of their exports.
-    return AffectedPackage(ecosystem, name, _rate(entry, record), ranges, versions)
+    if not isinstance(versions, list | tuple):
+        raise TypeError("versions must be a list")
+
+    rank, score = ratings.cvss_rating(entry, record)
+    named_rank = ratings.named_rank(entry, record) or linked_rank
+    is_rated_by_distro = bool(named_rank and ECOSYSTEMS[_ecosystem_of(entry)].distro)
+    if record["id"].startswith("MAL-"):  # Malware.
+        rank, score = SEVERITIES.index("critical"), NO_SCORE
+    elif is_rated_by_distro or rank == ratings.UNKNOWN:
+        rank = named_rank
+
+    package = AffectedPackage(ecosystem, name, (rank, score), ranges, tuple(versions), is_rated_by_distro)
+    return _split_by_priority(package, entry) or [package]
+
+
+def _split_by_priority(package: AffectedPackage, entry: dict[str, Any]) -> list[AffectedPackage]:
+    """Return a copy for each priority in an Ubuntu notice, which lists the CVEs of each release with their own."""
+    details = entry.get("database_specific") or {}
+    cves_by_rank: dict[int, list[str]] = {}
+    for cve in (details.get("cves_map") or {}).get("cves") or ():
+        if CVE.match(cve["id"]):
+            cves_by_rank.setdefault(ratings.named_rank(cve, {}), []).append(cve["id"])
+
+    copies = []
+    for rank, cves in cves_by_rank.items():
+        rated = replace(package, rating=(rank, package.rating[1]), is_rated_by_distro=True) if rank else package
+        copies.append(replace(rated, covers=tuple(cves)))
+    return copies
 
 
 def _events_of(version_range: dict[str, Any]) -> RangeEvents:
@@ -98,53 +129,3 @@ def _events_of(version_range: dict[str, Any]) -> RangeEvents:
     for event in version_range["events"]:
         events.extend(event.items())
     return tuple(events)
-
-
-def _rate(entry: dict[str, Any], record: dict[str, Any]) -> Rating:
-    """Rate an entry by its CVSS vector, or else by a word such as "moderate". Malware is always critical."""
-    if record["id"].startswith("MAL-"):
-        return SEVERITIES.index("critical"), NO_SCORE
-
-    scores = {}
-    for owner in (record, entry):  # The entry's own scores take precedence.
-        for severity in owner.get("severity") or ():
-            scores[severity.get("type")] = severity.get("score")
-
-    for kind in _CVSS:
-        score = _base_score(kind, str(scores[kind])) if kind in scores else NO_SCORE
-        if score >= 0:
-            return SEVERITIES.index(_severity_of_score(kind, score)), score
-
-    for word in (scores.get("Ubuntu"), *_severity_words(entry, record)):
-        normalized = str(word).lower().rstrip("*")
-        if normalized in _SEVERITY_WORDS:
-            return SEVERITIES.index(_SEVERITY_WORDS[normalized]), NO_SCORE
-    return SEVERITIES.index("unknown"), NO_SCORE
-
-
-def _severity_words(entry: dict[str, Any], record: dict[str, Any]) -> list[object]:
-    """Return the values of all fields in which a database may name the severity, the most specific first."""
-    words: list[object] = []
-    for details in (entry.get("ecosystem_specific"), entry.get("database_specific"), record.get("database_specific")):
-        if details:
-            words += [details.get(field) for field in ("severity", "ubuntu_priority", "urgency")]
-    words += re.findall(r"^(\w+): ", record.get("summary") or "")  # Such as "Important: openssl security update".
-    return words
-
-
-def _severity_of_score(kind: str, score: float) -> Severity:
-    if score >= 9 and kind != "CVSS_V2":  # Version 2 has no critical rating.
-        return "critical"
-    if score >= 7:
-        return "high"
-    if score >= 4:
-        return "medium"
-    return "low"
-
-
-@lru_cache(maxsize=16_384)
-def _base_score(kind: str, vector: str) -> float:
-    try:
-        return float(_CVSS[kind](vector).base_score)
-    except cvss.CVSSError:
-        return NO_SCORE

@@ -28,10 +28,11 @@ class OsvEcosystem(NamedTuple):
     """The relation between an OSV ecosystem and package URLs.
 
     Attributes:
-        scheme: The class that orders its versions, such as "Pypi" for `univers.versions.PypiVersion`.
+        scheme: The order of its versions, for `ranges.parse_version`.
         distro: For a distribution, its ID in /etc/os-release.
         release_parts: The number of components of the distribution's version that identify a release.
         names: Whether a distribution's advisories name binary packages, source packages or both.
+        lists_unfixed: Whether a distribution's records also list the vulnerabilities that have no fix.
     """
 
     purl_type: str
@@ -39,6 +40,7 @@ class OsvEcosystem(NamedTuple):
     distro: str = ""
     release_parts: int = 0
     names: tuple[str, ...] = ("source",)
+    lists_unfixed: bool = False
 
 
 ECOSYSTEMS = {
@@ -49,15 +51,21 @@ ECOSYSTEMS = {
     "RubyGems": OsvEcosystem("gem", "Rubygems"),
     "crates.io": OsvEcosystem("cargo", "Semver"),
     "NuGet": OsvEcosystem("nuget", "Nuget"),
-    "Packagist": OsvEcosystem("composer", "Maven"),  # Unlike SemVer, Maven sorts 2.4.3-p1 after 2.4.3, as PHP does.
-    "Debian": OsvEcosystem("deb", "Debian", "debian", 1),
-    "Ubuntu": OsvEcosystem("deb", "Debian", "ubuntu", 2),
+    "Packagist": OsvEcosystem("composer", "Composer"),
+    "Debian": OsvEcosystem("deb", "Debian", "debian", 1, lists_unfixed=True),
+    "Ubuntu": OsvEcosystem("deb", "Debian", "ubuntu", 2, lists_unfixed=True),
     "Alpine": OsvEcosystem("apk", "Gentoo", "alpine", 2),
     "Wolfi": OsvEcosystem("apk", "Gentoo", "wolfi", 0, ("binary", "source")),
     "Chainguard": OsvEcosystem("apk", "Gentoo", "chainguard", 0, ("binary", "source")),
     "AlmaLinux": OsvEcosystem("rpm", "Rpm", "almalinux", 1, ("binary",)),
     "Rocky Linux": OsvEcosystem("rpm", "Rpm", "rocky", 1, ("binary", "source")),
+    "Red Hat": OsvEcosystem("rpm", "Rpm", "rhel", 1, ("binary", "source")),  # UBI has the same ID.
 }
+
+_RED_HAT_MAIN = re.compile(r"Red Hat:enterprise_linux:(\d+)(?:[.:].*)?")
+_RED_HAT_EXTENDED = re.compile(
+    r"Red Hat:(?:rhel|enterprise_linux)_(?:eus|aus|tus|e4s|eus_long_life):(\d+\.\d+)(?::.*)?"
+)
 
 _Id = Annotated[str, Meta(pattern=ID.pattern)]
 _Name = Annotated[str, Meta(max_length=512)]
@@ -67,13 +75,26 @@ RangeEvents = tuple[tuple[Literal["introduced", "fixed", "last_affected", "limit
 
 
 class AffectedPackage(Struct, frozen=True, array_like=True):
-    """The affected versions of a package, with its names as `index_key` returns them."""
+    """The affected versions of a package, with its names as `index_key` returns them.
+
+    Attributes:
+        is_rated_by_distro: Whether the severity in `rating` is the distribution's own, and not that of the score.
+        covers: The CVEs that concern this package, if the record tells them apart. Otherwise all of the record's do.
+    """
 
     ecosystem: _Name
     name: _Name
     rating: Rating
     ranges: tuple[tuple[Literal["ECOSYSTEM", "SEMVER"], RangeEvents], ...]
     versions: tuple[_Name, ...]
+    is_rated_by_distro: bool = False
+    covers: tuple[_Id, ...] = ()
+
+    @property
+    def last_fix(self) -> str:
+        """The last version that the ranges name as fixed, or ""."""
+        fixes = [version for _, events in self.ranges for kind, version in events if kind == "fixed"]
+        return fixes[-1] if fixes else ""
 
 
 class FeedRecord(Struct, frozen=True, array_like=True, tag="osv"):
@@ -91,6 +112,11 @@ class FeedRecord(Struct, frozen=True, array_like=True, tag="osv"):
     summary: _Name = ""
     affected: tuple[AffectedPackage, ...] = ()
 
+    @property
+    def is_about_one_cve(self) -> bool:
+        """Whether it is a distribution's record of a CVE, such as DEBIAN-CVE-2024-1, and not an update's advisory."""
+        return len(self.covers) == 1 and self.id.endswith(self.covers[0])
+
 
 class ExploitRecord(Struct, frozen=True, array_like=True, tag="exploit"):
     """A CVE's EPSS score or, if `epss` is None, its entry in CISA's catalog of known exploited vulnerabilities."""
@@ -106,7 +132,10 @@ def index_key(ecosystem: str, package: str) -> tuple[str, str]:
     """Normalize the names of an ecosystem and a package. Package URLs do not always preserve case.
 
     Ubuntu:Pro:18.04:LTS becomes Ubuntu:18.04. Variants with packages of their own, such as FIPS, stay distinct.
+    Red Hat:enterprise_linux:9::baseos becomes Red Hat:9, and Red Hat:rhel_eus:9.2::baseos becomes Red Hat:9.2.
     """
+    if red_hat := _RED_HAT_MAIN.fullmatch(ecosystem) or _RED_HAT_EXTENDED.fullmatch(ecosystem):
+        ecosystem = f"Red Hat:{red_hat[1]}"
     name = re.sub(r"[-_.]+", "-", package) if ecosystem == "PyPI" else package
     return re.sub(r":Pro\b|:LTS\b|(?<=^Alpine:)v", "", ecosystem), name.lower()
 

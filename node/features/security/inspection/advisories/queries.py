@@ -20,7 +20,7 @@ CREATE TEMP TABLE latest (id TEXT PRIMARY KEY, modified REAL, feed TEXT, body BL
 CREATE TABLE records (number INTEGER PRIMARY KEY, body BLOB);
 CREATE TABLE affected (ecosystem TEXT, name TEXT, record INTEGER, body BLOB);
 CREATE INDEX affected_by_name ON affected (ecosystem, name);
-CREATE TABLE ecosystems (name TEXT PRIMARY KEY) WITHOUT ROWID;
+CREATE TABLE ecosystems (name TEXT PRIMARY KEY, has_ended INTEGER) WITHOUT ROWID;
 CREATE TABLE ratings (cve TEXT, rank INTEGER, score REAL, PRIMARY KEY (cve, rank, score)) WITHOUT ROWID;
 CREATE TABLE exploits (cve TEXT, kev INTEGER, epss REAL, feed TEXT, PRIMARY KEY (cve, kev)) WITHOUT ROWID;"""
 
@@ -74,9 +74,9 @@ def add_rating(db: Connection, cve: str, rating: Rating) -> None:
     db.execute("REPLACE INTO ratings VALUES (?, ?, ?)", (cve, *rating))
 
 
-def mark_covered(db: Connection, ecosystems: Iterable[str]) -> None:
-    """Record that advisories have been imported for the ecosystems."""
-    db.executemany("INSERT OR IGNORE INTO ecosystems VALUES (?)", [(name,) for name in ecosystems])
+def mark_covered(db: Connection, ecosystem: str, has_ended: bool) -> None:
+    """Record that advisories have been imported for an ecosystem, and whether it no longer gets new ones."""
+    db.execute("INSERT INTO ecosystems VALUES (?, ?)", (ecosystem, has_ended))
 
 
 def used_feeds(db: Connection) -> set[str]:
@@ -87,6 +87,11 @@ def used_feeds(db: Connection) -> set[str]:
 def is_covered(db: Connection, ecosystem: str) -> bool:
     """Return whether advisories have been imported for an ecosystem, such as PyPI or Debian:12."""
     return db.execute("SELECT 1 FROM ecosystems WHERE name = ?", (ecosystem,)).fetchone() is not None
+
+
+def has_ended(db: Connection, ecosystem: str) -> bool:
+    """Return whether the feeds have only the remains of the advisories for a release of a distribution."""
+    return db.execute("SELECT 1 FROM ecosystems WHERE name = ? AND has_ended", (ecosystem,)).fetchone() is not None
 
 
 def entries(db: Connection, ecosystem: str, name: str) -> Iterator[IndexEntry]:

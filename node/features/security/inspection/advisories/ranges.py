@@ -8,7 +8,7 @@ from functools import lru_cache
 from itertools import groupby
 from typing import Any, NamedTuple
 
-from univers import versions
+from univers import maven, versions
 
 from node.features.security.inspection.advisories.parts import AffectedPackage, RangeEvents
 
@@ -17,8 +17,17 @@ _SUBSTITUTIONS = {
     "Semver": {r"\+.*": ""},
     "Pypi": {r"\+.*": ""},  # A local build, such as 2.6.0+cu124, has the vulnerabilities of its release.
     "Golang": {r"^go|[+ ].*": "", r"^(1\.\d+)(beta|rc)(\d+)$": r"\1.0-\2.\3"},
-    "Gentoo": {r"_(cvs|svn|git|hg)": "_p0_p"},  # Alpine's snapshots sort between a release and its first patch.
+    "Gentoo": {
+        r"_(cvs|svn|git|hg)": "_p0_p",  # Alpine's snapshots sort between a release and its first patch.
+        r"(?<=\d)p(?=\d)": "p_p",  # Older packages have versions such as 1.9.5p2-r1 and 10.2.22.r0.
+        r"(?<=\d)\.?r(?=\d+$)": "-r",
+    },
+    "Maven": {r"(?i)(?<![a-z])release(?![a-z])": "final"},
+    "Composer": {r"^[vV]": ""},
 }
+# Unlike SemVer, Maven sorts 2.4.3-p1 after 2.4.3, as PHP does.
+_MAVEN_SCHEMES = ("Maven", "Composer")
+_LEGACY_WORDS = {"pre": "c", "preview": "c", "-": "final-", "rc": "c", "dev": "@"}
 _START = ("introduced", "0")
 _NO_LIMIT = ("limit", "*")
 
@@ -28,6 +37,13 @@ class RangeMatch(NamedTuple):
 
     is_affected: bool | None
     fixed_in: str = ""
+
+
+class _PythonVersion(NamedTuple):
+    """A version on PyPI. Those from before PEP 440 sort below all others, as in OSV, and `value` is then their key."""
+
+    is_pep_440: bool
+    value: Any
 
 
 class _Event(NamedTuple):
@@ -50,9 +66,45 @@ def parse_version(scheme: str, text: str) -> Any:
     for pattern, replacement in _SUBSTITUTIONS.get(scheme, {}).items():
         text = re.sub(pattern, replacement, text)
     try:
+        if scheme == "Pypi":
+            return _parse_python_version(text)
+        if scheme in _MAVEN_SCHEMES:
+            return maven.Version(text)
         return getattr(versions, f"{scheme}Version")(text)
     except Exception:  # The parsers have no common type of error.
         return None
+
+
+def _parse_python_version(text: str) -> _PythonVersion | None:
+    try:
+        return _PythonVersion(True, versions.PypiVersion(text))
+    except ValueError:
+        is_pattern = re.search(r"\.x$|[*<>=,$ ]", text)
+        return None if is_pattern else _PythonVersion(False, _legacy_key(text))
+
+
+def _legacy_key(text: str) -> tuple[str, ...]:
+    """Return the sort key that setuptools used before PEP 440. A star makes a word sort below all numbers."""
+    key: list[str] = []
+    for token in [*re.findall(r"[0-9]+|[a-z]+|-|[^0-9a-z.-]+", text.lower()), "final"]:
+        if token.isdigit():
+            key.append(token.zfill(8))
+            continue
+
+        word = _LEGACY_WORDS.get(token, token)
+        while word < "final" and key[-1:] == ["*final-"]:
+            key.pop()
+        while key[-1:] == ["0" * 8]:
+            key.pop()
+        key.append(f"*{word}")
+    return tuple(key)
+
+
+def _is_order_doubtful(first: str, second: str) -> bool:
+    """Return whether a Python version sorts below another only because it is from before PEP 440, as 2.0p1 and 1.0."""
+    lower, higher = sorted((first, second), key=lambda text: parse_version("Pypi", text))
+    is_mixed = parse_version("Pypi", lower).is_pep_440 != parse_version("Pypi", higher).is_pep_440
+    return is_mixed and _legacy_key(lower) >= _legacy_key(higher)
 
 
 def evaluate(package: AffectedPackage, scheme: str, text: str) -> RangeMatch:
@@ -85,6 +137,10 @@ def _evaluate_range(events: RangeEvents, scheme: str, text: str) -> RangeMatch:
     if boundaries is None:
         affects_all_versions = events == (_START,)
         return RangeMatch(is_affected=True if affects_all_versions else None)
+
+    bounds = (bound for boundary in boundaries for bound in boundary.events.values())
+    if scheme == "Pypi" and any(_is_order_doubtful(text, bound) for bound in bounds):
+        return RangeMatch(is_affected=None)
 
     limits = [boundary.version for boundary in boundaries if "limit" in boundary.events]
     if limits and _NO_LIMIT not in events and not version < limits[-1]:

@@ -1,0 +1,125 @@
+"""The names under which advisories list a package, from its URL."""
+
+import re
+from typing import Any, NamedTuple
+
+from node.features.security.inspection.advisories.parts import ECOSYSTEMS, OsvEcosystem
+
+# A container runs on the kernel of its host, so the kernel's flaws are not in these. gpg-pubkey is a key, not software.
+_WITHOUT_CODE = {
+    "deb": re.compile(r"linux-libc-dev(-.+-cross)?|linux(-.+)?-headers(-.+)?|linux-kbuild-.+"),
+    "rpm": re.compile(r"kernel(-.+)?-headers|gpg-pubkey"),
+    "apk": re.compile(r"linux-headers"),
+}
+# The flaw is in MiniZip, which is part of zlib's source but not of these (https://github.com/anchore/grype/issues/2412).
+_ABSENT_CVES = {("deb", "zlib1g"): ("CVE-2023-45853",), ("deb", "zlib1g-dev"): ("CVE-2023-45853",)}
+# What build tools write if they know no version: 0.0.0, 0.0.0-development, Go's zero time, or a Maven property.
+_PLACEHOLDER = re.compile(r"v?0\.0\.0([.+-]?[A-Za-z].*|\+.*|-0|-00010101000000-0+)?|.*\$\{.*")
+
+
+class NameAndVersion(NamedTuple):
+    """A name that advisories may use. `is_source` marks the source package, if its name is not the package's."""
+
+    name: str
+    version: str
+    is_source: bool = False
+
+
+class Lookup(NamedTuple):
+    """How to find the advisories of a package.
+
+    Attributes:
+        label: The ecosystem with its release, such as PyPI or Debian:12.
+        names: The names to look up, the most exact one first. It is empty if no advisory can apply.
+        release: The full version of the distribution.
+        module: The module and stream of an RPM package, if they are known.
+        has_placeholder_version: Whether the version names no release.
+        absent_cves: The CVEs of the source package whose code is not in this package.
+    """
+
+    label: str
+    ecosystem: OsvEcosystem
+    names: list[NameAndVersion]
+    release: str = ""
+    module: str = ""
+    has_placeholder_version: bool = False
+    absent_cves: tuple[str, ...] = ()
+
+
+def identify(purl: Any) -> Lookup:
+    """Return how advisories name a package. Raise LookupError, with the reason, if none can describe it."""
+    labels = [label for label, ecosystem in ECOSYSTEMS.items() if ecosystem.purl_type == purl.type]
+    if not labels:
+        raise LookupError(f"packages of type {purl.type} are not supported")
+
+    ecosystem = ECOSYSTEMS[labels[0]]
+    if not ecosystem.distro:
+        name = _library_name(purl, labels[0])
+        return Lookup(labels[0], ecosystem, [name], has_placeholder_version=_has_placeholder_version(purl))
+
+    distribution = _distribution(purl.type, purl.qualifiers.get("distro", ""))
+    if _WITHOUT_CODE[purl.type].fullmatch(purl.name):
+        return distribution
+    if purl.qualifiers.get("vendor") == "other":
+        raise LookupError(f"the advisories for {distribution.label} do not describe packages of other vendors")
+    names = _os_package_names(purl, distribution.ecosystem)
+    absent_cves = _ABSENT_CVES.get((purl.type, purl.name), ())
+    return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""), absent_cves=absent_cves)
+
+
+def identify_owner(purl: Any) -> Lookup | None:
+    """Return the system package that installed a language package, without a version, if its release is supported."""
+    purl_type, _, name = purl.qualifiers.get("owner", "").partition("/")
+    try:
+        distribution = _distribution(purl_type, purl.qualifiers.get("distro", ""))
+    except LookupError:
+        return None
+    return distribution._replace(names=[NameAndVersion(name, "")])
+
+
+def _distribution(purl_type: str, qualifier: str) -> Lookup:
+    distro, _, release = qualifier.lower().replace("redhat-", "rhel-").partition("-")
+    for label, ecosystem in ECOSYSTEMS.items():
+        if not distro or (ecosystem.purl_type, ecosystem.distro) != (purl_type, distro):
+            continue
+        if not ecosystem.release_parts:
+            return Lookup(label, ecosystem, [])
+        if re.fullmatch(r"[0-9.]+", release):  # Debian sid has no number, and Alpine edge has one like 3.21.0_alpha1.
+            series = ".".join(release.split(".")[: ecosystem.release_parts])
+            return Lookup(f"{label}:{series}", ecosystem, [], release)
+    raise LookupError(f"the distribution {qualifier or 'of the package'} is unknown or not supported")
+
+
+def _has_placeholder_version(purl: Any) -> bool:
+    """A dependency with a version like v0.0.0-20200101000000-abc predates all tags, but a main module need not."""
+    version = purl.version or ""
+    is_untagged_build = purl.qualifiers.get("main") == "true" and version.startswith("v0.0.0-")
+    return is_untagged_build or bool(_PLACEHOLDER.fullmatch(version))
+
+
+def _library_name(purl: Any, ecosystem: str) -> NameAndVersion:
+    path = [purl.namespace, purl.name]
+    if ecosystem == "Go":
+        path.append(purl.subpath)  # syft splits long module paths.
+    separator = ":" if ecosystem == "Maven" else "/"
+    return NameAndVersion(separator.join(filter(None, path)), purl.version or "")
+
+
+def _os_package_names(purl: Any, ecosystem: OsvEcosystem) -> list[NameAndVersion]:
+    """Return the binary package, its source package or both, depending on which the distribution's advisories name."""
+    binary = NameAndVersion(purl.name, purl.version or "")
+
+    upstream = purl.qualifiers.get("upstream", purl.name)[:512]
+    upstream = re.sub(r"-([^-]+-[^-]+)\.src\.rpm$", r"@\1", upstream)  # bash-5.1-6.src.rpm becomes bash@5.1-6.
+    source_name, _, source_version = upstream.partition("@")
+    source = NameAndVersion(source_name, source_version or binary.version, is_source=source_name != binary.name)
+
+    has_epoch = binary.version and "epoch" in purl.qualifiers
+    names = []
+    for kind in ecosystem.names:
+        package = binary if kind == "binary" else source
+        if has_epoch and ":" not in package.version:
+            package = package._replace(version=f"{purl.qualifiers['epoch']}:{package.version}")
+        if package not in names:
+            names.append(package)
+    return names

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import FEED_KIND, AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
+from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import ConvertRequest, PackageMatches
@@ -59,7 +59,7 @@ async def running_controller(node: ManagedNode, controller: Controller = matchin
 
 def is_matched(txn: ReadTxn) -> bool:
     """Return whether all packages have been matched against the current feeds."""
-    is_current = txn.query("SELECT feeds_version FROM matching") == [(txn.kind_mod_index(FEED_KIND),)]
+    is_current = feeds.are_matched(txn)
     return is_current and not txn.query("SELECT 1 FROM packages WHERE matches IS NULL")
 
 

@@ -7,7 +7,6 @@ from msgspec import Meta
 
 from consensus.state.resources import list_resources
 from consensus.state.scans.commands import FEED_KIND
-from consensus.state.scans.queries import matched_feeds
 from consensus.state.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound, RegionDenied
@@ -139,8 +138,7 @@ def _status(txn: ReadTxn) -> AdvisoryStatus:
     task = feeds.read_task(feeds.MATCHING, txn)
     if task.error and task.version == version:
         return AdvisoryStatus(statuses, matching="failing", error=task.error)
-    is_done = matched_feeds(txn).version == version
-    return AdvisoryStatus(statuses, matching="done" if is_done else "running", error="")
+    return AdvisoryStatus(statuses, matching="done" if feeds.are_matched(txn) else "running", error="")
 
 
 def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus:
@@ -151,6 +149,8 @@ def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus
     if feed and not problem and not feeds.is_intact(name, feed, txn):
         repair = "The next sync repairs it." if source else "Import the file again to repair it."
         problem = f"the tag {feeds.REPOSITORY}:{name} was moved or deleted, so the feed may be lost. {repair}"
+    if feed and not problem and feed.is_outdated and not source:
+        problem = "an older release converted this feed, so its ratings may be wrong. Import the file again."
 
     content = feed.content if feed else FeedContent(origin="", parts=(), records={})
     return FeedStatus(

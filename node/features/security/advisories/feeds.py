@@ -1,6 +1,7 @@
 """Feeds of advisories. A resource of FEED_KIND defines each one, and a tagged artifact keeps its parts as blobs."""
 
 from collections.abc import Mapping
+from hashlib import sha256
 from pathlib import Path
 from typing import Annotated
 
@@ -14,9 +15,12 @@ from consensus.proposer import Proposer
 from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
 from consensus.state.resources import get_resource, list_resources
 from consensus.state.scans.commands import FEED_KIND
+from consensus.state.scans.queries import MatchedFeeds, matched_feeds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import InvalidRequest
+from node.features.security.inspection.model import FEED_REVISION, MATCH_REVISION
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
 from node.registry.artifacts import ArtifactWriter, descriptor
@@ -42,12 +46,21 @@ class FeedContent(ApiRequest, frozen=True):
 
 
 class Feed(Schema, frozen=True):
-    """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name."""
+    """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name.
+
+    `revision` is the FEED_REVISION of the release that stored it, and 0 for release 0.10.
+    """
 
     content: FeedContent
     manifest: str
     time_ms: int
     is_synced: bool = False
+    revision: int = 0
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it has OSV records that this release would convert differently."""
+        return self.revision < FEED_REVISION and bool(self.content.records.keys() - {"EPSS", "KEV"})
 
 
 class AdvisoryTask(Schema, frozen=True):
@@ -69,6 +82,26 @@ def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
     """Return the feeds by name, oldest first."""
     resources = sorted(list_resources(txn, FEED_KIND), key=lambda resource: resource.version)
     return {resource.name: msgspec.json.decode(resource.spec, type=Feed) for resource in resources}
+
+
+def digest_of(stored: Mapping[str, Feed], cluster_version: int) -> str:
+    """Return the digest of all that matches depend on, or "" without feeds.
+
+    It includes the cluster version, because a leader of the older release may have matched packages during an upgrade.
+    """
+    if not stored:
+        return ""
+    inputs = [str(MATCH_REVISION), str(cluster_version), *(feed.manifest for feed in stored.values())]
+    return f"sha256:{sha256(' '.join(inputs).encode()).hexdigest()}"
+
+
+def are_matched(txn: ReadTxn) -> bool:
+    """Return whether a pass has matched all packages against the current feeds."""
+    matched = matched_feeds(txn)
+    version = txn.kind_mod_index(FEED_KIND)
+    if txn.cluster_version < MAX_CLUSTER_VERSION:  # The leader may run the older release, with another digest.
+        return matched.version == version
+    return matched == MatchedFeeds(version, digest_of(read_feeds(txn), txn.cluster_version))
 
 
 def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:
@@ -107,7 +140,7 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
 
     title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
     manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
-    return Feed(content, str(manifest), clock.cluster_ms())
+    return Feed(content, str(manifest), clock.cluster_ms(), revision=FEED_REVISION)
 
 
 async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
@@ -117,10 +150,11 @@ async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapp
     old_manifests = []
     for name, new in changes.items():
         old = stored.get(name)
-        if old and new and old.manifest == new.manifest:
+        has_same_parts = old and new and old.manifest == new.manifest
+        if old and new and has_same_parts and not old.is_outdated:
             continue
         writes.append(ResourceWrite(FEED_KIND, name, msgspec.json.encode(new) if new else None))
-        if old:
+        if old and not has_same_parts:
             old_manifests.append(old.manifest)
 
     if writes:

@@ -4,7 +4,6 @@ import asyncio
 import tempfile
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 
 import msgspec
@@ -42,7 +41,7 @@ LIMITS = ProcessLimits(seconds=1800)
 
 
 class _FeedsChanged(Exception):
-    """The feeds are no longer those that a `_Matcher` uses."""
+    """The feeds, or the cluster version, are no longer those that a `_Matcher` uses."""
 
 
 class _Matcher:
@@ -55,7 +54,8 @@ class _Matcher:
 
         self._feeds = feeds.read_feeds(txn)
         self._version = txn.kind_mod_index(FEED_KIND)
-        self._digest = _digest_of(self._feeds)
+        self._cluster_version = txn.cluster_version
+        self._digest = feeds.digest_of(self._feeds, self._cluster_version)
         self._matched = matched_feeds(txn)
 
         self._announced_ms = feeds.read_task(feeds.ANNOUNCED, txn).time_ms
@@ -64,7 +64,9 @@ class _Matcher:
 
     async def run(self) -> None:
         """Match packages until the feeds change, which raises _FeedsChanged."""
-        changes = self._context.watch(FEED_KIND, feeds.TASK_KIND, writes_while(has_unmatched_packages))
+        changes = self._context.watch(
+            FEED_KIND, feeds.TASK_KIND, _cluster_version, writes_while(has_unmatched_packages)
+        )
         failures = 0
         while True:
             try:
@@ -88,7 +90,7 @@ class _Matcher:
             await self._context.read(self._check_version)
             await feeds.change_feeds(self._context.read, self._context.proposer, dict.fromkeys(superseded))
 
-        if self._matched.version != self._version:
+        if not self._has_matched_all():
             await self._match_all()
             MATCHING_SECONDS.set(clock.monotonic() - started)
         await self._match_new(self._digest)
@@ -96,6 +98,9 @@ class _Matcher:
         old_indexes = set(self._index_directory.glob("*")) - {self._index(self._digest)}
         for path in old_indexes:
             await asyncio.to_thread(path.unlink)
+
+    def _has_matched_all(self) -> bool:
+        return self._matched == MatchedFeeds(self._version, self._digest)
 
     async def _build_index_while_matching(self, changes: Subscription) -> set[str]:
         async with task_group() as group:
@@ -121,7 +126,7 @@ class _Matcher:
     async def _use_previous_index(self) -> None:
         """Keep new images from waiting for the index. The pass that follows corrects their matches."""
         await self._context.read(self._check_version)
-        if self._matched.version == self._version:
+        if self._has_matched_all():
             return
 
         had_no_feeds = not self._matched.digest
@@ -142,7 +147,7 @@ class _Matcher:
                 superseded = await model.BUILD_INDEX.run(model.IndexRequest(str(draft), paths), self._scratch, LIMITS)
 
             kept = {name: feed for name, feed in self._feeds.items() if feed.is_synced or name not in superseded}
-            await asyncio.to_thread(draft.rename, self._index(_digest_of(kept)))
+            await asyncio.to_thread(draft.rename, self._index(feeds.digest_of(kept, self._cluster_version)))
         return self._feeds.keys() - kept.keys()
 
     async def _copy_parts(self, name: str, directory: str) -> tuple[str, ...]:
@@ -252,15 +257,12 @@ class _Matcher:
         return queries.packages_after(txn, url, PAGE_SIZE)
 
     def _check_version(self, txn: ReadTxn) -> None:
-        if txn.kind_mod_index(FEED_KIND) != self._version:
+        if txn.kind_mod_index(FEED_KIND) != self._version or txn.cluster_version != self._cluster_version:
             raise _FeedsChanged
 
 
-def _digest_of(stored: dict[str, feeds.Feed]) -> str:
-    if not stored:
-        return ""
-    manifests = " ".join(feed.manifest for feed in stored.values())
-    return f"sha256:{sha256(manifests.encode()).hexdigest()}"
+def _cluster_version(txn: ReadTxn) -> int:
+    return txn.cluster_version
 
 
 def _within_size_limit(matches: PackageMatches) -> PackageMatches:

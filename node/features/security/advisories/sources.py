@@ -123,17 +123,17 @@ async def _sync_due_sources(context: ControllerContext, state: _State) -> float:
 async def _sync_if_due(
     context: ControllerContext, name: str, source: AdvisorySource, version: int, feed: feeds.Feed | None
 ) -> feeds.AdvisoryTask:
-    """Return the state of the source's task. A changed source and a damaged feed are due at once."""
+    """Return the state of the source's task. A changed source and a damaged or outdated feed are due at once."""
     task = await context.read(partial(feeds.read_task, name))
     if task.version != version:
         task = feeds.AdvisoryTask(version)
 
-    is_intact = feed is not None and await context.read(partial(feeds.is_intact, name, feed))
-    needs_repair = not is_intact and not task.failures
+    is_usable = feed is not None and not feed.is_outdated and await context.read(partial(feeds.is_intact, name, feed))
+    needs_repair = not is_usable and not task.failures
     if needs_repair or _seconds_until_due(task, source) <= 0:
         try:
             async with while_space_lasts(context.config):
-                conditions = await _sync(context, name, source.url, task.conditions if is_intact else {})
+                conditions = await _sync(context, name, source.url, task.conditions if is_usable else {})
             task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
             task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from functools import partial
 from typing import Any
 
 import pytest
 
-from node.features.security.advisories import matching, notices, sources
+from node.features.security.advisories import feeds, matching, notices, sources
 from node.features.security.inspection.model import BUILD_INDEX, MATCH_PACKAGES
 from node.features.security.inspection.sandbox import IsolatedCall
 from node.metadata.watch import Subscription
@@ -187,6 +188,37 @@ async def test_a_corrupt_feed_is_reported_until_it_is_removed(node: ManagedNode)
         assert (await node.client.delete(f"/advisories/feeds/{name}")).is_success
         await until(partial(is_in_state, "done"))
     assert [*await found(node, A)] == ["CVE-2024-1"]
+
+
+async def test_after_an_upgrade_packages_are_matched_again(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    await import_records(node, flaw(1, "a"))
+    await record_scan(node, "team/app", A)
+    with monkeypatch.context() as patch:
+        patch.setattr(feeds, "MATCH_REVISION", 0)
+        patch.setattr("node.features.security.inspection.advisories.match.find_hits", lambda *_: ([], []))
+        await match_all(node)
+    assert (await found(node, A), (await node.get("/advisories"))["matching"]) == ({}, "running")
+    await match_all(node)
+    assert [*await found(node, A)] == ["CVE-2024-1"]
+
+
+async def test_importing_a_file_again_replaces_its_conversion_by_release_0_10(node: ManagedNode) -> None:
+    line = b'["osv","CVE-2024-1",1704067200.0,[],["CVE-2024-1"],"",[["Debian:12","a",[4,9.8],[],["1"]]]]'
+    url = "pkg:deb/debian/a@1?distro=debian-12"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(feeds, "FEED_REVISION", 0)
+        await publish_parts(node, gzip.compress(line), records={"Debian:12": 1})
+    await record_scan(node, "team/app", url)
+    await match_all(node)
+    assert (await stored_matches(node))[url].advisories[0].severity == "critical"
+    assert "Import the file again" in (await node.get("/advisories"))["feeds"][0]["problem"]
+
+    record = osv_record("CVE-2024-1", "Debian:12", "a", severity="critical")
+    record["affected"][0]["ecosystem_specific"] = {"urgency": "unimportant"}
+    await import_records(node, record)
+    await match_all(node)
+    assert (await stored_matches(node))[url].advisories[0].severity == "low"
+    assert [feed["problem"] for feed in (await node.get("/advisories"))["feeds"]] == [""]
 
 
 async def test_a_damaged_index_is_built_again(node: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -113,6 +113,16 @@ async def test_a_failure_keeps_the_feed_and_is_retried(
     await wait_for(node, 2)
 
 
+async def test_a_feed_of_an_older_release_is_converted_again(node: ManagedNode, site: Site) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(feeds, "FEED_REVISION", 0)
+        await wait_for(node, 1)
+    async with running_controller(node, sources.CONTROLLER):
+        await until(lambda: node.services.read(lambda txn: not feeds.read_feeds(txn)["osv"].is_outdated))
+    assert set(site.statuses) == {200}
+    assert len(await node.items("/repositories/meridian/advisories/manifests")) == 1
+
+
 async def test_a_url_cannot_hold_credentials(node: ManagedNode) -> None:
     assert problems(await node.try_apply(document("AdvisorySource", "a", {"url": "https://me:secret@example.com/a"})))
 

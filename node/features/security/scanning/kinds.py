@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import datetime
 from typing import Annotated
 
@@ -10,6 +11,7 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
+from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec
 from consensus.system import clock
@@ -88,18 +90,34 @@ class VulnerabilityException(ScopedSpec, frozen=True):
     A project's exception counts against a cluster-wide policy only if that policy sets `allow_project_exceptions`.
     """
 
-    vulnerabilities: Annotated[
-        tuple[Text, ...], Meta(min_length=1, max_length=256, description="Ids or aliases, such as CVE-2021-44228.")
-    ]
     owner: Annotated[Text, Meta(description="The person or team that accepts the risk.")]
     reason: Annotated[Text, Meta(description="Why the risk is acceptable.")]
     expires: Annotated[datetime, Meta(tz=True, description="The time at which the exception ends.")]
+    vulnerabilities: Annotated[
+        tuple[Text, ...],
+        Meta(
+            max_length=256, description="Ids or aliases, such as CVE-2021-44228. The default is all of the packages'."
+        ),
+    ] = ()
     packages: Annotated[
-        tuple[Text, ...], Meta(max_length=64, description="The names of the packages. The default is all.")
+        tuple[Text, ...],
+        Meta(max_length=64, description="Names or globs of packages or of their source packages. The default is all."),
     ] = ()
     digests: Annotated[
         tuple[DigestText, ...], Meta(max_length=64, description="The images or indexes. The default is all.")
     ] = ()
+
+    def __post_init__(self) -> None:
+        if self.vulnerabilities:
+            return
+        if not self.packages:
+            raise ValueError("vulnerabilities or packages is required")
+        if not all(re.search(r"[^*?/]", pattern) for pattern in self.packages):
+            raise ValueError("packages must not have a glob of only wildcards, unless vulnerabilities is set")
+
+    def needed_version(self) -> int:
+        """Return the version from which an exception may list no vulnerabilities, if it lists none."""
+        return 0 if self.vulnerabilities else PROJECTS_VERSION
 
 
 class Signers(ResourceSpec, frozen=True):

@@ -132,6 +132,8 @@ async def test_unscanned_image(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         ({"vulnerabilities": ["pysec-1"], "packages": ["Flask"], "digests": [VULNERABLE.digest]}, True),
         ({"vulnerabilities": ["CVE-2030-0002"]}, False),
         ({"packages": ["django"]}, False),
+        ({"vulnerabilities": [], "packages": ["Fla*"]}, True),
+        ({"vulnerabilities": [], "packages": ["fla", "flask-*"]}, False),
         ({"digests": [CLEAN.digest]}, False),
         ({"repositories": ["prod/web"]}, False),
     ],

@@ -1,0 +1,52 @@
+"""Exceptions that name packages."""
+
+from datetime import UTC, datetime
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from consensus.model.names import Digest
+from node.errors import InvalidRequest
+from node.features.security.scanning.kinds import EXCEPTION, VulnerabilityException
+from node.features.security.scanning.vulnerability_exceptions import Suppressions, parse_package
+from node.resources.validation import validate
+from node.schemas.resources import ResourceDocument
+
+EXPIRES = datetime(2099, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "url", "applies"),
+    [
+        ("glibc", "pkg:deb/debian/libc6@2?distro=debian-12&upstream=glibc%402.36", True),
+        ("libc6", "pkg:deb/debian/libc6@2?distro=debian-12&upstream=glibc", True),
+        ("libc6", "pkg:deb/debian/libc-bin@2?distro=debian-12&upstream=glibc", False),
+        ("gtk+*", "pkg:deb/debian/libgtk@2?upstream=gtk%2B3.0", True),
+        ("@babel/*", "pkg:npm/%40babel/core@1", True),
+        ("org.acme:*", "pkg:maven/org.acme/core@1", True),
+        ("org.acme:*", "pkg:maven/org.acme.other/core@1", False),
+        ("example.com/**", "pkg:golang/example.com/a/b@v1", True),
+    ],
+)
+def test_a_package_is_selected_by_name_source_or_glob(pattern: str, url: str, applies: bool) -> None:
+    exception = VulnerabilityException(("**",), owner="alice", reason="unused", expires=EXPIRES, packages=(pattern,))
+    settings = Mock(exceptions_of=lambda _: {"unused": exception}, vex=Mock(of=lambda _: {}))
+    reader = Mock(with_ancestors=lambda digest: [digest])
+    suppressions = Suppressions(reader, Digest.parse("sha256:" + "0" * 64), settings, 0, "team/app")
+    assert bool(suppressions.reason(["CVE-2024-1"], parse_package(url).name, url)) == applies
+
+
+@pytest.mark.parametrize(
+    ("fields", "cluster_version", "problem"),
+    [
+        ({}, 11, "vulnerabilities or packages is required"),
+        ({"packages": ["a", "**"]}, 11, "only wildcards"),
+        ({"packages": ["a"]}, 10, "version 11"),  # Release 0.10 could not decode it.
+    ],
+)
+def test_invalid_exceptions(fields: dict[str, Any], cluster_version: int, problem: str) -> None:
+    spec = {"repositories": ["**"], "owner": "alice", "reason": "unused", "expires": EXPIRES.isoformat(), **fields}
+    document = ResourceDocument(kind=EXCEPTION.name, name="unused", spec=spec)
+    with pytest.raises(InvalidRequest, match=problem):
+        validate(document, {EXCEPTION.name: EXCEPTION}, cluster_version)

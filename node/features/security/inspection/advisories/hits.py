@@ -158,7 +158,7 @@ def _hits(comparisons: Iterable[_Comparison]) -> list[Hit]:
     for comparison in comparisons:
         if comparison.match.is_affected:
             record = comparison.record
-            vulnerabilities = [(cve,) for cve in comparison.cves] or [(record.id, *record.aliases)]
+            vulnerabilities = [{cve} for cve in comparison.cves] or [{record.id, *record.aliases}]
             fixed_in = comparison.match.fixed_in
             hits += [Hit(frozenset(ids), record, comparison.entry.package, fixed_in) for ids in vulnerabilities]
     return hits

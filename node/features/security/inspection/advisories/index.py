@@ -15,6 +15,7 @@ from node.features.security.inspection.model import IndexRequest
 MIN_RECORDS_FOR_TREND = 100
 MAX_YEARS_BEHIND = 1
 
+_YEAR_SECONDS = 365.2425 * 86_400
 _ANNOUNCEMENTS = ("DSA-", "DLA-", "DTSA-", "USN-", "LSN-")
 
 
@@ -29,7 +30,11 @@ class _Coverage:
     def add(self, record: FeedRecord) -> None:
         self.records += 1
         self.has_only_announcements &= record.id.startswith(_ANNOUNCEMENTS)
-        self.newest_year = max([self.newest_year, *(int(cve.split("-")[1]) for cve in record.covers)])
+        years = [int(cve.split("-")[1]) for cve in record.covers]
+        modified_year = round(
+            1970 + record.modified / _YEAR_SECONDS
+        )  # An id from the future must not end other releases.
+        self.newest_year = max([self.newest_year, *(year for year in years if year <= modified_year)])
 
     def has_ended_before(self, later: "_Coverage") -> bool:
         """At the end of a release's life, Debian and Ubuntu remove it from their CVE records. Others add no more."""

@@ -101,7 +101,8 @@ def _parse_entry(entry: dict[str, Any], record: dict[str, Any], linked_rank: int
     named_rank = ratings.named_rank(entry, record) or linked_rank
     is_rated_by_distro = bool(named_rank and ECOSYSTEMS[_ecosystem_of(entry)].distro)
     if record["id"].startswith("MAL-"):  # Malware.
-        rank, score = SEVERITIES.index("critical"), NO_SCORE
+        rank = SEVERITIES.index("critical")
+        score = NO_SCORE
     elif is_rated_by_distro or rank == ratings.UNKNOWN:
         rank = named_rank
 

@@ -69,7 +69,7 @@ def parse_version(scheme: str, text: str) -> Any:
         if scheme == "Pypi":
             return _parse_python_version(text)
         if scheme in _MAVEN_SCHEMES:
-            return maven.Version(text)
+            return maven.Version(text)  # type: ignore[no-untyped-call]
         return getattr(versions, f"{scheme}Version")(text)
     except Exception:  # The parsers have no common type of error.
         return None

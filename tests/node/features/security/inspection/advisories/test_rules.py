@@ -245,7 +245,8 @@ def test_rejected_records_are_dropped_and_disputed_ones_are_kept(match: Match) -
 def test_a_release_past_its_end_of_life_is_not_covered_but_keeps_its_findings(match: Match) -> None:
     records = [osv_record("DLA-1-1", "Debian:10", "demo", fixed="3", upstream=[ONE]), debian_cve(TWO, "low")]
     records += [osv_record(f"CVE-2021-{number}", "Alpine:v3.9", "other") for number in range(100)]
-    records.append(osv_record(THREE, "Alpine:v3.20", "other"))
+    records += [osv_record(f"CVE-2024-{number}", "Alpine:v3.20", "other") for number in range(100)]
+    records.append(osv_record("CVE-2099-1", "Alpine:v3.21", "other"))
     alpine = [f"pkg:apk/alpine/demo@1-r0?distro=alpine-{release}" for release in ("3.9.6", "3.20.1")]
     results = match(records, DEBIAN.replace("12", "10"), DEBIAN, *alpine)
     assert ["end of life" in result.not_covered for result in results] == [True, False, True, False]

@@ -258,7 +258,7 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
     if not (attachment.has_signatures and trust.fingerprint):
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
-    return stored is None or stored.result.signers != trust.fingerprint
+    return stored is None or not stored.result.is_for(trust.fingerprint)
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:

@@ -13,6 +13,8 @@ from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # No ScanPolicy has this version.
+# Release 0.10 stored this reason after "layer N: ".
+_COSE_REJECTION = "COSE envelopes are not supported; sign with notation sign --signature-format jws"
 
 T = TypeVar("T")
 
@@ -76,9 +78,14 @@ class SignatureResult(_Stored, frozen=True):
     verification: Verification
     content_problem: str | None = None
 
+    def is_for(self, fingerprint: str) -> bool:
+        """Return whether the result is for these trusted signers, and from a release that could read every layer."""
+        reasons = [rejection.partition(": ")[2] for rejection in self.verification.rejected]
+        return self.signers == fingerprint and _COSE_REJECTION not in reasons
+
     def is_current(self, fingerprint: str, now_ms: int) -> bool:
         """Return whether the result is for these trusted signers, and its rejections hold at this Unix time."""
-        return self.signers == fingerprint and self.verification.applies_at(now_ms)
+        return self.is_for(fingerprint) and self.verification.applies_at(now_ms)
 
 
 class StoredResult(NamedTuple, Generic[T]):

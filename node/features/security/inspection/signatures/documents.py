@@ -10,10 +10,12 @@ from typing import BinaryIO
 from xml.parsers import expat
 
 import msgspec
+from cryptography import x509
 
 from consensus.errors import InvalidManifest
 from consensus.model.manifest_json import decode_document, unique_fields
 from node.features.security.inspection.model import AttachmentBlobs
+from node.features.security.inspection.signatures import envelopes
 
 # The top-level fields by which each JSON format is recognized.
 _JSON_FORMATS = {
@@ -34,14 +36,10 @@ _CONFIG_FIELDS = ("architecture", "os", "created", "author", "history", "rootfs"
 _CONTROL_CHARACTER = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 _SPDX_LINES = re.compile(rb"(?:\s++|#[^\n]*+|[A-Za-z0-9]++:[ \t]*+(?:<text>.*?</text>|(?!<text>)[^\n]*+))*+", re.DOTALL)
 _UTF8_BOM = b"\xef\xbb\xbf"
-_COSE_SIGN1 = b"\xd2\x84"  # The CBOR tag 18, and an array of four items (RFC 9052, section 4.2).
-_NOTATION_PAYLOAD_TYPE = b"application/vnd.cncf.notary.payload.v1+json"
 _MAX_COSE_BYTES = 256 * 1024
-_CBOR_BYTES = 2
-_CBOR_TEXT = 3
-_CBOR_ARRAY = 4
-_CBOR_MAP = 5
-_CBOR_TAG = 6
+_MAX_SIGNATURE_BYTES = 512  # That of RSA with 4096 bits.
+_COSE_UNPROTECTED = {envelopes.COSE_CHAIN, "io.cncf.notary.timestampSignature", "io.cncf.notary.signingAgent"}
+_ZIP_MARKERS = (b"PK\x01\x02", b"PK\x05\x06")  # An entry of the central directory, and its end.
 
 
 def check_documents(request: AttachmentBlobs, stream: BinaryIO) -> str:
@@ -60,8 +58,8 @@ def is_document(content: bytes) -> bool:
     """Return whether all of the content is one document in a known format, and is not also a tar archive."""
     if _has_tar_header(content):
         return False
-    if content.startswith(_COSE_SIGN1):
-        return len(content) <= _MAX_COSE_BYTES and _NOTATION_PAYLOAD_TYPE in content and _is_one_cbor_item(content)
+    if content.startswith(envelopes.COSE_PREFIX):
+        return _is_cose_envelope(content)
     if _CONTROL_CHARACTER.search(content):
         return False
 
@@ -106,25 +104,20 @@ def _is_cyclonedx_xml(content: bytes) -> bool:
     return True
 
 
-def _is_one_cbor_item(content: bytes) -> bool:
-    """Return whether the content is exactly one CBOR item of definite length (RFC 8949, section 3)."""
-    position = 0
-    remaining_items = 1
-    while remaining_items and position < len(content):
-        major_type, argument = divmod(content[position], 32)
-        position += 1
-        if argument > 27:
-            return False
-        if argument >= 24:
-            width = 1 << (argument - 24)
-            argument = int.from_bytes(content[position : position + width])
-            position += width
+def _is_cose_envelope(content: bytes) -> bool:
+    """Unlike text, CBOR can hold a zip file, which Java and Python run whatever precedes it."""
+    has_zip_file = all(marker in content for marker in _ZIP_MARKERS)
+    if has_zip_file or len(content) > _MAX_COSE_BYTES:
+        return False
+    try:
+        envelope = envelopes.read_cose(content)
+        certificates = [x509.load_der_x509_certificate(der) for der in envelope.certificates]
+    except Exception:  # The parsers of CBOR and certificates raise many types of exceptions.
+        return False
 
-        if major_type in (_CBOR_BYTES, _CBOR_TEXT):
-            position += argument
-        nested_items = {_CBOR_ARRAY: argument, _CBOR_MAP: 2 * argument, _CBOR_TAG: 1}.get(major_type, 0)
-        remaining_items += nested_items - 1
-    return remaining_items == 0 and position == len(content)
+    is_notation = envelope.header["cty"] == envelopes.PAYLOAD_TYPE and "targetArtifact" in envelope.payload
+    is_signed = bool(certificates) and len(envelope.signature) <= _MAX_SIGNATURE_BYTES
+    return is_notation and is_signed and envelope.unprotected.keys() <= _COSE_UNPROTECTED
 
 
 def _is_placeholder_config(content: bytes, layer_digests: tuple[str, ...]) -> bool:

@@ -1,6 +1,5 @@
-"""Notation signatures in JWS envelopes (https://github.com/notaryproject/specifications). Any exception rejects one."""
+"""Notation signatures (https://github.com/notaryproject/specifications). Any exception rejects one."""
 
-from base64 import urlsafe_b64decode
 from datetime import UTC, datetime
 from typing import Any
 
@@ -9,10 +8,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from cryptography.x509.verification import Criticality, ExtensionPolicy, PolicyBuilder, Store
-from msgspec import convert, json
+from msgspec import convert
 from msgspec.structs import replace
 
 from node.features.security.inspection.model import Claim, NotationSigner
+from node.features.security.inspection.signatures.envelopes import PAYLOAD_TYPE, NotationEnvelope
 from node.features.security.inspection.signatures.payloads import lookup, signature_claim
 from node.features.security.inspection.signatures.trust import CURVES, check_notation_signer
 from node.features.security.inspection.signatures.vex import Time
@@ -58,22 +58,17 @@ class OutsideValidity(ValueError):
         self.until_ms = until_ms
 
 
-def verify(content: bytes, signer: NotationSigner, now_ms: int) -> Claim:
+def verify(envelope: NotationEnvelope, signer: NotationSigner, now_ms: int) -> Claim:
     """Return the claim of an envelope if the signer accepts it at the Unix time `now_ms`."""
-    envelope = json.decode(content)
-    parts = [lookup(envelope, key) for key in ("protected", "payload", "signature")]
-    encoded_header, encoded_payload, encoded_signature = convert(parts, list[str])
-    header = json.decode(_decode_base64(encoded_header), type=dict)
-    payload = json.decode(_decode_base64(encoded_payload), type=dict)
+    header = envelope.header
     _check_header(header, signer)
 
-    certificates = convert(lookup(envelope, "header", "x5c"), list[bytes])[:MAX_CHAIN_LENGTH]
+    certificates = envelope.certificates[:MAX_CHAIN_LENGTH]
     time_key = _AUTHENTIC_SIGNING_TIME if signer.signing_authority else _SIGNING_TIME
     signing_time = convert(header.get(time_key), Time)
     chain = _verify_chain(certificates, signer, signing_time)
 
-    message = f"{encoded_header}.{encoded_payload}".encode()
-    _verify_signature(chain[0], header.get("alg"), _decode_base64(encoded_signature), message)
+    _verify_signature(chain[0], header.get("alg"), envelope.signature, envelope.message)
 
     expires_ms = _expiry_ms(header, chain, signer)
     if expires_ms is not None and expires_ms <= now_ms:
@@ -82,12 +77,12 @@ def verify(content: bytes, signer: NotationSigner, now_ms: int) -> Claim:
     if now_ms < start_ms:
         raise OutsideValidity("one of the signature's certificates is not valid yet", until_ms=start_ms)
 
-    claim = signature_claim(lookup(payload, "targetArtifact", "digest"))
+    claim = signature_claim(lookup(envelope.payload, "targetArtifact", "digest"))
     return replace(claim, format="notation", identity=chain[0].subject.rfc4514_string(), expires_ms=expires_ms or 0)
 
 
 def _check_header(header: dict[str, Any], signer: NotationSigner) -> None:
-    if header.get("cty") != "application/vnd.cncf.notary.payload.v1+json":
+    if header.get("cty") != PAYLOAD_TYPE:
         raise ValueError("the payload is not a Notation signature")
 
     expected_scheme = "notary.x509.signingAuthority" if signer.signing_authority else "notary.x509"
@@ -160,16 +155,12 @@ def _verify_signature(certificate: x509.Certificate, algorithm: object, signatur
     if isinstance(key, rsa.RSAPublicKey) and key.key_size == bits * 8 and algorithm == f"PS{bits}":
         key.verify(signature, message, padding.PSS(padding.MGF1(digest), padding.PSS.DIGEST_LENGTH), digest)
     elif isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name in CURVES and algorithm == f"ES{bits}":
-        half = len(signature) // 2  # JWS concatenates the two numbers (RFC 7518, section 3.4).
+        half = len(signature) // 2  # Both formats concatenate the two numbers (RFC 7518, section 3.4).
         r = int.from_bytes(signature[:half])
         s = int.from_bytes(signature[half:])
         key.verify(utils.encode_dss_signature(r, s), message, ec.ECDSA(digest))
     else:
         raise ValueError(f"the algorithm {algorithm} is not the one that Notation requires for the certificate's key")
-
-
-def _decode_base64(text: str) -> bytes:
-    return urlsafe_b64decode(text + "==")  # JWS omits the padding.
 
 
 def _unix_ms(time: datetime) -> int:

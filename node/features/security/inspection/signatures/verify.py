@@ -7,7 +7,7 @@ from typing import BinaryIO
 import msgspec
 
 from node.features.security.inspection.model import Claim, Evidence, Verification, VerifyRequest
-from node.features.security.inspection.signatures import cosign, notation
+from node.features.security.inspection.signatures import cosign, envelopes, notation
 from node.features.security.inspection.signatures.vex import printable
 
 MAX_CLAIMS_BYTES = 700_000
@@ -65,12 +65,10 @@ def _verify_layer(layer: Evidence, request: VerifyRequest, validity_errors: list
 
 def _verifiers(layer: Evidence, request: VerifyRequest) -> Iterator[tuple[str, Callable[[], Claim]]]:
     """Yield the id of each trusted signer that uses the layer's format, with a function that verifies the layer."""
-    if layer.media_type == "application/cose":
-        raise ValueError("COSE envelopes are not supported; sign with notation sign --signature-format jws")
-
-    if layer.media_type == "application/jose+json":
+    if read_envelope := envelopes.READERS.get(layer.media_type):
+        envelope = read_envelope(layer.content)
         for signer_id, authority in request.signers.notation.items():
-            yield signer_id, partial(notation.verify, layer.content, authority, request.now_ms)
+            yield signer_id, partial(notation.verify, envelope, authority, request.now_ms)
         return
 
     signed = cosign.read_layer(layer, request.subject)

@@ -7,6 +7,7 @@ import tarfile
 import pytest
 
 from node.features.security.inspection.signatures.documents import is_document
+from tests.support.security.cose import real_envelope
 from tests.support.security.disguises import STATEMENT, document_and_archive
 
 DOCUMENTS = {
@@ -14,7 +15,7 @@ DOCUMENTS = {
     "json-with-bom": b'\xef\xbb\xbf\r\n{"spdxVersion": "SPDX-2.3"}\r\n',
     "xml": b'<?xml version="1.0"?>\n<bom xmlns="http://cyclonedx.org/schema/bom/1.5"><components/></bom>\n',
     "tag-value": b"SPDXVersion: SPDX-2.3\n\n## Packages\nPackageComment: <text>two\nlines</text>\nPackageName: a\n",
-    "cose": b"\xd2\x84\x58\x2f\xa1\x03\x78\x2bapplication/vnd.cncf.notary.payload.v1+json\xa1\x01\x81\x00\x42{}\x41s",
+    "cose": real_envelope(),
 }
 
 

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import cbor2
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
@@ -18,12 +19,14 @@ from msgspec.structs import replace
 
 from consensus.system import clock
 from node.features.security.inspection.model import Claim, Evidence, NotationSigner
+from node.features.security.inspection.signatures import verify
 from node.features.security.inspection.signatures.trust import check_notation_signer
 from tests.support.access import advance_wall_clock
-from tests.support.management import document
+from tests.support.management import document, managed_node
 from tests.support.security.images import image_of, referrer
-from tests.support.security.node import scanning_node
+from tests.support.security.node import ScanningNode, scanning_node, speed_up
 from tests.support.security.signing import SigningKey, to_base64, to_json, verify_layers
+from tests.support.waiting import until
 
 DIGEST = "sha256:" + "a" * 64
 NOW = datetime.fromtimestamp(clock.wall_ms() // 1000, UTC)
@@ -56,6 +59,8 @@ def encode(content: bytes) -> str:
 class Holder:
     """A key and its certificate chain. Without an issuer, the certificate is self-signed."""
 
+    uses_cose = False
+
     def __init__(
         self,
         issuer: Holder | None,
@@ -77,19 +82,45 @@ class Holder:
         return NotationSigner(certificate=self.chain[-1].public_bytes(Encoding.PEM).decode(), **fields)
 
     def envelope(self, changes: dict[str, object] | None = None, bits: int = 256, subject: str = DIGEST) -> Evidence:
-        is_rsa, digest = isinstance(self.key, rsa.RSAPrivateKey), getattr(hashes, f"SHA{bits}")()
-        header = {"alg": f"{'PS' if is_rsa else 'ES'}{bits}", "cty": "application/vnd.cncf.notary.payload.v1+json"}
+        algorithm = f"{'PS' if isinstance(self.key, rsa.RSAPrivateKey) else 'ES'}{bits}"
+        header = {"alg": algorithm, "cty": "application/vnd.cncf.notary.payload.v1+json"}
         protected = {**header, "crit": [SCHEME], SCHEME: "notary.x509", TIME: day(-2).isoformat(), **(changes or {})}
-        parts = encode(to_json(protected)), encode(to_json({"targetArtifact": {"digest": subject}}))
-        message = ".".join(parts).encode()
-        if is_rsa:
-            signature = self.key.sign(message, padding.PSS(padding.MGF1(digest), bits // 8), digest)
-        else:
-            numbers = utils.decode_dss_signature(self.key.sign(message, ec.ECDSA(digest)))
-            signature = b"".join(each.to_bytes((self.key.key_size + 7) // 8) for each in numbers)
-        x5c = [to_base64(each.public_bytes(Encoding.DER)) for each in self.chain]
+        payload = to_json({"targetArtifact": {"digest": subject}})
+        chain = [certificate.public_bytes(Encoding.DER) for certificate in self.chain]
+
+        if self.uses_cose:
+            encoded = cose_header(protected)
+            signature = self.sign(cbor2.dumps(["Signature1", encoded, b"", payload]), bits)
+            return Evidence(
+                "application/cose", {}, cbor2.dumps(cbor2.CBORTag(18, [encoded, {33: chain}, payload, signature]))
+            )
+
+        parts = encode(to_json(protected)), encode(payload)
+        signature = self.sign(".".join(parts).encode(), bits)
+        x5c = list(map(to_base64, chain))
         fields = {"protected": parts[0], "payload": parts[1], "header": {"x5c": x5c}, "signature": encode(signature)}
         return Evidence("application/jose+json", {}, to_json(fields))
+
+    def sign(self, message: bytes, bits: int) -> bytes:
+        digest = getattr(hashes, f"SHA{bits}")()
+        if isinstance(self.key, rsa.RSAPrivateKey):
+            return self.key.sign(message, padding.PSS(padding.MGF1(digest), bits // 8), digest)
+        numbers = utils.decode_dss_signature(self.key.sign(message, ec.ECDSA(digest)))
+        return b"".join(number.to_bytes((self.key.key_size + 7) // 8) for number in numbers)
+
+
+def cose_header(jws: dict[str, Any]) -> bytes:
+    algorithms = {"ES256": -7, "ES384": -35, "ES512": -36, "PS256": -37, "PS384": -38, "HS256": 5, "RS256": -257}
+    header: dict[object, object] = {1: algorithms.get(jws["alg"], jws["alg"]), 2: jws["crit"], 3: jws["cty"]}
+    header[SCHEME] = jws[SCHEME]
+    for name in jws.keys() & {TIME, AUTHENTIC_TIME, EXPIRY}:
+        header[name] = jws[name] and datetime.fromisoformat(jws[name])
+    return cbor2.dumps(header, datetime_as_timestamp=True)
+
+
+@pytest.fixture(params=["jws", "cose"])
+def both_formats(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Holder, "uses_cose", request.param == "cose")
 
 
 ROOT = Holder(None, authority(), "CN=root", (-100, 100))
@@ -112,6 +143,7 @@ def changed(layer: Evidence, **fields: object) -> Evidence:
     return replace(layer, content=to_json(json.loads(layer.content) | fields))
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_a_signature_expires_with_its_first_certificate_or_its_expiry() -> None:
     expected = Claim("signature", "notation", (DIGEST,), ("acme",), "CN=ci,O=Acme")
     short_lived = Holder(Holder(ROOT, authority(0), "CN=issuing", (-10, 5)), signing())
@@ -120,11 +152,13 @@ def test_a_signature_expires_with_its_first_certificate_or_its_expiry() -> None:
         assert outcome(layer) == replace(expected, expires_ms=int(day(days).timestamp()) * 1000)
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_a_self_signed_signing_certificate_can_be_trusted() -> None:
     holder = Holder(None, [usage("digital_signature")])
     assert isinstance(outcome(holder.envelope(), holder.signer()), Claim)
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_the_key_determines_the_algorithm() -> None:
     keys = [(ec.generate_private_key(ec.SECP384R1()), 384), (ec.generate_private_key(ec.SECP521R1()), 512)]
     for key, bits in (*keys, (LEAF.key, 256), (rsa.generate_private_key(65537, 2048), 256)):
@@ -158,16 +192,19 @@ def test_changed_content_is_rejected() -> None:
         ({TIME: day(-11).isoformat()}, "not valid at validation time"),
     ],
 )
+@pytest.mark.usefixtures("both_formats")
 def test_invalid_headers(changes: dict[str, object], reason: str) -> None:
     assert rejects(LEAF.envelope(changes), reason)
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_certificates_must_be_valid_now() -> None:
     assert rejects(Holder(ROOT, signing(), days=(-10, -1)).envelope(), "has expired")
     assert rejects(Holder(Holder(ROOT, authority(), "CN=issuing", (-10, -1)), signing()).envelope(), "has expired")
     assert rejects(Holder(ROOT, signing(), days=(1, 10)).envelope({TIME: day(2).isoformat()}), "not valid yet")
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_only_a_signing_authority_is_trusted_with_the_signing_time() -> None:
     expired, service = Holder(ROOT, signing(), days=(-10, -5)), ROOT.signer(signing_authority=True)
     header = {SCHEME: "notary.x509.signingAuthority", "crit": [SCHEME, AUTHENTIC_TIME]}
@@ -178,6 +215,7 @@ def test_only_a_signing_authority_is_trusted_with_the_signing_time() -> None:
     assert rejects(LEAF.envelope(), "signing_authority", service)
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_the_chain_must_lead_to_the_trusted_root() -> None:
     impostor = Holder(Holder(None, authority(), "CN=root"), signing())
     assert rejects(impostor.envelope(), "does not end in a trusted root")
@@ -197,6 +235,7 @@ def test_the_chain_must_lead_to_the_trusted_root() -> None:
     ],
     ids=lambda holder: holder.name.rfc4514_string(),
 )
+@pytest.mark.usefixtures("both_formats")
 def test_only_a_certificate_authority_issues_certificates(issuer: Holder) -> None:
     assert rejects(Holder(issuer, signing()).envelope(), "validation failed", issuer.signer())
 
@@ -214,20 +253,18 @@ def test_only_a_certificate_authority_issues_certificates(issuer: Holder) -> Non
         signing()[1:],
     ],
 )
+@pytest.mark.usefixtures("both_formats")
 def test_the_signing_certificate_must_be_for_code(extensions: list[x509.ExtensionType]) -> None:
     assert rejects(Holder(ROOT, extensions).envelope(), "")
 
 
+@pytest.mark.usefixtures("both_formats")
 def test_subjects() -> None:
     subjects = ("", "O=Acme", "CN=ci, O=Acme", "O=Acme,CN=ci", "O=Acm", "O=Acme,OU=ci", "CN=root", "nonsense")
     signers = {each: ROOT.signer(subject=each) for each in subjects} | {"broken": NotationSigner(certificate="x")}
     assert verify_layers(LEAF.envelope(), notation=signers).claims[0].signers == tuple(sorted(subjects[:4]))
     for name in (r"CN=x\,O\=Acme", "O=Acme,O=Evil"):
         assert rejects(Holder(ROOT, signing(), name).envelope(), "is not trusted", ROOT.signer(subject="O=Acme"))
-
-
-def test_cose_is_rejected_with_advice() -> None:
-    assert rejects(Evidence("application/cose", {}, b"\xd2"), "--signature-format jws")
 
 
 def test_a_signer_needs_root_certificates_and_a_valid_subject() -> None:
@@ -275,3 +312,31 @@ async def test_rejection_under_a_wrong_clock_also_ends_next_to_a_valid_signature
             await node.push("app", referrer(image, attestation, LEAF.envelope(subject=image.digest)))
             assert "but no signature" in await node.refusal("app", "v1")
         assert not await node.refusal("app", "v1")
+
+
+async def test_cose_that_release_0_10_rejected_is_verified_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject(*_: object) -> None:
+        raise ValueError("COSE envelopes are not supported; sign with notation sign --signature-format jws")
+
+    async def is_verified() -> bool:
+        return bool(await api.items("/events", types="signature.verified"))
+
+    speed_up(monkeypatch)
+    monkeypatch.setattr(Holder, "uses_cose", True)
+    image = image_of()
+    signers = {"notation": [{"certificate": ROOT.signer().certificate}]}
+    async with managed_node(tmp_path) as api:
+        node = ScanningNode(api)
+        await api.apply(document("AdmissionPolicy", "a", {"repositories": ["app"], "require_signature": signers}))
+        with monkeypatch.context() as patch:
+            patch.setattr(verify, "_verifiers", reject)
+            async with node.controllers():
+                await node.push("app", image, "v1")
+                await node.push("app", referrer(image, LEAF.envelope(subject=image.digest)))
+                await until(lambda: api.items("/events", types="signature.rejected"))
+
+        async with node.controllers():
+            await until(is_verified)
+            assert not await node.refusal("app", "v1")

@@ -1,7 +1,9 @@
 """The `meridian scan` and `meridian image search` commands."""
 
 import contextlib
+import json
 import time
+from typing import TextIO
 
 import click
 
@@ -13,6 +15,7 @@ from node.client.output import json_option, printable, row_of, short_digest, sho
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanReport
+from node.features.security.scanning.sarif import to_sarif
 from node.units import format_count
 
 POLL_SECONDS = 0.25
@@ -26,9 +29,15 @@ _LEVELS = click.Choice(SEVERITIES)
 @click.option("--timeout", type=Duration(), default="15m", help="The limit on --wait (15m).")
 @click.option("--severity", type=_LEVELS, default="unknown", help="The lowest severity to list in the tables.")
 @click.option("--fail-on", type=_LEVELS, help="Exit with code 1 if a finding has this severity or a higher one.")
+@click.option(
+    "--sarif",
+    type=click.File("w", lazy=False),  # It is emptied at once, so an error never leaves an earlier image's report.
+    metavar="FILE",
+    help="Also write the report in SARIF 2.1.0. With -, print only that.",
+)
 @pass_client
 @json_option
-def scan(
+def scan(  # noqa: PLR0913
     client: ApiClient,
     *,
     image: str,
@@ -37,6 +46,7 @@ def scan(
     timeout: float,
     severity: Severity,
     fail_on: Severity | None,
+    sarif: TextIO | None,
     as_json: bool,
 ) -> None:
     """Show the vulnerabilities of an image, and request its scan if necessary.
@@ -54,9 +64,14 @@ def scan(
     with spinner("Waiting for the scan") if wait else contextlib.nullcontext():
         report, is_finished = _poll(client, selector, deadline, rescan=rescan)
 
-    if as_json:
+    if sarif:
+        log = to_sarif(report, has_timed_out=wait and not is_finished)
+        click.echo(json.dumps(log, indent=2), file=sarif)
+
+    prints_sarif = sarif is not None and sarif.name == "<stdout>"
+    if as_json and not prints_sarif:
         show_json(report)
-    else:
+    elif not prints_sarif:
         _show(report, _levels_from(severity))
 
     if report.status == "pending" or (wait and not is_finished):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -37,6 +38,8 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
     text = await terminal.run("scan team/app:bad --severity high --fail-on critical", code=1)
     assert ("CVE-2024-2" in text, "CVE-2024-1" in text) == (True, False)
     assert "findings:   none" in await terminal.run("scan team/app:good --fail-on unknown")
+    (run,) = json.loads(await terminal.run("scan team/app:bad --sarif -"))["runs"]
+    assert [result["ruleId"] for result in run["results"]] == ["CVE-2024-1", "CVE-2024-2"]
     assert await terminal.json("scan team/app:bad") == await node.report("team/app", "bad")
 
     assert [each["tags"] for each in await terminal.json("image search cve-2024-2")] == [["bad"]]
@@ -77,6 +80,12 @@ async def test_unfinished_and_denied_scans_are_explained(terminal: Terminal, nod
     assert "without the permission push" in await terminal.run("scan team/app:v1 --rescan", code=1, **reader)
     assert "findings:   unknown" in await terminal.run("scan team/app:v1", code=3)
     assert "has not finished within 0.05 s" in await terminal.run("scan team/app:v1 --wait --timeout 0.05", code=3)
+
+    log = Path("scan.sarif")
+    await terminal.run(f"scan team/app:v1 --sarif {log}", code=3)
+    assert '"executionSuccessful": false' in log.read_text()  # noqa: ASYNC240
+    await terminal.run(f"scan team/app:absent --sarif {log}", code=1)
+    assert not log.read_text()  # noqa: ASYNC240
 
 
 async def test_verdicts_are_explained_and_previewed(

@@ -165,38 +165,11 @@ class Outbound:
 
         Return the headers to pass as `conditions` next time, or None if the file has not changed since then.
         """
-        from aiohttp import ClientTimeout
 
-        deadline = asyncio.get_running_loop().time() + seconds
-        headers = {"Accept-Encoding": "identity", **conditions}
-        timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
-        with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
-            named_hosts = [_verbatim(url).raw_host or ""]
-            for _ in range(MAX_REDIRECTS + 1):
-                async with (
-                    self._open_client(client_context(), 2 * max_bytes, named_hosts) as client,
-                    asyncio.timeout_at(deadline),
-                    client.get(_verbatim(url), headers=headers, allow_redirects=False, timeout=timeout) as response,
-                ):
-                    if response.status in (301, 302, 303, 307, 308):
-                        url = urljoin(url, response.headers.get("Location", ""))
-                        if response.url.scheme == "https" and not url.startswith("https:"):
-                            raise OutboundError("the host redirects to a URL without TLS")
-                        continue
-                    if response.status == 304 and conditions:
-                        return None
-                    if response.status != 200:
-                        raise OutboundError(f"the host returned status {response.status}")
+        def open_client() -> aiohttp.ClientSession:
+            return self._open_client(client_context(), 2 * max_bytes, [_verbatim(url).raw_host or ""])
 
-                    async for chunk in response.content.iter_any():
-                        if file.tell() + len(chunk) > max_bytes:
-                            raise OutboundError(f"the response is larger than {max_bytes} bytes")
-                        await asyncio.to_thread(file.write, chunk)
-
-                    values = {name: response.headers.get(source, "") for name, source in _CONDITIONS.items()}
-                    return {name: value for name, value in values.items() if value and value.isascii()}
-            raise OutboundError(f"the host redirects more than {MAX_REDIRECTS} times")
-        raise OutboundError(f"the download took longer than {seconds:g} s")
+        return await _download(open_client, url, path, conditions, seconds=seconds, max_bytes=max_bytes)
 
     def session(self, ca_certificate: str = "") -> OutboundSession:
         """Return a client that reuses its connection. The caller must close it."""
@@ -318,6 +291,53 @@ def unguarded_client(tls: ssl.SSLContext | None = None) -> aiohttp.ClientSession
     import aiohttp
 
     return _new_session(aiohttp.TCPConnector(ssl=tls or client_context()), use_proxy)
+
+
+async def download_unguarded(url: str, path: Path, seconds: float, max_bytes: int) -> None:
+    """Download a file as `Outbound.download` does, from a host that the command line names."""
+    await _download(unguarded_client, url, path, {}, seconds=seconds, max_bytes=max_bytes)
+
+
+async def _download(  # noqa: PLR0913
+    open_client: Callable[[], aiohttp.ClientSession],
+    url: str,
+    path: Path,
+    conditions: Mapping[str, str],
+    *,
+    seconds: float,
+    max_bytes: int,
+) -> dict[str, str] | None:
+    from aiohttp import ClientTimeout
+
+    deadline = asyncio.get_running_loop().time() + seconds
+    headers = {"Accept-Encoding": "identity", **conditions}
+    timeout = ClientTimeout(connect=MAX_SILENCE_SECONDS, sock_read=MAX_SILENCE_SECONDS)
+    with suppress(TimeoutError), translated_errors(), path.open("wb") as file:
+        for _ in range(MAX_REDIRECTS + 1):
+            async with (
+                open_client() as client,
+                asyncio.timeout_at(deadline),
+                client.get(_verbatim(url), headers=headers, allow_redirects=False, timeout=timeout) as response,
+            ):
+                if response.status in (301, 302, 303, 307, 308):
+                    url = urljoin(url, response.headers.get("Location", ""))
+                    if response.url.scheme == "https" and not url.startswith("https:"):
+                        raise OutboundError("the host redirects to a URL without TLS")
+                    continue
+                if response.status == 304 and conditions:
+                    return None
+                if response.status != 200:
+                    raise OutboundError(f"the host returned status {response.status}")
+
+                async for chunk in response.content.iter_any():
+                    if file.tell() + len(chunk) > max_bytes:
+                        raise OutboundError(f"the response is larger than {max_bytes} bytes")
+                    await asyncio.to_thread(file.write, chunk)
+
+                values = {name: response.headers.get(source, "") for name, source in _CONDITIONS.items()}
+                return {name: value for name, value in values.items() if value and value.isascii()}
+        raise OutboundError(f"the host redirects more than {MAX_REDIRECTS} times")
+    raise OutboundError(f"the download took longer than {seconds:g} s")
 
 
 async def use_proxy(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:

@@ -268,6 +268,7 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
 
 
 def check_advisory_operations(call: ValidatingClient) -> None:
+    assert call("POST /advisories/setup", 200, {"dry_run": True})["items"][0]["action"] == "created"
     part = call("POST /advisories/parts", 200, {"content": "YQ=="})["digest"]
     feed = {"origin": "all.zip", "parts": [part], "records": {"PyPI": 1}}
     (name,) = call("POST /advisories/feeds", 200, {"feeds": [feed]})["items"]

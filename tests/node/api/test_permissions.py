@@ -102,7 +102,7 @@ _OPERATION_GROUPS = {
     """put_resource delete_resource apply_resources roll_back_tags
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "get_advisory_status": INSPECTORS,
-    "upload_feed_part publish_feeds remove_feed": ADMINS,
+    "set_up_advisories upload_feed_part publish_feeds remove_feed": ADMINS,
     "list_upstreams list_mirrors": INSPECTORS,
     "list_webhooks list_webhook_deliveries": MAINTAINERS | INSPECTORS,
     "send_webhook_test replay_webhook": MAINTAINERS,

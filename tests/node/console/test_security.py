@@ -75,3 +75,13 @@ async def test_the_image_page_does_not_depend_on_scans(
     elements = Document(await admin.get("/ui/images/team/app:v1")).elements
     (url,) = [each["data-url"] for _, each in elements if each.get("id") == "security"]
     assert "Scans are unavailable" in await text_of(admin, url)
+
+
+async def test_the_standard_sources_are_offered_until_they_exist(admin: Browser) -> None:
+    path = "/ui/security/advisories"
+    question = await admin.submit(path, "Set up the standard sources")
+    assert "can exceed 1 GB" in question.text
+    await admin.submit(question, "Set up")
+    text = await text_of(admin, path)
+    assert "Debian/all.zip" in text
+    assert "Set up the standard sources" not in text

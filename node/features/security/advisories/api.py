@@ -1,18 +1,20 @@
-"""The operations that import and remove feeds, and that show the state of feeds, sources and matching."""
+"""The operations that set up sources, import and remove feeds, and show their state and that of matching."""
 
+from functools import partial
 from hashlib import sha256
 from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from consensus.state.resources import list_resources
+from consensus.state.resources import get_resource, list_resources
 from consensus.state.scans.commands import FEED_KIND
 from consensus.state.view import ReadTxn
 from node.access import Action
-from node.errors import Conflict, NotFound, RegionDenied
+from node.errors import Conflict, InvalidRequest, NotFound, RegionDenied
 from node.features.security.advisories import feeds
 from node.features.security.advisories.feeds import FeedContent
 from node.features.security.advisories.sources import SOURCE
+from node.features.security.advisories.standard import StandardFile, standard_files
 from node.features.security.inspection.model import MAX_PART_BYTES
 from node.management.operation import operation
 from node.management.services import Services
@@ -20,6 +22,7 @@ from node.registry.purposes import CONTINUATION
 from node.registry.rules import Addition
 from node.schemas.api import ApiRequest, Page, Time
 from node.schemas.base import Schema
+from node.schemas.resources import ApplyRequest, ResourceDocument
 from node.telemetry.logs import timestamp
 
 MAX_IMPORTED_FEEDS = 100
@@ -68,6 +71,74 @@ class FeedRequest(ApiRequest, frozen=True):
     """The name of a feed."""
 
     name: Annotated[str, Meta(max_length=255)]
+
+
+class SetupRequest(ApiRequest, frozen=True):
+    """The standard sources to create.
+
+    Attributes:
+        ecosystems: The OSV ecosystems, or none for all that are supported. EPSS and KEV are always included.
+        mirror: The base URL of a copy of the files, or "" for their public URLs.
+        replace: Whether to change the URL of a source that already exists.
+    """
+
+    ecosystems: Annotated[tuple[Annotated[str, Meta(max_length=100)], ...], Meta(max_length=100)] = ()
+    mirror: Annotated[str, Meta(max_length=1900)] = ""
+    replace: bool = False
+    dry_run: bool = False
+
+
+class SourceSetup(Schema, frozen=True):
+    """The source of one standard file. It is "kept" if it has another URL than the requested one."""
+
+    name: str
+    url: str
+    action: Literal["created", "updated", "unchanged", "kept"]
+
+
+@operation("POST", "/advisories/setup", Action.MANAGE, Conflict)
+async def set_up_advisories(services: Services, request: SetupRequest) -> Page[SourceSetup]:
+    """Create the sources for OSV, EPSS and KEV that do not exist yet. Those that cannot sync are retried at once."""
+    try:
+        files = standard_files(request.ecosystems, request.mirror)
+    except ValueError as error:
+        raise InvalidRequest(str(error)) from None
+
+    existing = await services.read(partial(_source_documents, services))
+    setups = [_plan_source(file, existing, request) for file in files]
+    documents = tuple(_document_for(setup, existing) for setup in setups if setup.action in ("created", "updated"))
+    if documents:
+        change = ApplyRequest(resources=documents, dry_run=request.dry_run)
+        await services.resources.apply(change, caller=services.caller)
+
+    if not request.dry_run:
+        for name in (*(setup.name for setup in setups), feeds.MATCHING):
+            task = await services.read(partial(feeds.read_task, name))
+            if task.error:
+                await services.proposer.propose(feeds.write_task(name, None))
+    return Page(items=tuple(setups), next=None)
+
+
+def _source_documents(services: Services, txn: ReadTxn) -> dict[str, ResourceDocument]:
+    txn.observe(txn.applied)
+    return {stored.name: services.resources.to_document(stored) for stored in list_resources(txn, SOURCE.name)}
+
+
+def _plan_source(file: StandardFile, existing: dict[str, ResourceDocument], request: SetupRequest) -> SourceSetup:
+    urls = {name: document.spec["url"] for name, document in existing.items()}
+    name = file.find_source(urls)
+    if name is None:
+        return SourceSetup(file.name, file.url, "created")
+    if urls[name] == file.url:
+        return SourceSetup(name, file.url, "unchanged")
+    return SourceSetup(name, file.url, "updated") if request.replace else SourceSetup(name, urls[name], "kept")
+
+
+def _document_for(setup: SourceSetup, existing: dict[str, ResourceDocument]) -> ResourceDocument:
+    """Return the source to apply. Its version makes the change fail if someone else has made one meanwhile."""
+    current = existing.get(setup.name) or ResourceDocument(kind=SOURCE.name, name=setup.name, spec={}, version=0)
+    spec = current.spec | {"url": setup.url}
+    return ResourceDocument(kind=SOURCE.name, name=setup.name, spec=spec, version=current.version, owner=current.owner)
 
 
 @operation("GET", "/advisories", Action.INSPECT, Conflict)
@@ -144,6 +215,9 @@ def _status(txn: ReadTxn) -> AdvisoryStatus:
 def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus:
     task = feeds.read_task(name, txn)
     source = SOURCE.get(txn, name)
+    stored = get_resource(txn, SOURCE.name, name)
+    if stored and stored.version != task.version:  # The last attempt was for an earlier version of the source.
+        task = feeds.AdvisoryTask()
 
     problem = task.error
     if feed and not problem and not feeds.is_intact(name, feed, txn):

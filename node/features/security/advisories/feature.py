@@ -11,7 +11,13 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         kinds=(sources.SOURCE,),
         controllers=(matching.CONTROLLER, notices.CONTROLLER, sources.CONTROLLER),
-        operations=(api.get_advisory_status, api.upload_feed_part, api.publish_feeds, api.remove_feed),
+        operations=(
+            api.get_advisory_status,
+            api.set_up_advisories,
+            api.upload_feed_part,
+            api.publish_feeds,
+            api.remove_feed,
+        ),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),
         internal_kinds=(InternalKind(FEED_KIND, is_restored=True), InternalKind(feeds.TASK_KIND, is_restored=True)),

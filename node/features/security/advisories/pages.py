@@ -15,3 +15,18 @@ PAGES = PageGroup(__file__, Tab("Advisories", "/security/advisories", position=3
 async def show_advisories(view: View) -> Response:
     """List the feeds and sources."""
     return view.render("advisories", advisories=await view.api.call(api.get_advisory_status, ApiRequest()))
+
+
+@PAGES.post("/security/advisories")
+async def set_up_advisories(view: View) -> Response:
+    """Create the standard sources."""
+    consequences = [
+        "The leader downloads the OSV exports, EPSS and KEV from the internet, and checks them every six hours.",
+        "The downloads can exceed 1 GB. For fewer ecosystems or a mirror, run `meridian advisories setup` instead.",
+        "All images are then scanned, unless a ScanPolicy selects only some.",
+    ]
+    if question := view.confirm("Set up the standard sources?", "Set up", "/security/advisories", consequences):
+        return question
+
+    await view.api.call(api.set_up_advisories, api.SetupRequest())
+    return view.redirect("/security/advisories", "Created the standard sources.")

@@ -5,9 +5,12 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import sqlite3
+import struct
 import tarfile
 import zipfile
 from collections.abc import Mapping
+from contextlib import closing
 
 Files = dict[str, bytes | str]
 
@@ -65,3 +68,19 @@ def debian_system(release: str | int, packages: Mapping[str, str]) -> Files:
         for name, version in packages.items()
     )
     return {"etc/os-release": f'ID=debian\nVERSION_ID="{release}"\n', "var/lib/dpkg/status": status}
+
+
+def rpm_database(*packages: Mapping[int, bytes | list[bytes]]) -> bytes:
+    """Return an rpmdb.sqlite. Each package maps the tags of its header to a value, or to the elements of an array."""
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE Packages (hnum INTEGER PRIMARY KEY, blob BLOB)")
+        for tags in packages:
+            index = data = b""
+            for tag, value in tags.items():
+                elements = value if isinstance(value, list) else [value]
+                index += struct.pack(">4I", tag, 6, len(data), len(elements))
+                data += b"\0".join(elements) + b"\0"
+            header = struct.pack(">2I", len(tags), len(data)) + index + data
+            database.execute("INSERT INTO Packages (blob) VALUES (?)", (header,))
+        database.commit()
+        return database.serialize()

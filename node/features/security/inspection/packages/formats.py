@@ -10,12 +10,12 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 import msgspec
 
 from node.features.security.inspection.packages.archive import CHUNK_BYTES, LayerReader
-from node.features.security.inspection.packages.package import CatalogedPackage, printable
+from node.features.security.inspection.packages.package import CatalogedPackage, FileList, module_stream, printable
 from node.features.security.inspection.packages.queries import rpm_headers
 from node.features.security.inspection.sandbox import InspectionFailed
 
@@ -36,9 +36,27 @@ _RPM_NAME = 1000
 _RPM_VERSION = 1001
 _RPM_RELEASE = 1002
 _RPM_EPOCH = 1003
+_RPM_VENDOR = 1011
 _RPM_LICENSE = 1014
 _RPM_ARCH = 1022
 _RPM_SOURCE = 1044
+_RPM_DIRECTORY_INDEXES = 1116
+_RPM_BASE_NAMES = 1117
+_RPM_DIRECTORY_NAMES = 1118
+_RPM_MODULARITY_LABEL = 5096
+
+_APPLICATION_CLASSES = ("BOOT-INF/classes/", "org/springframework/boot/loader/")  # In a Spring Boot application.
+# Widespread libraries that have no pom.properties, so that they leave only their classes in a shaded jar.
+_SHADED_LIBRARIES = {
+    "org.springframework": r"org/springframework/(beans|core|web)/",
+    "org.apache.tomcat": r"org/apache/(catalina|coyote)/",
+    "org.apache.kafka": r"org/apache/kafka/clients/",
+    "org.bouncycastle": r"org/bouncycastle/",
+    "org.postgresql": r"org/postgresql/",
+    "com.h2database": r"org/h2/",
+    "com.squareup.okhttp3": r"okhttp3/",
+    "io.grpc": r"io/grpc/internal/",
+}
 
 
 def read_os_release(file: Path) -> Iterator[CatalogedPackage]:
@@ -54,11 +72,24 @@ def read_dpkg(file: Path) -> Iterator[CatalogedPackage]:
             continue
         source = fields.get("Source", "").replace(" (", "@").removesuffix(")")  # "glibc (2.31)" becomes glibc@2.31.
         yield CatalogedPackage(
-            "deb", fields["Package"], fields["Version"], arch=fields.get("Architecture", ""), upstream=source
+            type="deb",
+            name=fields["Package"],
+            version=fields["Version"],
+            arch=fields.get("Architecture", ""),
+            upstream=source,
+            packager=fields.get("Maintainer", "")[:200],
         )
 
 
-def read_apk(file: Path) -> Iterator[CatalogedPackage]:
+def read_dpkg_files(content: IO[bytes], path: str) -> FileList:
+    """Read the file NAME.list, NAME:ARCH.list or NAME.md5sums of a Debian package."""
+    name = path.rpartition("/")[2].rpartition(".")[0].partition(":")[0]
+    text = content.read(MAX_READ_BYTES).decode(errors="replace")
+    paths = re.sub(r"^([0-9a-f]{32} +)?(\.?/)?", "", text, flags=re.M)
+    return FileList("deb", name, "", paths)
+
+
+def read_apk(file: Path) -> Iterator[CatalogedPackage | FileList]:
     """Read the file `installed` (https://wiki.alpinelinux.org/wiki/Apk_spec)."""
     for fields in _paragraphs(file):
         yield CatalogedPackage(
@@ -69,38 +100,71 @@ def read_apk(file: Path) -> Iterator[CatalogedPackage]:
             arch=fields.get("A", ""),
             upstream=fields.get("o", ""),
         )
+    yield from _apk_files(file)
 
 
-def read_rpm(file: Path) -> Iterator[CatalogedPackage]:
+def _apk_files(file: Path) -> Iterator[FileList]:
+    """Read the files of each package in `installed`. The field F names a directory, and R a file in it."""
+    for paragraph in file.read_text(errors="replace").split("\n\n"):
+        fields = {}
+        paths = []
+        for key, value in re.findall(r"^([PVFR]):(.{0,4096})$", paragraph, re.M):
+            fields[key] = value
+            if key == "R":
+                paths.append(f"{fields.get('F', '')}/{value}".lstrip("/"))
+        yield FileList("apk", fields.get("P", ""), fields.get("V", ""), "\n".join(paths))
+
+
+def read_rpm(file: Path) -> Iterator[CatalogedPackage | FileList]:
     """Read an rpmdb.sqlite (https://rpm-software-management.github.io/rpm/manual/format_header.html)."""
     for header in rpm_headers(file, MAX_READ_BYTES):
         values = _rpm_values(header)
-        texts = {tag: value.partition(b"\0")[0].decode(errors="replace") for tag, value in values.items()}
+        texts = {tag: _rpm_texts(value.data[:512], 1)[0] for tag, value in values.items()}
         if texts[_RPM_NAME] == "gpg-pubkey":
             continue
 
+        version = f"{texts[_RPM_VERSION]}-{texts[_RPM_RELEASE]}"
         yield CatalogedPackage(
             type="rpm",
             name=texts[_RPM_NAME],
-            version=f"{texts[_RPM_VERSION]}-{texts[_RPM_RELEASE]}",
+            version=version,
             license=texts.get(_RPM_LICENSE, ""),
             arch=texts.get(_RPM_ARCH, ""),
             upstream=texts.get(_RPM_SOURCE, "").rsplit("-", 2)[0],
-            epoch=str(int.from_bytes(values[_RPM_EPOCH][:4])) if _RPM_EPOCH in values else "",
+            epoch=str(int.from_bytes(values[_RPM_EPOCH].data[:4])) if _RPM_EPOCH in values else "",
+            rpmmod=module_stream(texts.get(_RPM_MODULARITY_LABEL, "")),
+            packager=texts.get(_RPM_VENDOR, ""),
         )
+        if _RPM_BASE_NAMES in values:
+            yield FileList("rpm", texts[_RPM_NAME], version, "\n".join(_rpm_paths(values)))
 
 
-def _rpm_values(header: bytes) -> dict[int, bytes]:
-    """Return 512 bytes from the start of each value, for the tags up to the last one that is needed."""
+class _RpmValue(NamedTuple):
+    data: memoryview  # From the start of the value to the end of the header.
+    length: int  # The number of elements.
+
+
+def _rpm_values(header: bytes) -> dict[int, _RpmValue]:
     entry_count = int.from_bytes(header[:4])
     data_start = 8 + 16 * entry_count
+    data = memoryview(header)[data_start:]
 
-    values = {}
-    for tag, _type, offset, _count in struct.iter_unpack(">4I", header[8:data_start]):
-        if tag <= _RPM_SOURCE:
-            start = data_start + offset
-            values[tag] = header[start : start + 512]
-    return values
+    entries = struct.iter_unpack(">4I", header[8:data_start])
+    return {
+        tag: _RpmValue(data[offset:], length) for tag, _type, offset, length in entries if tag <= _RPM_MODULARITY_LABEL
+    }
+
+
+def _rpm_texts(data: memoryview, count: int) -> list[str]:
+    return [text.decode(errors="replace") for text in bytes(data).split(b"\0", count)[:count]]
+
+
+def _rpm_paths(values: dict[int, _RpmValue]) -> Iterator[str]:
+    names = _rpm_texts(*values[_RPM_BASE_NAMES])
+    directories = dict(enumerate(_rpm_texts(*values[_RPM_DIRECTORY_NAMES])))
+    indexes = struct.unpack_from(f">{len(names)}I", values[_RPM_DIRECTORY_INDEXES].data)
+    for index, name in zip(indexes, names, strict=True):
+        yield (directories[index] + name).lstrip("/")
 
 
 def read_python(file: Path) -> Iterator[CatalogedPackage]:
@@ -162,22 +226,40 @@ def read_jar(file: Path, path: str, layer: LayerReader, depth: int = 1) -> Itera
 
     try:
         with _LimitedFile(file) as source, zipfile.ZipFile(source) as archive:
-            is_identified = False
+            groups = set()
             for member in archive.infolist():
                 if re.search(r"META-INF/maven/[^/]+/[^/]+/pom\.properties$", member.filename):
                     with _extracted(file, archive, member, layer) as pom:
                         package = _read_pom(pom)
                     if package:
-                        is_identified = True
+                        groups.add(package.name.partition("/")[0])
                         yield package
                 elif re.fullmatch(JAR_NAME, member.filename):
                     with _extracted(file, archive, member, layer) as nested_jar:
                         yield from read_jar(nested_jar, f"{path}:{member.filename}", layer, depth + 1)
 
-            if not is_identified and any(name.endswith(".class") for name in archive.namelist()):
-                yield f"The Java archive /{printable(path)} cannot be identified, because it has no pom.properties."
+            yield from _unexplained_classes(path, archive.namelist(), groups)
     except PARSE_ERRORS:
         yield f"The Java archive /{printable(path)} is damaged, or has too many entries."
+
+
+def unidentified_jar(path: str) -> str:
+    """Return the sentence about a Java archive whose Maven group is unknown."""
+    return f"The Java archive /{printable(path)} cannot be identified, because it has no pom.properties."
+
+
+def _unexplained_classes(path: str, names: list[str], groups: set[str]) -> Iterator[str]:
+    """Yield a sentence for the classes of a jar that belong to none of the Maven groups in its pom.properties files."""
+    classes = [name for name in names if name.endswith(".class") and not name.startswith(_APPLICATION_CLASSES)]
+    if not groups:
+        if classes:
+            yield unidentified_jar(path)
+        return
+
+    lines = "\n".join(classes)
+    for group, directory in _SHADED_LIBRARIES.items():
+        if group not in groups and re.search(rf"^{directory}", lines, re.M):
+            yield f"The Java archive /{printable(path)} has classes of {group}, whose version is unknown."
 
 
 @contextmanager

@@ -11,8 +11,10 @@ from cyclonedx.schema.schema import SchemaVersion1Dot6
 
 from consensus.version import RELEASE
 from node.features.security.inspection.model import ImageRequest, PackageList
-from node.features.security.inspection.packages.package import OS_TYPES, CatalogedPackage, within_limits
+from node.features.security.inspection.packages.ownership import with_origins
+from node.features.security.inspection.packages.package import CatalogedPackage, standard_url, within_limits
 from node.features.security.inspection.packages.stack import LayerStack
+from node.features.security.inspection.packages.syft import without_installed_lock_files
 
 MAX_OCCURRENCES = 5  # The paths that the SBOM lists for one package.
 
@@ -26,38 +28,37 @@ def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
     """Implement CATALOG_IMAGE."""
     image = LayerStack(request.layers)
     sentences = image.doubts()
-    installed = []
-    for file in image.files():  # They are sorted, so the os-release in /etc comes before the one in /usr/lib.
-        for result in file.results:
-            if isinstance(result, str):
-                sentences.append(result)
-            else:
-                installed.append(_Installed(file.path, result))
-
-    system = next((package for _, package in installed if package.type == "os"), None)
+    files = without_installed_lock_files(image.files())
+    # The files are sorted, so the os-release in /etc comes before the one in /usr/lib.
+    system = next((package for file in files for package in file.packages if package.type == "os"), None)
     distro = f"{system.name}-{system.version}".rstrip("-") if system else ""
-    if system and not any(package.type in OS_TYPES for _, package in installed):
+
+    installed = []
+    for file in with_origins(files, image.file_lists, distro):
+        installed += [_Installed(file.path, package) for package in file.packages if package.type != "os"]
+        sentences += [result for result in file.results if isinstance(result, str)]
+    if system and not any(package.is_in_os_database for _, package in installed):
         sentences.append(f"The operating system is {distro}, but no readable database lists its packages.")
 
-    by_url = _group_by_url(installed, distro)
+    by_url = _group_by_url(installed)
     if not by_url and not sentences:
         sentences.append("No packages were found in the image.")
     urls, not_covered = within_limits(by_url, sentences)
 
-    components = [_package_component(url, by_url[url]) for url in urls]
+    by_standard_url: dict[str, list[_Installed]] = {}
+    for url in urls:
+        by_standard_url.setdefault(standard_url(url), []).extend(by_url[url])
+    components = [_package_component(url, places) for url, places in by_standard_url.items()]
     if system:
         components.append(_component("os", system.name, system.version, type=ComponentType.OPERATING_SYSTEM))
     engine = f"meridian {RELEASE}, syft {image.syft}" if image.syft else f"meridian {RELEASE}"
     return PackageList(urls, not_covered, os=distro, engine=engine, sbom=_encode_sbom(request.digest, components))
 
 
-def _group_by_url(installed: list[_Installed], distro: str) -> dict[str, list[_Installed]]:
+def _group_by_url(installed: list[_Installed]) -> dict[str, list[_Installed]]:
     by_url: dict[str, list[_Installed]] = {}
     for place in installed:
-        if place.package.type != "os":
-            package_distro = distro if place.package.type in OS_TYPES else ""
-            url = msgspec.structs.replace(place.package, distro=package_distro).url()
-            by_url.setdefault(url, []).append(place)
+        by_url.setdefault(place.package.url(), []).append(place)
     return by_url
 
 

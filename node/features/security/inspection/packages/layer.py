@@ -4,11 +4,9 @@ import io
 import re
 import shutil
 import sqlite3
-import subprocess
 import tempfile
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -26,14 +24,15 @@ from node.features.security.inspection.packages.filesystem import (
     PathEntry,
     normalize,
 )
-from node.features.security.inspection.packages.package import CatalogedPackage, parse_url, printable
+from node.features.security.inspection.packages.ownership import DPKG_FILE_LIST, FileListCollector
+from node.features.security.inspection.packages.package import CatalogedPackage, FileList, Results, printable
+from node.features.security.inspection.packages.syft import Syft
 from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_CATALOG_BYTES = 16 * 1024**2  # Before compression.
 MAX_PATHS_BYTES = 128 * 1024**2  # Of all entries.
 MAX_REPLACED = 10_000
 MAX_COPIES_BYTES = 256 * 1024**2  # Of the files that a link may turn into package files.
-MAX_SYFT_DEPTH = 64  # Of the directories above a file.
 
 _NESTED_ROOT = "OS packages of a nested root file system"
 # The first pattern that matches a path decides. The kinds that have no parser are reported as not covered.
@@ -65,9 +64,6 @@ _PARSER_MAGIC = re.compile(rb"\{|Meta|Name|Pack|[CP]:|SQLi|PRET|NAME|VERS|ID=")
 _EXECUTABLE_MAGIC = (b"\x7fELF", b"MZ", b"\xcf\xfa\xed\xfe")  # Linux, Windows and macOS.
 
 
-Results = list[CatalogedPackage | str]  # A string is a `not_covered` sentence.
-
-
 class LayerCatalog(msgspec.Struct):
     """The result of CATALOG_LAYER, which is stored as compressed MessagePack. Fields are only ever added.
 
@@ -78,6 +74,7 @@ class LayerCatalog(msgspec.Struct):
         readings: Further results by an entry's position and by kind. They belong to entries whose path occurs again,
             and to files that a link turns into package files.
         omits_files: Whether regular files without results were left out of `entries` to fit the size limit.
+        file_lists: The files of the OS packages that the layer lists, as far as they can have results.
     """
 
     files: dict[str, Results] = {}
@@ -87,6 +84,7 @@ class LayerCatalog(msgspec.Struct):
     entries: list[PathEntry] | None = None
     readings: dict[int, dict[str, Results]] = {}
     omits_files: bool = False
+    file_lists: list[FileList] = []
 
 
 def kind_of(path: str) -> str:
@@ -104,8 +102,8 @@ def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
         except formats.PARSE_ERRORS as error:
             raise InspectionFailed(f"the layer is not a valid tar archive: {printable(str(error))}") from None
         cataloger.read_linked_files()
-        if cataloger.for_syft:
-            cataloger.run_syft()
+        cataloger.run_syft()
+        cataloger.store_file_lists()
 
     cataloger.catalog.cataloger = request.cataloger
     result = _encode(cataloger.catalog)
@@ -139,8 +137,6 @@ class _Cataloger:
         self._entries: list[PathEntry] = []
         self.catalog = LayerCatalog(entries=self._entries)
         self.layer = LayerReader(request, stream)
-        self.for_syft: list[str] = []  # The paths of files for syft. Each is in a directory named after its position.
-        self._directory = directory
         self._file = directory / "file"
         self._size_bytes = 0
         self._paths_bytes = 0
@@ -148,7 +144,8 @@ class _Cataloger:
         self._copies_file = directory / "copies"
         self._copies: dict[int, range] = {}  # The place in that file of an entry's content, by the entry's position.
         self._copies_bytes = 0
-        self._syft = shutil.which("syft") if request.use_syft else None
+        self._syft = Syft(directory) if request.use_syft else None
+        self._file_lists = FileListCollector()
 
     def add(self, item: LayerEntry) -> None:
         path = item.entry.path
@@ -164,7 +161,7 @@ class _Cataloger:
             return
 
         kind = kind_of(path)
-        results = self._counted(self._inspect(kind, item))
+        results = self._counted(self._copy_and_inspect(kind, item))
         if path in self.catalog.files:  # A link can keep the earlier entry of this path in the image.
             self._add_reading(self._positions.pop(path), kind, self.catalog.files.pop(path))
         if results or kind:
@@ -188,24 +185,26 @@ class _Cataloger:
                     self._add_reading(node.position, kind, self._counted(self._run_parser(kind, path)))
 
     def run_syft(self) -> None:
-        command = [str(self._syft), "scan", "dir:syft", "--override-default-catalogers=all", "--output=syft-json"]
-        environment = {
-            "HOME": str(self._directory),
-            "TMPDIR": str(self._directory),
-            "GOMAXPROCS": "2",
-            "SYFT_CHECK_FOR_APP_UPDATE": "false",  # By default, nothing else in syft uses the network.
-        }
-        done = subprocess.run(command, cwd=self._directory, env=environment, capture_output=True, check=False)  # noqa: S603
-        if done.returncode or not done.stdout:
-            raise InspectionFailed(f"syft failed with status {done.returncode}: {done.stderr[:200].decode('latin1')}")
+        if not self._syft:
+            return
 
-        report = msgspec.json.decode(done.stdout)
-        self.catalog.syft = printable(report["descriptor"]["version"])
-        for artifact in report["artifacts"]:
-            position = artifact["locations"][0]["path"].lstrip("/").partition("/")[0]
-            results = self.catalog.files[self.for_syft[int(position)]]
-            if package := parse_url(artifact["purl"]):
-                _add_syft_package(results, package)
+        for file_list in self._syft.catalog(self._results_of):
+            self._file_lists.add(file_list)
+        self.catalog.syft = self._syft.version
+        if len(msgspec.msgpack.encode((self.catalog.files, self.catalog.readings))) > MAX_CATALOG_BYTES:
+            raise InspectionFailed(_TOO_MANY)
+
+    def store_file_lists(self) -> None:
+        cataloged = {*self.catalog.files, *(self._entries[position].path for position in self.catalog.readings)}
+        self.catalog.file_lists = self._file_lists.relevant(cataloged)
+
+    def _results_of(self, position: int, path: str) -> Results:
+        """Return the stored list of an entry's results, for the kind of file that `path` is."""
+        kind = kind_of(path)
+        entry_path = self._entries[position].path
+        if self._positions.get(entry_path) == position and kind == kind_of(entry_path):
+            return self.catalog.files[entry_path]
+        return self.catalog.readings.setdefault(position, {}).setdefault(kind, [])
 
     def _add_hidden(self, item: LayerEntry) -> None:
         path = item.entry.path
@@ -222,6 +221,17 @@ class _Cataloger:
         if path and not is_plain and len(self.catalog.hidden) < MAX_REPLACED:
             self.catalog.hidden.append(path)
 
+    def _copy_and_inspect(self, kind: str, item: LayerEntry) -> Iterator[CatalogedPackage | str]:
+        copy = self._syft.add(len(self._entries) - 1, item.entry, item.content) if self._syft else None
+        if copy:
+            with copy.open("rb") as content:
+                yield from self._inspect(kind, item._replace(content=content))
+            return
+
+        yield from self._inspect(kind, item)
+        if self._syft and item.content:
+            yield f"The path /{printable(item.entry.path)} is too long for syft."
+
     def _inspect(self, kind: str, item: LayerEntry) -> Iterable[CatalogedPackage | str]:
         entry, header, content = item
         path = entry.path
@@ -232,6 +242,9 @@ class _Cataloger:
         if kind and (content or path.startswith("nix/store/")):  # A Nix package is a directory.
             return self._parse(kind, path, content)
         if not content:
+            return ()
+        if DPKG_FILE_LIST.fullmatch(path):
+            self._file_lists.add(formats.read_dpkg_files(content, path))
             return ()
 
         magic = content.read(4)
@@ -266,25 +279,18 @@ class _Cataloger:
         else:
             yield f"{kind} are not cataloged."
 
-        if self._syft and content and kind != _NESTED_ROOT and path.count("/") < MAX_SYFT_DEPTH:
-            self._keep_for_syft(path)
-
     def _run_parser(self, kind: str, path: str) -> Iterator[CatalogedPackage | str]:
         try:
-            yield from _PARSERS[kind](self._file)
+            for result in _PARSERS[kind](self._file):
+                if isinstance(result, FileList):
+                    self._file_lists.add(result)
+                else:
+                    yield result
         except (*formats.PARSE_ERRORS, sqlite3.Error) as error:
             if kind in _DATABASES:
                 reason = f"a package has no field {error}" if isinstance(error, KeyError) else printable(str(error))
                 raise InspectionFailed(f"the {kind} database /{printable(path)} is malformed: {reason}") from None
             yield f"The {kind} file /{printable(path)} is malformed or too large."
-
-    def _keep_for_syft(self, path: str) -> None:
-        # syft recognizes files by their paths. This one is normalized, and the directory never contains a link.
-        target = self._directory / "syft" / str(len(self.for_syft)) / path
-        self.for_syft.append(path)
-        with suppress(OSError, ValueError):  # If the name is invalid on this file system, it stays not covered.
-            target.parent.mkdir(parents=True)
-            self._file.rename(target)
 
     def _add_reading(self, position: int, kind: str, results: Results) -> None:
         self.catalog.readings.setdefault(position, {})[kind] = results
@@ -301,18 +307,3 @@ class _Cataloger:
         self._size_bytes += len(msgspec.msgpack.encode(value)) + 64  # The constant stands for Python's overhead.
         if self._size_bytes > MAX_CATALOG_BYTES:
             raise InspectionFailed(_TOO_MANY)
-
-
-def _add_syft_package(results: list[CatalogedPackage | str], package: CatalogedPackage) -> None:
-    """Add a package to the results of a file in place of its `not_covered` sentences, unless it is already there."""
-    known = [result for result in results if not isinstance(result, str)]
-    if any(_short_name(other) == _short_name(package) and other.version == package.version for other in known):
-        return
-
-    if package.type != "maven":  # syft guesses the group of a jar, so the sentence about an unidentified jar remains.
-        results[:] = known
-    results.append(package)
-
-
-def _short_name(package: CatalogedPackage) -> str:
-    return package.name.rpartition("/")[2]

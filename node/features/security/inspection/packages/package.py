@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Collection
+from typing import NamedTuple
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -22,7 +23,15 @@ _URL = re.compile(
 
 
 class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
-    """A package, or with the type "os" an operating system. Only an OS package's `name` lacks its namespace."""
+    """A package, or with the type "os" an operating system. Only an OS package's `name` lacks its namespace.
+
+    Attributes:
+        rpmmod: The module of an RPM package, as NAME:STREAM.
+        packager: The vendor of an RPM package, or the maintainer of a Debian package.
+        is_program: Whether syft recognized a program, and did not read a package manager's metadata.
+        vendor: "other" for an OS package that does not come from the distribution.
+        owner: The package of the distribution that installed a language package, as TYPE/NAME.
+    """
 
     type: str
     name: str
@@ -32,24 +41,89 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
     upstream: str = ""
     epoch: str = ""
     distro: str = ""
+    rpmmod: str = ""
+    packager: str = ""
+    is_program: bool = False
+    vendor: str = ""
+    owner: str = ""
+
+    @property
+    def is_in_os_database(self) -> bool:
+        """Whether the system's package manager lists it. A program can also name the OS package that it came from."""
+        return self.type in OS_TYPES and not self.is_program
 
     def url(self) -> str:
         """Return the package URL (https://github.com/package-url/purl-spec)."""
         name = re.sub(r"[-_.]+", "-", self.name).lower() if self.type == "pypi" else self.name
-        namespace = self.distro.partition("-")[0].replace("rhel", "redhat")
+        namespace = self.distro.partition("-")[0].replace("rhel", "redhat") if self.type in OS_TYPES else ""
         path = f"{namespace}/{name}".lstrip("/")
         url = f"pkg:{self.type}/{quote(path)}"
         if self.version:
             url += f"@{quote(self.version, safe='')}"
 
         upstream = "" if self.upstream == self.name else self.upstream
-        qualifiers = {"arch": self.arch, "distro": self.distro, "epoch": self.epoch, "upstream": upstream}
+        qualifiers = {
+            "arch": self.arch,
+            "distro": self.distro,
+            "epoch": self.epoch,
+            "owner": self.owner,
+            "rpmmod": self.rpmmod,
+            "upstream": upstream,
+            "vendor": self.vendor,
+        }
         query = "&".join(f"{key}={quote(value, safe='')}" for key, value in qualifiers.items() if value)
         return f"{url}?{query}" if query else url
 
 
+Results = list[CatalogedPackage | str]  # A string is a `not_covered` sentence.
+
+
+class PackageFile(NamedTuple):
+    """A file that a container can see. Its content is the entry `entry_path` of the layer `layer`, from 0 upward."""
+
+    path: str
+    layer: int
+    results: Results
+    entry_path: str = ""
+
+    @property
+    def packages(self) -> list[CatalogedPackage]:
+        """The results that are not sentences."""
+        return [result for result in self.results if not isinstance(result, str)]
+
+
+class FileList(msgspec.Struct, frozen=True, array_like=True):
+    """The files of an OS package. `paths` has one path per line, relative to the root.
+
+    `version` is "" for dpkg, which writes a package's list only when it installs that package.
+    """
+
+    type: str
+    name: str
+    version: str
+    paths: str
+
+
+def standard_url(url: str) -> str:
+    """Return one of our package URLs without the qualifiers that exist only for matching."""
+    base, _, query = url.partition("?")
+    qualifiers = dict(re.findall(r"([^&=]+)=([^&]*)", query))
+    omitted = {"owner", "distro"} if "owner" in qualifiers else {"rpmmod", "vendor"}
+    query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in omitted)
+    return f"{base}?{query}" if query else base
+
+
+def module_stream(modularity_label: str) -> str:
+    """Return NAME:STREAM for the label NAME:STREAM:VERSION:CONTEXT of an RPM package, or "" if there is none."""
+    match = re.match(r"[^:]+:[^:]+", modularity_label)
+    return match[0] if match else ""
+
+
 def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackage | None:
-    """Parse another tool's package URL, or return None. `distro` and `upstream` stand in for missing qualifiers."""
+    """Parse another tool's package URL, or return None. `distro` and `upstream` stand in for missing qualifiers.
+
+    `owner` and `vendor` are ignored, because they can suppress findings.
+    """
     match = _URL.fullmatch(url) if len(url) <= 4 * MAX_URL_LENGTH else None
     if match is None:
         return None
@@ -77,7 +151,10 @@ def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackag
 
     upstream = re.sub(r"-[^-]+-[^-]+src\.rpm$", "", qualifiers.get("upstream", upstream))
     arch = qualifiers.get("arch", "")
-    return CatalogedPackage(kind, name, version, arch=arch, upstream=upstream, epoch=epoch, distro=distro)
+    rpmmod = module_stream(qualifiers.get("rpmmod", ""))
+    return CatalogedPackage(
+        kind, name, version, arch=arch, upstream=upstream, epoch=epoch, distro=distro, rpmmod=rpmmod
+    )
 
 
 def printable(text: str) -> str:

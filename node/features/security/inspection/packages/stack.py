@@ -2,7 +2,6 @@
 
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
 import msgspec
 
@@ -15,16 +14,8 @@ from node.features.security.inspection.packages.filesystem import (
     PathEntry,
     normalize,
 )
-from node.features.security.inspection.packages.layer import LayerCatalog, Results, kind_of
-from node.features.security.inspection.packages.package import printable
-
-
-class PackageFile(NamedTuple):
-    """A file that a container can see. `layer` is the number of the layer that has its content, from 0 upward."""
-
-    path: str
-    layer: int
-    results: Results
+from node.features.security.inspection.packages.layer import LayerCatalog, kind_of
+from node.features.security.inspection.packages.package import FileList, PackageFile, Results, printable
 
 
 class LayerStack:
@@ -34,6 +25,7 @@ class LayerStack:
         self.overlay = FileSystem(is_overlay=True)
         self.copied = FileSystem(is_overlay=False)
         self.syft = ""  # Its version, if it ran.
+        self.file_lists: list[list[FileList]] = []  # By layer.
         self._readings: dict[tuple[int, int], dict[str, Results]] = {}  # By layer and position, and then by kind.
         self._layers_that_omit_files = []
 
@@ -43,6 +35,7 @@ class LayerStack:
             self.overlay.apply(entries)
             self.copied.apply(entries)
             self._readings |= {(number, position): found for position, found in _readings(layer, entries).items()}
+            self.file_lists.append(layer.file_lists)
             self.syft = layer.syft or self.syft
             if layer.omits_files:
                 self._layers_that_omit_files.append(number)
@@ -80,16 +73,16 @@ class LayerStack:
             if readings:
                 kind = kind_of(path)
                 listed.add((node, kind))
-                files[path] = PackageFile(path, node.layer, _results(readings, kind))
+                files[path] = PackageFile(path, node.layer, _results(readings, kind), node.entry_path)
 
         for path, kind, node in sorted(links.linked_files(view, kind_of), key=lambda file: file.path):
             readings = self._readings.get((node.layer, node.position), {})
             if kind not in readings:
                 sentence = f"The file /{printable(path)} is a link to a file that was not cataloged."
-                files[path] = PackageFile(path, node.layer, [sentence, *_results(readings, kind)])
+                files[path] = PackageFile(path, node.layer, [sentence, *_results(readings, kind)], node.entry_path)
             elif (node, kind) not in listed:
                 listed.add((node, kind))
-                files[path] = PackageFile(path, node.layer, _results(readings, kind))
+                files[path] = PackageFile(path, node.layer, _results(readings, kind), node.entry_path)
         return files
 
 

@@ -5,12 +5,8 @@ from __future__ import annotations
 import gzip
 import io
 import json
-import sqlite3
-import struct
 import tarfile
 import zipfile
-from contextlib import closing
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -21,7 +17,16 @@ from node.features.security.inspection.packages import archive, package
 from node.features.security.inspection.packages.sbom import read_sbom
 from node.features.security.inspection.sandbox import InspectionFailed
 from tests.support.security.catalog import catalog
-from tests.support.security.layers import Files, debian_system, jar, layer, link, npm_package, python_package
+from tests.support.security.layers import (
+    Files,
+    debian_system,
+    jar,
+    layer,
+    link,
+    npm_package,
+    python_package,
+    rpm_database,
+)
 
 DJANGO, DJANGO_URL = python_package("Django", "3.2"), "pkg:pypi/django@3.2"
 LODASH, LODASH_URL = npm_package("lodash", "4.17.15"), "pkg:npm/lodash@4.17.15"
@@ -53,18 +58,6 @@ def go_binary(modules: str = "", *, flags: int = 2, offset: int = 64) -> bytes:
     header = (b"\xff Go buildinf:\x08" + bytes([flags])).ljust(32, b"\0")
     length = bytes([len(info)] if len(info) < 128 else [len(info) % 128 + 128, len(info) // 128])
     return b"\x7fELF".ljust(offset, b"\0") + header + b"\x10go1.22.1 X:boring"[:17] + length + info
-
-
-def rpm_database(file: Path, *packages: dict[int, bytes]) -> bytes:
-    with closing(sqlite3.connect(file)) as database, database:
-        database.execute("CREATE TABLE Packages (hnum INTEGER PRIMARY KEY, blob BLOB)")
-        for tags in packages:
-            index = data = b""
-            for tag, value in tags.items():
-                index, data = index + struct.pack(">4I", tag, 6, len(data), 1), data + value + b"\0"
-            header = struct.pack(">2I", len(tags), len(data)) + index + data
-            database.execute("INSERT INTO Packages (blob) VALUES (?)", (header,))
-    return file.read_bytes()
 
 
 def test_every_compression_gives_the_same_inventory() -> None:
@@ -102,15 +95,15 @@ def test_apk() -> None:
     )
 
 
-def test_rpm(tmp_path: Path) -> None:
+def test_rpm() -> None:
     tags = {1000: b"xz-libs", 1001: b"5.2", 1002: b"7.el9", 1003: b"\0\0\0\1", 1044: b"xz-5.2-7.el9.src.rpm"}
-    database = rpm_database(tmp_path / "db", tags, {1000: b"gpg-pubkey"})
+    database = rpm_database(tags, {1000: b"gpg-pubkey"})
     files: Files = {"etc/os-release": "ID=rhel\nVERSION_ID=9.3", "var/lib/rpm/rpmdb.sqlite": database}
     inventory = catalog(layer(files | {"var/lib/rpm/rpmdb.sqlite-wal": b""}))
     assert inventory.packages == ("pkg:rpm/redhat/xz-libs@5.2-7.el9?distro=rhel-9.3&epoch=1&upstream=xz",)
     assert not inventory.not_covered
     with pytest.raises(InspectionFailed, match=r"rpm database .* is malformed"):
-        catalog(layer({"var/lib/rpm/rpmdb.sqlite": rpm_database(tmp_path / "other", {1000: b"no-version"})}))
+        catalog(layer({"var/lib/rpm/rpmdb.sqlite": rpm_database({1000: b"no-version"})}))
 
 
 def test_names_are_normalized_as_their_ecosystem_requires() -> None:
@@ -142,9 +135,23 @@ def test_nested_jars() -> None:
 
 
 @pytest.mark.parametrize(
+    ("files", "is_covered"),
+    [
+        (POM | {"org/springframework/beans/BeanWrapper.class": ""}, False),
+        (POM | {"org/springframework/data/Page.class": "", "com/google/common/A.class": ""}, True),
+        ({"org/springframework/boot/loader/A.class": "", "BOOT-INF/classes/A.class": "", "b.jar": jar(POM)}, True),
+    ],
+)
+def test_a_shaded_library_without_a_pom_is_not_covered(files: Files, *, is_covered: bool) -> None:
+    sentence = "The Java archive /a.jar has classes of org.springframework, whose version is unknown."
+    assert catalog(layer({"a.jar": jar(files)})).not_covered == (() if is_covered else (sentence,))
+
+
+@pytest.mark.parametrize(
     ("files", "sentence"),
     [
         ({"a.jar": jar({"A.class": ""})}, "/a.jar cannot be identified"),
+        ({"a.jar": jar({"BOOT-INF/classes/A.class": "", "b/B.class": ""})}, "/a.jar cannot be identified"),
         ({"a.jar": jar({"b.jar": "broken"})}, "/a.jar:b.jar is damaged"),
         ({"a.jar": jar(POM, zipfile.ZIP_BZIP2)}, "/a.jar is damaged"),
         ({"node_modules/a/package.json": "{"}, "/node_modules/a/package.json is malformed"),
@@ -222,19 +229,3 @@ def test_the_sbom_is_deterministic_and_can_be_read_back() -> None:
     assert (system["type"], system["name"], system["version"]) == ("operating-system", "debian", "11")
     assert lodash["licenses"] == [{"license": {"name": "MIT"}}]
     assert lodash["evidence"] == {"occurrences": [{"location": "/app/node_modules/lodash/package.json"}]}
-
-
-def test_syft_adds_ecosystems_and_its_failure_fails_the_scan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    content = layer({GEM: "a"})
-    assert catalog(content, use_syft=True) == catalog(content)
-    artifact = {"purl": "pkg:gem/rack@2.0.1", "locations": [{"path": f"/0/{GEM}"}]}
-    report = json.dumps({"artifacts": [artifact], "descriptor": {"version": "1.0"}})
-    (tmp_path / "syft").write_text(f"#!/bin/sh\ntest -f syft/0/{GEM} && echo '{report}'")
-    (tmp_path / "syft").chmod(0o755)
-    inventory = catalog(content, use_syft=True)
-    assert (inventory.packages, inventory.not_covered) == (("pkg:gem/rack@2.0.1",), ())
-    assert inventory.engine.endswith("syft 1.0")
-    assert not catalog(content).packages
-    with pytest.raises(InspectionFailed, match="syft failed with status 1"):
-        catalog(layer({"Cargo.lock": "a"}), use_syft=True)

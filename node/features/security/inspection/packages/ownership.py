@@ -1,0 +1,171 @@
+"""The OS packages that come from the distribution, and the files that they own.
+
+A distribution fixes vulnerabilities without changing the version in a language package's metadata, so only its own
+advisories can judge such a package. Trivy's system file filter and Grype's exclusion by file ownership do the same.
+"""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from node.features.security.inspection.packages.package import CatalogedPackage, FileList, PackageFile, Results
+
+MAX_LISTED_CHARACTERS = 64 * 1024**2  # Of all file lists in a layer. Further lists are ignored.
+MAX_LOWER_CHARACTERS = 400_000  # Of the paths that a layer's result keeps in case a lower layer has their files.
+DPKG_FILE_LIST = re.compile(r"var/lib/dpkg/(info|status\.d)/[^/]+\.(list|md5sums)")
+
+_PACKAGE_FILE = re.compile(
+    r"(usr/)?s?bin/.*|.*(/METADATA|/PKG-INFO|/package\.json|/release|/libpython[^/]*|\.(egg-info|gemspec|jar|war))"
+)
+_RPM_DATABASE = re.compile(r"(var/lib|usr/share|usr/lib/sysimage)/rpm/.*")  # The package rpm lists these as its own.
+_MERGED_DIRECTORY = re.compile(r"(usr/)?((s?bin|lib(32|64|x32)?)/.*)")
+
+_RPM_DISTRIBUTOR = re.compile(r"AlmaLinux|Amazon|CentOS|CloudLinux|Oracle America|Red Hat|Rocky|(open)?SUSE|VMware")
+_OTHER_DEB_MAINTAINER = re.compile(
+    r"[@.](cloudflare|datadoghq|docker|f5|gitlab|grafana|hashicorp|influxdb|konghq|microsoft|mongodb|nginx|nodesource"
+    r"|nvidia|sap|tailscale)\.com\b|[@.](couchdb\.apache|mariadb|openrobotics|osrfoundation)\.org\b|@elastic\.co\b"
+    r"|^(GitHub|HashiCorp|Google Cloud CLI Authors)\b"
+)
+_DEB_DISTRIBUTOR = re.compile(r"[@.](debian\.org|alioth-lists\.debian\.net|ubuntu\.com|canonical\.com)\b")
+_DEB_UPDATE = re.compile(r"[+~]deb\d+u\d|\dubuntu\d")
+
+
+class FileListCollector:
+    """The file lists of a layer that is being read."""
+
+    def __init__(self) -> None:
+        self._lists: list[FileList] = []
+        self._characters = 0
+
+    def add(self, file_list: FileList) -> None:
+        """Keep a list, unless the limit has been reached."""
+        self._characters += len(file_list.paths) + len(file_list.name) + 256
+        if self._characters <= MAX_LISTED_CHARACTERS:
+            self._lists.append(file_list)
+
+    def relevant(self, cataloged: set[str]) -> list[FileList]:
+        """Return the lists with only the paths that are `cataloged` in this layer, or may be in a lower one."""
+        cataloged = cataloged | {_other_spelling(path) for path in cataloged}
+
+        relevant = []
+        lower_characters = 0
+        for file_list in self._lists:
+            paths = []
+            for path in file_list.paths.split("\n"):
+                if path in cataloged:
+                    paths.append(path)
+                elif lower_characters < MAX_LOWER_CHARACTERS and _PACKAGE_FILE.fullmatch(path):
+                    lower_characters += len(path)
+                    paths.append(path)
+            if paths:
+                relevant.append(replace(file_list, paths="\n".join(paths)))
+        return relevant
+
+
+class _Installations:
+    """The OS package that installed each file, from the file lists of each layer."""
+
+    def __init__(self, layers: Sequence[list[FileList]]) -> None:
+        self._installed: dict[tuple[str, int], FileList] = {}  # By path and layer.
+        self._first_listed: dict[str, tuple[int, FileList]] = {}
+
+        earlier_versions: set[tuple[str, str]] = set()
+        for number, file_lists in enumerate(layers):
+            for path, file_list in _by_path(file_lists):
+                self._first_listed.setdefault(path, (number, file_list))
+                if (file_list.name, file_list.version) not in earlier_versions:
+                    self._installed[path, number] = file_list
+
+            versions = {(file_list.name, file_list.version) for file_list in file_lists if file_list.version}
+            earlier_versions = versions or earlier_versions
+
+    def find(self, path: str, layer: int) -> FileList | None:
+        """Return the list of the package that a layer installed with this file, or that a higher layer first names.
+
+        A file that replaces that of a package has none, even if its layer also rewrites the package database.
+        """
+        listed_in, first_list = self._first_listed.get(path, (-1, None))
+        return first_list if listed_in > layer else self._installed.get((path, layer))
+
+
+def _by_path(file_lists: list[FileList]) -> Iterator[tuple[str, FileList]]:
+    for file_list in file_lists:
+        for path in file_list.paths.split("\n"):
+            if not _RPM_DATABASE.fullmatch(path):
+                yield path, file_list
+
+
+def _other_spelling(path: str) -> str:
+    """Return usr/bin/a for bin/a and the reverse, which are the same file on a system with a merged /usr."""
+    match = _MERGED_DIRECTORY.fullmatch(path)
+    if match is None:
+        return path
+    return match[2] if match[1] else f"usr/{path}"
+
+
+def with_origins(files: list[PackageFile], file_lists: Sequence[list[FileList]], distro: str) -> Iterator[PackageFile]:
+    """Yield an image's files with `distro`, `vendor` and `owner` set. `file_lists` has an element for each layer.
+
+    A program that an installed package owns is left out, as in syft, because that package stands for it. So is a
+    `not_covered` sentence about a file of the distribution.
+    """
+    packages = [package for file in files for package in file.packages if package.is_in_os_database]
+    has_vendors = any(package.type == "rpm" and _names_distributor(package, distro) for package in packages)
+    system = {
+        package: replace(package, distro=distro, vendor="other" if _is_foreign(package, distro, has_vendors) else "")
+        for package in packages
+    }
+    by_name = {(package.type, package.name): package for package in system.values()}
+
+    installations = _Installations(file_lists)
+    entry_paths = {file.entry_path for file in files}
+    for file in files:
+        file_list = installations.find(file.entry_path, file.layer)
+        if file_list is None and _other_spelling(file.entry_path) not in entry_paths:
+            file_list = installations.find(_other_spelling(file.entry_path), file.layer)
+        owner = by_name.get((file_list.type, file_list.name)) if file_list else None
+
+        results = [result if isinstance(result, str) else system.get(result, result) for result in file.results]
+        yield file._replace(results=_owned_by(owner, results) if owner else results)
+
+
+def _owned_by(owner: CatalogedPackage, results: Results) -> Results:
+    results = [result for result in results if isinstance(result, str) or not result.is_program]
+    if not _is_of_distribution(owner):
+        return results
+
+    name = f"{owner.type}/{owner.name}"
+    packages = [result for result in results if not isinstance(result, str)]
+    return [
+        package if package.is_in_os_database else replace(package, distro=owner.distro, owner=name)
+        for package in packages
+    ]
+
+
+def _is_foreign(package: CatalogedPackage, distro: str, has_vendors: bool) -> bool:
+    """Return whether the metadata shows that an OS package does not come from the distribution."""
+    if package.type == "deb":
+        return "pgdg" in package.version or bool(_OTHER_DEB_MAINTAINER.search(package.packager))
+    if package.type != "rpm" or not distro:
+        return False
+    if not package.packager:  # Amazon omits the vendor from some of its packages.
+        return has_vendors and ".amzn" not in package.version
+    return not _names_distributor(package, distro)
+
+
+def _names_distributor(package: CatalogedPackage, distro: str) -> bool:
+    """Return whether the vendor of an RPM package is a distributor. EPEL's, Fedora Project, is one only on Fedora."""
+    name = distro.partition("-")[0]
+    if name in {"azurelinux", "mariner"}:
+        name = "microsoft"
+    return bool(_RPM_DISTRIBUTOR.match(package.packager) or (name and name in package.packager.lower()))
+
+
+def _is_of_distribution(package: CatalogedPackage) -> bool:
+    """A Debian package needs a sign of its origin, because the files of a private one would not be matched at all."""
+    if package.vendor or not package.distro:
+        return False
+    if package.type != "deb" or not package.packager:
+        return True
+    return bool(_DEB_DISTRIBUTOR.search(package.packager) or _DEB_UPDATE.search(package.version))

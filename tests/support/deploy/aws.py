@@ -39,10 +39,11 @@ ip address add 10.0.0.1/8 dev {BRIDGE}
 ip link set {BRIDGE} up
 exec "$0" -c "$1"
 """
-# The server fills four gaps in moto:
+# The server fills five gaps in moto:
 # - It denies every request that meets a policy statement with a condition, so bucket policies are stored but ignored.
 # - It leaves the network interfaces of a terminated instance attached, whereas EC2 detaches them.
 # - It cannot delete a CloudFront key group.
+# - It fails to delete the last delete marker of an object in a bucket with versioning.
 # - It makes a hosted zone private only on request, whereas Route 53 does so whenever a VPC is given.
 _SERVER = """
 import copy
@@ -51,7 +52,7 @@ from moto.core.responses import EmptyResult
 from moto.ec2.models.instances import Instance
 from moto.iam.access_control import PermissionResult
 from moto.route53.responses import Route53
-from moto.s3.models import FakeBucket
+from moto.s3.models import FakeBucket, FakeDeleteMarker
 from moto.server import main
 
 def terminate(self, original=Instance.terminate):
@@ -72,6 +73,7 @@ def get_bool_param(self, name, default=None, original=Route53._get_bool_param):
 
 Route53._get_bool_param = get_bool_param
 FakeBucket.get_permission = lambda *_: PermissionResult.NEUTRAL
+FakeDeleteMarker.dispose = lambda *_, **__: None
 Instance.terminate = terminate
 CloudFrontResponse.delete_key_group = delete_key_group
 main(["-H", "0.0.0.0", "-p", "8200"])

@@ -5,6 +5,7 @@ from hashlib import sha256
 from typing import Annotated, Literal
 
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.state.resources import get_resource, list_resources
 from consensus.state.scans.commands import FEED_KIND
@@ -115,7 +116,8 @@ async def set_up_advisories(services: Services, request: SetupRequest) -> Page[S
         for name in (*(setup.name for setup in setups), feeds.MATCHING):
             task = await services.read(partial(feeds.read_task, name))
             if task.error:
-                await services.proposer.propose(feeds.write_task(name, None))
+                due = replace(task, time_ms=0, error="")
+                await services.proposer.propose(feeds.write_task(name, due))
     return Page(items=tuple(setups), next=None)
 
 

@@ -15,7 +15,13 @@ from typing import IO, NamedTuple
 import msgspec
 
 from node.features.security.inspection.packages.archive import CHUNK_BYTES, LayerReader
-from node.features.security.inspection.packages.package import CatalogedPackage, FileList, module_stream, printable
+from node.features.security.inspection.packages.package import (
+    CatalogedPackage,
+    FileList,
+    module_stream,
+    printable,
+    rpm_source,
+)
 from node.features.security.inspection.packages.queries import rpm_headers
 from node.features.security.inspection.sandbox import InspectionFailed
 
@@ -130,7 +136,7 @@ def read_rpm(file: Path) -> Iterator[CatalogedPackage | FileList]:
             version=version,
             license=texts.get(_RPM_LICENSE, ""),
             arch=texts.get(_RPM_ARCH, ""),
-            upstream=texts.get(_RPM_SOURCE, "").rsplit("-", 2)[0],
+            upstream=rpm_source(texts.get(_RPM_SOURCE, ""), version),
             epoch=str(int.from_bytes(values[_RPM_EPOCH].data[:4])) if _RPM_EPOCH in values else "",
             rpmmod=module_stream(texts.get(_RPM_MODULARITY_LABEL, "")),
             packager=texts.get(_RPM_VENDOR, ""),
@@ -214,7 +220,7 @@ def _go_modules(text: str) -> Iterator[CatalogedPackage]:
     for kind, name, version, replacement, replacement_version in _GO_MODULE.findall(text):
         built_version = replacement_version if replacement else version
         if built_version.startswith("v"):
-            yield CatalogedPackage("golang", replacement or name, built_version)
+            yield CatalogedPackage("golang", replacement or name, built_version, is_main=kind == "mod")
         elif kind == "dep":  # It was built from a local directory, so its version is unknown.
             yield CatalogedPackage("golang", name, "")
 

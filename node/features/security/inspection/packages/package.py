@@ -31,6 +31,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
         is_program: Whether syft recognized a program, and did not read a package manager's metadata.
         vendor: "other" for an OS package that does not come from the distribution.
         owner: The package of the distribution that installed a language package, as TYPE/NAME.
+        is_main: Whether it is the main module of a Go program.
     """
 
     type: str
@@ -46,6 +47,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
     is_program: bool = False
     vendor: str = ""
     owner: str = ""
+    is_main: bool = False
 
     @property
     def is_in_os_database(self) -> bool:
@@ -62,10 +64,12 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
             url += f"@{quote(self.version, safe='')}"
 
         upstream = "" if self.upstream == self.name else self.upstream
+        is_untagged_build = self.is_main and self.version.startswith("v0.0.0-")
         qualifiers = {
             "arch": self.arch,
             "distro": self.distro,
             "epoch": self.epoch,
+            "main": "true" if is_untagged_build else "",
             "owner": self.owner,
             "rpmmod": self.rpmmod,
             "upstream": upstream,
@@ -109,7 +113,7 @@ def standard_url(url: str) -> str:
     base, _, query = url.partition("?")
     qualifiers = dict(re.findall(r"([^&=]+)=([^&]*)", query))
     omitted = {"owner", "distro"} if "owner" in qualifiers else {"rpmmod", "vendor"}
-    query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in omitted)
+    query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in {*omitted, "main"})
     return f"{base}?{query}" if query else base
 
 
@@ -117,6 +121,16 @@ def module_stream(modularity_label: str) -> str:
     """Return NAME:STREAM for the label NAME:STREAM:VERSION:CONTEXT of an RPM package, or "" if there is none."""
     match = re.match(r"[^:]+:[^:]+", modularity_label)
     return match[0] if match else ""
+
+
+def rpm_source(file_name: str, version: str) -> str:
+    """Return NAME for a source RPM's file name, or NAME@VERSION-RELEASE if the binary package has another version."""
+    match = re.fullmatch(r"(.+)-([^-]+)-([^-]+)\.(?:no)?src\.rpm", file_name)
+    if match is None:
+        return file_name
+    name, source_version, release = match.groups()
+    has_same_version = version.rpartition(":")[2].startswith(f"{source_version}-")
+    return name if has_same_version else f"{name}@{source_version}-{release}"
 
 
 def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackage | None:
@@ -149,7 +163,7 @@ def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackag
         version = f"{epoch}:{version}"
         epoch = ""
 
-    upstream = re.sub(r"-[^-]+-[^-]+src\.rpm$", "", qualifiers.get("upstream", upstream))
+    upstream = rpm_source(qualifiers.get("upstream", upstream), version)
     arch = qualifiers.get("arch", "")
     rpmmod = module_stream(qualifiers.get("rpmmod", ""))
     return CatalogedPackage(

@@ -26,6 +26,7 @@ from node.features.security.inspection.packages.package import (
     module_stream,
     parse_url,
     printable,
+    rpm_source,
 )
 from node.features.security.inspection.sandbox import InspectionFailed
 
@@ -239,7 +240,8 @@ def _results(artifact: _Artifact) -> Iterator[CatalogedPackage | str]:
     package = parse_url(artifact.purl)
     if package:
         is_program = artifact.type == "binary" or artifact.metadata_type.startswith("elf-binary-package-note")
-        yield replace(package, license=_license(artifact), is_program=is_program)
+        is_main = artifact.type == "go-module" and _metadata(artifact).get("mainModule") == artifact.name
+        yield replace(package, license=_license(artifact), is_program=is_program, is_main=is_main)
     elif artifact.type not in {"binary", "model"}:  # Many Python images have Windows launchers, which have no URL.
         yield f"The {artifact.type} package {printable(artifact.name)} has no package URL."
 
@@ -255,7 +257,7 @@ def _os_package(artifact: _Artifact) -> tuple[CatalogedPackage, FileList]:
         version=artifact.version.removeprefix(f"{epoch}:"),
         license=_license(artifact),
         arch=fields.get("architecture", ""),
-        upstream=fields.get("basepackage") or fields.get("sourceRpm", "").rsplit("-", 2)[0],
+        upstream=fields.get("basepackage") or rpm_source(fields.get("sourceRpm", ""), artifact.version),
         epoch="" if epoch is None else str(epoch),
         rpmmod=module_stream(fields.get("modularityLabel") or ""),
         packager=fields.get("vendor", ""),

@@ -13,7 +13,7 @@ import pytest
 import zstandard
 
 from consensus.state.scans.commands import PackageUrl
-from node.features.security.inspection.packages import archive, package
+from node.features.security.inspection.packages import archive, formats, package
 from node.features.security.inspection.packages.sbom import read_sbom
 from node.features.security.inspection.sandbox import InspectionFailed
 from tests.support.security.catalog import catalog
@@ -229,3 +229,15 @@ def test_the_sbom_is_deterministic_and_can_be_read_back() -> None:
     assert (system["type"], system["name"], system["version"]) == ("operating-system", "debian", "11")
     assert lodash["licenses"] == [{"license": {"name": "MIT"}}]
     assert lodash["evidence"] == {"occurrences": [{"location": "/app/node_modules/lodash/package.json"}]}
+
+
+def test_the_version_of_a_source_rpm_is_kept_if_it_differs() -> None:
+    assert package.rpm_source("perl-5.32-2.el9.src.rpm", "1.30-2.el9") == "perl@5.32-2.el9"
+    assert package.rpm_source("perl-5.32-2.el9.src.rpm", "4:5.32-2.el9") == "perl"
+
+
+def test_only_the_main_module_of_an_untagged_go_build_is_marked() -> None:
+    modules = formats._go_modules("mod\tx.org/a\tv0.0.0-2025-abc\t\ndep\tx.org/b\tv0.0.0-2020-abc\th1:\n")
+    main, dependency = (module.url() for module in modules)
+    assert (main, dependency) == ("pkg:golang/x.org/a@v0.0.0-2025-abc?main=true", "pkg:golang/x.org/b@v0.0.0-2020-abc")
+    assert package.standard_url(main) == "pkg:golang/x.org/a@v0.0.0-2025-abc"

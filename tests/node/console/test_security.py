@@ -12,6 +12,7 @@ from node.errors import Conflict
 from node.features.security.scanning.api import ImageSelector
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
+from tests.support.management import document
 from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.shop import REVISION, SOURCE, set_up_shop
@@ -36,7 +37,8 @@ async def test_findings_verdicts_and_policies_are_shown(
         "/ui/security": ("critical CVE-2024-2 in jinja 1.0 (fixed in 1.2)",),
         "/ui/security?package=click": ("good click 8.0",),
         "/ui/security?severity=low": ("low CVE-2024-1",),
-        "/ui/security?vulnerability=CVE-1999-1": ("No scanned image matches",),
+        "/ui/security?vulnerability=CVE-1999-1": ("It is unknown whether", "loaded feed knows the id"),
+        "/ui/security?package=cli": ("Packages with similar names: click", "You may pull 2 images"),
         "/ui/security/admission": (
             "safe Enforce team/** Refuses findings",
             "Unscanned images: deny",
@@ -53,6 +55,9 @@ async def test_findings_verdicts_and_policies_are_shown(
     monkeypatch.setattr("node.pages.security.PAGE_SIZE", 1)
     first, second = [await text_of(admin, f"{REPORT}:bad{query}") for query in ("", "?after=1")]
     assert [("CVE-2024-1" in each, "Next page" in each) for each in (first, second)] == [(False, True), (True, False)]
+    await secured.admin.apply(document("ScanPolicy", "default", {"max_advisory_age_seconds": 60}))
+    for path in ("/ui/security", "/ui/security/advisories", f"{REPORT}:good", f"{REPORT}:good?summary=1"):
+        assert "advisories for PyPI are stale" in await text_of(admin, path)
     outsider = await Browser(secured).log_in(await secured.user("bob", "reader", "other/**"))
     assert "team/app" not in await text_of(outsider, "/ui/security")
     assert (await outsider.get(f"{REPORT}:bad?summary=1")).status_code == 403

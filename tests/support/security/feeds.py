@@ -17,7 +17,8 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
-from node.features.security.inspection.model import ConvertRequest, PackageMatches
+from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, ConvertRequest, PackageMatches
+from node.features.security.scanning.results import ScanResult
 from node.management.controllers import Controller
 from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode
@@ -32,13 +33,13 @@ async def import_records(node: ManagedNode, *records: dict[str, Any]) -> str:
     with tempfile.TemporaryDirectory() as work, tempfile.TemporaryDirectory() as directory:
         summary = convert_feed(ConvertRequest(str(osv_zip(Path(work, "all.zip"), *records)), directory), io.BytesIO())
         parts = [each.read_bytes() for each in feeds.part_files(directory)]
-    return await publish_parts(node, *parts, records=summary.records)
+    return await publish_parts(node, *parts, records=summary.records, newest_ms=summary.newest_ms)
 
 
-async def publish_parts(node: ManagedNode, *parts: bytes, records: dict[str, int]) -> str:
+async def publish_parts(node: ManagedNode, *parts: bytes, **summary: dict[str, int]) -> str:
     """Upload and publish the parts of one feed, and return its name."""
     stored = [await node.post("/advisories/parts", content=base64.b64encode(each).decode()) for each in parts]
-    feed = {"origin": "all.zip", "parts": [each["digest"] for each in stored], "records": records}
+    feed = {"origin": "all.zip", "parts": [each["digest"] for each in stored], **summary}
     return str((await node.post("/advisories/feeds", feeds=[feed]))["items"][0])
 
 
@@ -72,11 +73,17 @@ async def match_all(node: ManagedNode) -> None:
 async def record_scan(node: ManagedNode, repository: str, *packages: str) -> str:
     """Push an image, store a scan result with these package URLs for it, and return its digest."""
     digest = await node.node.push_image(repository, "v1", seed=" ".join(packages))
+    await store_scan(node, repository, digest, *packages)
+    return digest
+
+
+async def store_scan(node: ManagedNode, repository: str, digest: str, *packages: str) -> None:
+    """Store a scan result with these package URLs for a manifest."""
     job = Job(JobKind.SCAN, RepositoryName(repository), Digest.parse(digest))
+    result = msgspec.msgpack.encode(ScanResult(engine="test", cataloger=Cataloger(CATALOG_REVISION)))
     notice = Notice("scan.cataloged", "", job.repository, job.digest)
     await node.services.proposer.propose(AssignJobs(((job, "eu-1"),), JobPriority.PUSH))
-    await node.services.proposer.propose(FinishJob(job, b"", packages, (notice,)))
-    return digest
+    await node.services.proposer.propose(FinishJob(job, result, packages, (notice,)))
 
 
 async def stored_matches(node: ManagedNode) -> dict[str, PackageMatches]:

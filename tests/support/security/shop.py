@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from consensus.system import clock
+from node.telemetry.logs import timestamp
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import python_image, referrer
@@ -25,10 +27,11 @@ async def set_up_shop(node: ScanningNode) -> None:
         document("AdmissionPolicy", "safe", policy),
         document("AdmissionPolicy", "signed", signed),
     )
+    yesterday = timestamp(clock.cluster_ms() - 86_400_000)  # Advisories of that age are not stale.
     await node.advise(
         osv_record("CVE-2024-1", "PyPI", "jinja", fixed="1.1", severity="low"),
         osv_record("CVE-2024-2", "PyPI", "jinja", fixed="1.2", severity="critical", summary=MARKUP),
-        osv_record("CVE-2024-3", "PyPI", "jinja", severity="high"),
+        osv_record("CVE-2024-3", "PyPI", "jinja", severity="high", modified=yesterday),
     )
     await node.push("team/app", bad, "bad")
     await node.push("team/app", python_image(click="8.0"), "good")

@@ -18,6 +18,7 @@ from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
 from node.features.placement.gc.unknown import UnknownContentReport
 from node.features.placement.settings.api import SettingsReport
+from node.features.security.advisories.api import AdvisoryStatus
 from node.features.security.scanning.catalogers import CatalogerChoice
 from node.health import clock_check
 from node.health.checks import Check
@@ -75,6 +76,15 @@ def check_expiry(subject: str, days_left: float, fix: str) -> Iterator[Finding]:
         yield Finding("error", "certificate", f"{subject} has expired", fix)
     elif days_left < EXPIRY_WARNING_DAYS:
         yield Finding("warning", "certificate", f"{subject} expires in {days_left:.1f} days", fix)
+
+
+def check_advisories(status: AdvisoryStatus) -> Iterator[Finding]:
+    """Report stale advisories. They refuse no image, so they are only a warning."""
+    if status.stale:
+        ecosystems = sorted({gap.ecosystem.partition(":")[0] for gap in status.stale})
+        problem = f"the advisories for {', '.join(ecosystems)} are stale, so reports may miss vulnerabilities"
+        fix = "Run `meridian advisories status`, and repair the source or import newer files."
+        yield Finding("warning", "advisories", problem, fix)
 
 
 def check_settings(config: Config) -> Iterator[Finding]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any
 
@@ -24,9 +25,11 @@ from node.features.security.admission.kinds import (
     admission_policies,
     check_project_policy,
 )
-from node.features.security.admission.verdict import Criteria, PolicyViolation, decide
+from node.features.security.admission.verdict import Criteria, PolicyViolation, decide, needs_scan
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
+from node.features.security.scanning.coverage import CoverageGap
+from node.features.security.scanning.report import ReportBuilder
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet, read_claims, signer_ids
 from node.management.operation import operation
@@ -62,6 +65,7 @@ class AdmissionStatus(Schema, frozen=True):
         policies: The policies that select its repository.
         verified: The signatures and attestations of the image and of the indexes that contain it.
         rejected: The reasons why others were not accepted.
+        gaps: What the scan does not cover, if a policy uses it. A gap refuses the image only through a violation.
     """
 
     repository: str
@@ -71,6 +75,7 @@ class AdmissionStatus(Schema, frozen=True):
     violations: tuple[PolicyViolation, ...]
     verified: tuple[VerifiedClaim, ...]
     rejected: tuple[str, ...]
+    gaps: tuple[CoverageGap, ...] = ()
 
 
 class AdmissionPreviewQuery(ProjectRequest, frozen=True):
@@ -126,6 +131,11 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
         policies = admission_policies(txn).of(repository.value)
         verdict = decide(Criteria(policies, settings, now_ms), repository, digest, txn)
 
+        gaps: tuple[CoverageGap, ...] = ()
+        if any(map(needs_scan, policies.values())):
+            with suppress(TooLarge):  # The verdict reports that.
+                gaps = ReportBuilder(ManifestReader(txn, repository), digest, settings, now_ms).gaps()
+
         trusted: list[Claim] = []
         rejected: list[str] = []
         for trust in (settings.trust, settings.signers.of(project_of(repository.value))):
@@ -141,6 +151,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             violations=verdict.violations,
             verified=tuple(verified)[:MAX_LISTED],
             rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
+            gaps=gaps,
         )
 
     return await read_in_background(services, read)

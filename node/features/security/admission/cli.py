@@ -62,6 +62,8 @@ def _describe(status: api.AdmissionStatus) -> Iterator[tuple[str, str]]:
 
     for violation in status.violations:
         yield "violation", f"{violation.policy} ({violation.mode}): {violation.reason}"
+    for gap in status.gaps:
+        yield "uncovered", gap.detail
     for signature in status.verified:
         yield "verified", f"{signature.type} by {signature.identity} ({signature.format})"
         yield "  source", signature.source

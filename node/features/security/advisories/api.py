@@ -17,6 +17,7 @@ from node.features.security.advisories.feeds import FeedContent
 from node.features.security.advisories.sources import SOURCE
 from node.features.security.advisories.standard import StandardFile, standard_files
 from node.features.security.inspection.model import MAX_PART_BYTES
+from node.features.security.scanning.coverage import CoverageGap, stale_feeds
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.purposes import CONTINUATION
@@ -43,11 +44,15 @@ class FeedStatus(Schema, frozen=True):
 
 
 class AdvisoryStatus(Schema, frozen=True):
-    """The feeds, and whether all packages have been matched against them. `error` is the reason if that fails."""
+    """The feeds, and whether all packages have been matched against them. `error` is the reason if that fails.
+
+    `stale` has each ecosystem whose advisories are older than `max_advisory_age_seconds` in the ScanPolicy.
+    """
 
     feeds: tuple[FeedStatus, ...]
     matching: Literal["done", "running", "failing"]
     error: str
+    stale: tuple[CoverageGap, ...] = ()
 
 
 class FeedPart(ApiRequest, frozen=True):
@@ -207,11 +212,13 @@ def _status(txn: ReadTxn) -> AdvisoryStatus:
     sources = {source.name for source in list_resources(txn, SOURCE.name)}
     statuses = tuple(_feed_status(txn, name, stored.get(name)) for name in sorted(stored.keys() | sources))
 
+    stale = tuple(stale_feeds(txn).values())
+
     version = txn.kind_mod_index(FEED_KIND)
     task = feeds.read_task(feeds.MATCHING, txn)
     if task.error and task.version == version:
-        return AdvisoryStatus(statuses, matching="failing", error=task.error)
-    return AdvisoryStatus(statuses, matching="done" if feeds.are_matched(txn) else "running", error="")
+        return AdvisoryStatus(statuses, matching="failing", error=task.error, stale=stale)
+    return AdvisoryStatus(statuses, matching="done" if feeds.are_matched(txn) else "running", error="", stale=stale)
 
 
 def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus:

@@ -252,7 +252,9 @@ def _upload(client: ApiClient, files: Sequence[Path], work: str) -> list[feeds.F
         for path, parts, summary in uploads:
             digests = [client.call(api.upload_feed_part, api.FeedPart(part.read_bytes())).digest for part in parts]
             origin = click.format_filename(path)[-MAX_ORIGIN_CHARACTERS:]
-            contents.append(feeds.FeedContent(origin, tuple(digests), summary.records, summary.skipped))
+            contents.append(
+                feeds.FeedContent(origin, tuple(digests), summary.records, summary.skipped, summary.newest_ms)
+            )
     return contents
 
 
@@ -296,3 +298,5 @@ def _show(current: api.AdvisoryStatus, as_json: bool) -> None:
     show_table(["name", "origin", "records", "skipped", "updated", "checked", "problem"], rows)
     reason = f": {current.error}" if current.error else ""
     click.echo(f"matching: {current.matching}{reason}")
+    for gap in current.stale:
+        click.echo(printable(gap.detail))

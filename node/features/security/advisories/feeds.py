@@ -7,6 +7,7 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.model.globs import END
 from consensus.model.names import Digest, RepositoryName, Tag
@@ -21,6 +22,7 @@ from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import FEED_REVISION, MATCH_REVISION
+from node.features.security.scanning import coverage
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
 from node.registry.artifacts import ArtifactWriter, descriptor
@@ -29,7 +31,7 @@ from node.schemas.base import Schema
 
 REPOSITORY = RepositoryName(ADVISORY_REPOSITORY)
 MEDIA_TYPE = "application/vnd.meridian.advisories.v1"
-TASK_KIND = "AdvisoryTask"  # An internal kind. Each source has a resource, and matching has these two:
+TASK_KIND = coverage.TASK_KIND  # An internal kind. Each source has a resource, and matching has these two:
 MATCHING = "_matching"
 ANNOUNCED = "_announced"
 
@@ -37,18 +39,20 @@ _Digest = Annotated[str, Meta(pattern=f"^sha256:[0-9a-f]{{64}}{END}")]
 
 
 class FeedContent(ApiRequest, frozen=True):
-    """A converted file: its name or URL, its parts' digests, and its numbers of records and of unusable ones."""
+    """A converted file: its name or URL, its parts' digests, and the fields of its `FeedSummary`."""
 
     origin: Annotated[str, Meta(max_length=2048)]
     parts: Annotated[tuple[_Digest, ...], Meta(max_length=400)]
     records: Annotated[dict[str, Annotated[int, Meta(ge=0, le=10**9)]], Meta(max_length=1000)]
     skipped: Annotated[int, Meta(ge=0, le=10**9)] = 0
+    newest_ms: Annotated[dict[str, Annotated[int, Meta(ge=0, le=2**53)]], Meta(max_length=1000)] = {}  # noqa: RUF012
 
 
 class Feed(Schema, frozen=True):
     """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name.
 
     `revision` is the FEED_REVISION of the release that stored it, and 0 for release 0.10.
+    `newest_ms` is stored outside `content`, in which release 0.10 rejects unknown fields.
     """
 
     content: FeedContent
@@ -56,6 +60,7 @@ class Feed(Schema, frozen=True):
     time_ms: int
     is_synced: bool = False
     revision: int = 0
+    newest_ms: dict[str, int] = {}  # noqa: RUF012
 
     @property
     def is_outdated(self) -> bool:
@@ -71,6 +76,7 @@ class AdvisoryTask(Schema, frozen=True):
     failures: int = 0
     error: str = ""
     conditions: dict[str, str] = {}  # The headers of the next conditional request.  # noqa: RUF012
+    synced_ms: int = 0  # The time of the last successful sync. Release 0.10 does not store it.
 
 
 def has_feeds(txn: ReadTxn) -> bool:
@@ -140,18 +146,19 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
 
     title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
     manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
-    return Feed(content, str(manifest), clock.cluster_ms(), revision=FEED_REVISION)
+    stored = replace(content, newest_ms={})
+    return Feed(stored, str(manifest), clock.cluster_ms(), revision=FEED_REVISION, newest_ms=content.newest_ms)
 
 
 async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
-    """Store and remove feeds atomically, and delete their old manifests. A feed with the same parts stays as it is."""
+    """Store and remove feeds atomically, and delete their old manifests. An unchanged feed stays as it is."""
     stored = await read(read_feeds)
     writes = []
     old_manifests = []
     for name, new in changes.items():
         old = stored.get(name)
         has_same_parts = old and new and old.manifest == new.manifest
-        if old and new and has_same_parts and not old.is_outdated:
+        if old and new and has_same_parts and not old.is_outdated and old.newest_ms == new.newest_ms:
             continue
         writes.append(ResourceWrite(FEED_KIND, name, msgspec.json.encode(new) if new else None))
         if old and not has_same_parts:

@@ -10,6 +10,7 @@ from consensus.state.scans.queries import has_results
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import queries
 from node.features.security.inspection.model import SEVERITIES, Advisory
+from node.features.security.scanning.coverage import CoverageGap, feed_gaps, package_gap
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import ANY_WRITE, writes_while
 
@@ -51,14 +52,20 @@ def _summary(digest: Digest, txn: ReadTxn) -> str | None:
         return None
 
     counts: Counter[str] = Counter()
-    for package in packages:
+    for package in packages.values():
         counts.update(advisory.severity for advisory in package.advisories)
     others = counts.total() - counts["critical"] - counts["high"]
-    not_covered = sum(1 for package in packages if package.not_covered)
-    return (
+    not_covered = sum(1 for package in packages.values() if package.not_covered)
+    summary = (
         f"{len(packages)} packages; {counts['critical']} critical, {counts['high']} high, "
         f"{others} other findings; {not_covered} packages not covered"
     )
+
+    gaps = [package_gap(url, matches.not_covered) for url, matches in packages.items() if matches.not_covered]
+    gaps += [CoverageGap("unknown_content", sentence) for sentence in queries.unread_content(txn, digest)]
+    gaps += feed_gaps(txn, packages)
+    reasons = sorted({gap.reason for gap in gaps})
+    return f"{summary}; gaps: {', '.join(reasons)}" if reasons else summary
 
 
 async def report_scans(context: ControllerContext) -> None:

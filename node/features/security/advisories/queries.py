@@ -8,6 +8,7 @@ import msgspec
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import ReadTxn
 from node.features.security.inspection.model import PackageMatches
+from node.features.security.scanning.results import ScanResult
 
 
 class StoredPackage(NamedTuple):
@@ -37,16 +38,23 @@ def packages_after(txn: ReadTxn, url: str, limit: int) -> list[StoredPackage]:
     return [StoredPackage(*row) for row in rows]
 
 
-def matches_of(txn: ReadTxn, manifest: Digest) -> list[PackageMatches] | None:
-    """Return the matches of each package of a manifest, or None until all of them have been matched."""
+def matches_of(txn: ReadTxn, manifest: Digest) -> dict[str, PackageMatches] | None:
+    """Return the matches of a manifest by package URL, or None until all of its packages have been matched."""
     query = (
-        "SELECT matches FROM contents CROSS JOIN image_packages ON content = contents.id"
+        "SELECT url, matches FROM contents CROSS JOIN image_packages ON content = contents.id"
         " CROSS JOIN packages ON packages.id = package WHERE digest = ?"
     )
-    bodies = [body for (body,) in txn.query(query, manifest.packed)]
-    if None in bodies:
+    bodies = dict(txn.query(query, manifest.packed))
+    if None in bodies.values():
         return None
-    return [msgspec.msgpack.decode(body, type=PackageMatches) for body in bodies]
+    return {url: msgspec.msgpack.decode(body, type=PackageMatches) for url, body in bodies.items()}
+
+
+def unread_content(txn: ReadTxn, manifest: Digest) -> tuple[str, ...]:
+    """Return a sentence about each part of a manifest's content whose packages its scan could not list."""
+    query = "SELECT body FROM contents CROSS JOIN job_results ON content = id WHERE digest = ? AND kind = 'scan'"
+    rows = txn.query(query, manifest.packed)
+    return msgspec.msgpack.decode(rows[0][0], type=ScanResult).not_covered if rows else ()
 
 
 def has_content(txn: ReadTxn, manifest: Digest) -> bool:

@@ -25,9 +25,12 @@ from node.features.security.advisories.metrics import (
     MATCHING_FAILURES,
     MATCHING_SECONDS,
     SOURCE_FAILURES,
+    STALE_ECOSYSTEMS,
 )
 from node.features.security.inspection.model import CONVERT_FEED, ConvertRequest
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
+from node.features.security.scanning.coverage import stale_feeds
+from node.features.security.scanning.kinds import SCAN_POLICY
 from node.management.controllers import Controller, ControllerContext
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
@@ -64,7 +67,7 @@ class _State(NamedTuple):
 
 async def sync_sources(context: ControllerContext) -> None:
     """Sync the sources that are due, one at a time, remove what deleted sources leave, and report the metrics."""
-    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, _feed_tags_version)
+    changes = context.watch(SOURCE.name, feeds.TASK_KIND, FEED_KIND, SCAN_POLICY.name, _feed_tags_version)
     try:
         while True:
             state = await context.read(_read_state)
@@ -75,11 +78,12 @@ async def sync_sources(context: ControllerContext) -> None:
             MATCHING_FAILURES.set(matching.failures)
             ages_ms = [clock.age_ms(feed.time_ms) for feed in state.stored_feeds.values()]
             ADVISORIES_AGE.set(min(ages_ms, default=0) / 1000)
+            STALE_ECOSYSTEMS.set(len(await context.read(stale_feeds)))
 
             await changes.wait(idle_seconds)
     finally:
         SOURCE_FAILURES.replace_series({})  # The next leader reports them.
-        for gauge in (MATCHING_FAILURES, ADVISORIES_AGE, MATCHING_SECONDS):
+        for gauge in (MATCHING_FAILURES, ADVISORIES_AGE, MATCHING_SECONDS, STALE_ECOSYSTEMS):
             gauge.set(math.nan)
 
 
@@ -126,7 +130,7 @@ async def _sync_if_due(
     """Return the state of the source's task. A changed source and a damaged or outdated feed are due at once."""
     task = await context.read(partial(feeds.read_task, name))
     if task.version != version:
-        task = feeds.AdvisoryTask(version)
+        task = feeds.AdvisoryTask(version, synced_ms=task.synced_ms)
 
     is_usable = feed is not None and not feed.is_outdated and await context.read(partial(feeds.is_intact, name, feed))
     needs_repair = not is_usable and not task.failures
@@ -134,7 +138,8 @@ async def _sync_if_due(
         try:
             async with while_space_lasts(context.config):
                 conditions = await _sync(context, name, source.url, task.conditions if is_usable else {})
-            task = feeds.AdvisoryTask(version, clock.cluster_ms(), conditions=conditions)
+            now_ms = clock.cluster_ms()
+            task = feeds.AdvisoryTask(version, now_ms, conditions=conditions, synced_ms=now_ms)
         except (OutboundError, InspectionFailed, RegistryError, StoreError, OSError) as error:
             task = replace(task, time_ms=clock.cluster_ms(), failures=task.failures + 1, error=f"cannot sync: {error}")
         await context.propose(feeds.write_task(name, task))
@@ -173,7 +178,7 @@ async def _sync(context: ControllerContext, name: str, url: str, conditions: dic
             digest = await context.artifacts.put_blob(feeds.REPOSITORY, content)
             digests.append(str(digest))
 
-    converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped)
+    converted = feeds.FeedContent(url, tuple(digests), summary.records, summary.skipped, summary.newest_ms)
     feed = await feeds.put_feed(context.read, context.artifacts, name, converted)
     await feeds.change_feeds(context.read, context.proposer, {name: replace(feed, is_synced=True)})
     return next_conditions

@@ -120,10 +120,14 @@ class PackageMatches(_Value, frozen=True):
 
 
 class FeedSummary(_Value, frozen=True):
-    """The content of a feed: the number of records by ecosystem, or under "EPSS" or "KEV", and of unusable records."""
+    """The content of a feed: the number of records by ecosystem, or under "EPSS" or "KEV", and of unusable records.
+
+    `newest_ms` has each ecosystem that the feed covers, with the Unix time of its newest record, or 0 if it is unknown.
+    """
 
     records: dict[str, int]
     skipped: int = 0
+    newest_ms: dict[str, int] = {}
 
 
 class ConvertRequest(_Value, frozen=True):

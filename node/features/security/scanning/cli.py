@@ -1,4 +1,4 @@
-"""The `meridian scan` and `meridian image search` commands."""
+"""The `meridian scan` command."""
 
 import contextlib
 import json
@@ -11,7 +11,7 @@ from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.options import Duration, parse_image
-from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table, spinner, warn
+from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanReport
@@ -35,6 +35,7 @@ _LEVELS = click.Choice(SEVERITIES)
     metavar="FILE",
     help="Also write the report in SARIF 2.1.0. With -, print only that.",
 )
+@click.option("--require-coverage", is_flag=True, help="Fail if anything is not covered, or advisories are stale.")
 @pass_client
 @json_option
 def scan(  # noqa: PLR0913
@@ -47,12 +48,14 @@ def scan(  # noqa: PLR0913
     severity: Severity,
     fail_on: Severity | None,
     sarif: TextIO | None,
+    require_coverage: bool,
     as_json: bool,
 ) -> None:
     """Show the vulnerabilities of an image, and request its scan if necessary.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. Requesting a scan needs the permission push. Exits with code 1 if the
-    scan failed or --fail-on is reached, and with code 3 if it has not finished. The severity unknown ranks lowest.
+    scan failed, --fail-on is reached or --require-coverage is not met, and with code 3 if the scan has not finished.
+    The severity unknown ranks lowest.
 
     \b
     Examples:
@@ -62,7 +65,7 @@ def scan(  # noqa: PLR0913
     selector = api.ImageSelector(str(repository), str(reference))
     deadline = clock.monotonic() + (timeout if wait else 0)
     with spinner("Waiting for the scan") if wait else contextlib.nullcontext():
-        report, is_finished = _poll(client, selector, deadline, rescan=rescan)
+        report, is_finished = _poll(client, selector, deadline, rescan=rescan, needs_matching=require_coverage)
 
     if sarif:
         log = to_sarif(report, has_timed_out=wait and not is_finished)
@@ -74,7 +77,7 @@ def scan(  # noqa: PLR0913
     elif not prints_sarif:
         _show(report, _levels_from(severity))
 
-    if report.status == "pending" or (wait and not is_finished):
+    if report.status == "pending" or ((wait or require_coverage) and not is_finished):
         advice = f"within {timeout:g} s. Raise --timeout" if wait else "yet. Add --wait"
         if report.reason and report.status != "failed":
             warn(printable(report.reason))
@@ -82,6 +85,8 @@ def scan(  # noqa: PLR0913
         click.get_current_context().exit(NOT_READY)
     if report.status == "failed":
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
+    if require_coverage and (gaps := _gap_details(report)):
+        raise click.ClickException(f"the scan does not cover all of {image}: {printable(gaps[0])}")
     if fail_on:
         _check_threshold(report, image, fail_on)
 
@@ -98,9 +103,19 @@ def _check_threshold(report: ScanReport, image: str, fail_on: Severity) -> None:
         warn(f"--fail-on {fail_on} ignores {format_count(unknown, 'finding')} of unknown severity")
     if report.not_covered:
         warn("--fail-on ignores the content that is not covered")
+    for gap in report.gaps:
+        if gap.reason in ("stale_feed", "not_matched"):
+            warn(f"--fail-on may miss findings, because {printable(gap.detail)}")
 
 
-def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool) -> tuple[ScanReport, bool]:
+def _gap_details(report: ScanReport) -> list[str]:
+    """A node with release 0.10 reports only `not_covered`."""
+    return [gap.detail for gap in report.gaps] or list(report.not_covered)
+
+
+def _poll(
+    client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool, needs_matching: bool
+) -> tuple[ScanReport, bool]:
     """Return the last report, and whether the scan has finished. The tag is resolved only once, because it may move."""
     report = None
     is_requested = False
@@ -111,7 +126,8 @@ def _poll(client: ApiClient, image: api.ImageSelector, deadline: float, *, resca
             if not is_requested and (rescan or report.needs_request):
                 report = _request(client, report, rescan=rescan)
                 is_requested = True
-            if report.status != "pending" and not report.in_progress:
+            awaits_matching = needs_matching and any(gap.reason == "not_matched" for gap in report.gaps)
+            if report.status != "pending" and not report.in_progress and not awaits_matching:
                 return report, True
         except (ApiUnavailable, RequestFailed) as error:
             has_never_responded = report is None and isinstance(error, RequestFailed)
@@ -139,7 +155,8 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
 def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
     counts = counts.replace("unknown", "of unknown severity")
-    is_covered = report.status == "completed" and not report.not_covered
+    gaps = _gap_details(report)
+    is_covered = report.status == "completed" and not gaps
     header = {
         "image": f"{report.repository}@{report.digest}",
         "status": f"{report.status}, a scan is in progress" if report.in_progress else report.status,
@@ -160,43 +177,9 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
             rows = [row_of(finding) | {"known exploited": finding.known_exploited or None} for finding in listed]
             click.echo(f"\n{title}:")
             show_table(("id", "severity", "package", "version", *columns), rows)
-    if report.not_covered:
+    if gaps:
         click.echo("\nNot covered:")
-        for content in report.not_covered:
-            click.echo(f"  {printable(content)}")
+        for detail in gaps:
+            click.echo(f"  {printable(detail)}")
     for warning in report.warnings:
         warn(printable(warning))
-
-
-@click.command("search")
-@click.argument("vulnerability", metavar="[ID]", default="")
-@click.option("--package", metavar="NAME[@VERSION]", default="", help="Find the images that contain this package.")
-@click.option("--severity", type=_LEVELS, help="Find the images that have a finding of exactly this severity.")
-@pass_client
-@json_option
-def search(client: ApiClient, *, vulnerability: str, package: str, severity: Severity | None, as_json: bool) -> None:
-    """Find the scanned images that contain a vulnerability or a package.
-
-    Up to 10 matches are listed for each image, including suppressed findings.
-
-    \b
-    Examples:
-      meridian image search CVE-2021-44228
-      meridian image search --package log4j-core@2.14.1
-    """
-    if not (vulnerability or package or severity):
-        raise click.UsageError("give an ID, --package or --severity")
-
-    images = list(client.items(api.search_contents, api.ContentQuery(vulnerability, package, severity or "")))
-    rows = []
-    for image in images:
-        cells = {"repository": image.repository, "tags": " ".join(image.tags), "digest": short_digest(image.digest)}
-        rows += [row_of(match) | cells for match in image.matches]
-
-    findings = ("id", "severity", "fixed in") if vulnerability or severity else ()
-    if as_json:
-        show_json(images)
-    elif rows:
-        show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
-    else:
-        click.echo("No scanned image matches. The search covers only the images that you may pull.", err=True)

@@ -5,8 +5,9 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from node.features.security.scanning import catalogers, metrics, pages, planner, worker
-    from node.features.security.scanning.api import get_scan, request_scan, search_contents
+    from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
+    from node.features.security.scanning.search.api import search_contents
     from node.resources.kinds import InternalKind
 
     return ServerParts(
@@ -30,7 +31,7 @@ FEATURE = Feature(
         ),
         CliCommand(
             "image search",
-            f"{__package__}.cli:search",
+            f"{__package__}.search.cli:search",
             "Find the scanned images that contain a vulnerability or a package.",
         ),
     ),

@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import ScopedSpec
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, since
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (
@@ -51,6 +51,11 @@ class ScanPolicy(ResourceSpec, frozen=True):
     max_unpacked_bytes: Annotated[
         int, Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer.")
     ] = 20 * GIB
+    max_advisory_age_seconds: Annotated[
+        int,
+        Meta(ge=1, le=10**9, description="The age at which advisories are reported as stale. No image is refused."),
+        since(11),
+    ] = 5 * 86_400
 
 
 class ExternalScanner(ScopedSpec, frozen=True):

@@ -8,7 +8,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.security.inspection.model import SEVERITIES
-from node.features.security.scanning import api as scanning
+from node.features.security.scanning.search import api as search
 
 PAGES = PageGroup(__file__, Tab("Vulnerabilities", "/security", position=10))
 
@@ -20,6 +20,6 @@ async def search_vulnerabilities(view: View) -> Response:
     package = view["package"].strip()
     severity = next((level for level in SEVERITIES if level == view["severity"]), None)
     is_search = bool(vulnerability or package or severity)
-    query = scanning.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
-    images = await view.api.call(scanning.search_contents, query) if view.can("pull") else None
+    query = search.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
+    images = await view.api.call(search.search_contents, query) if view.can("pull") else None
     return view.render("vulnerabilities", images=images, is_search=is_search, severities=SEVERITIES)

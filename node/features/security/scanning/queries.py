@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -12,7 +11,6 @@ from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 
-_CONTENTS_OF = "SELECT content FROM manifests WHERE repository IN (SELECT value FROM json_each(?))"
 _QUEUE = "FROM jobs WHERE member = ? AND kind = ? AND priority = ?"
 _NEXT_PROJECT = f"SELECT {PROJECT_OF_JOB} {_QUEUE} AND {PROJECT_OF_JOB} > ? ORDER BY 1 LIMIT 1"
 _OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {PROJECT_OF_JOB} = ? ORDER BY time_ms LIMIT ?"
@@ -25,26 +23,12 @@ class ResultRow(NamedTuple):
     time_ms: int
 
 
-class ExternalResultRow(NamedTuple):
-    """The content id of a manifest, and an `ExternalReport` on it in msgpack."""
-
-    content: int
-    body: bytes
-
-
 class PackageRow(NamedTuple):
     """A package URL with its `PackageMatches` in msgpack, or None until it has been matched."""
 
     id: int
     url: str
     matches: bytes | None
-
-
-class ManifestPlace(NamedTuple):
-    """The name of a repository, and the packed digest of a manifest in it."""
-
-    repository: str
-    packed_digest: bytes
 
 
 class ManifestCursor(NamedTuple):
@@ -165,55 +149,6 @@ def packages_of(txn: ReadTxn, content: int) -> list[PackageRow]:
     """Return the packages of the image or SBOM with this content id."""
     query = "SELECT id, url, matches FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
     return [PackageRow(*row) for row in txn.query(query, content)]
-
-
-def search_packages(
-    txn: ReadTxn, url_part: str, id_part: str, severity: str, repositories: list[int] | None
-) -> list[PackageRow]:
-    """Return the packages with `url_part` in their lowercase URL, and the other texts in their encoded matches.
-
-    An empty text matches everything. This scans all packages, or those in the repositories with the given ids.
-    """
-    query = (
-        "SELECT id, url, matches FROM packages WHERE instr(lower(url), ?1) AND (?2 = x'' OR instr(matches, ?2))"
-        " AND (?3 = x'' OR instr(matches, ?3))"
-    )
-    values = [url_part, id_part.encode(), severity.encode()]
-    if repositories is not None:
-        query += f" AND id IN (SELECT package FROM image_packages WHERE content IN ({_CONTENTS_OF}))"  # noqa: S608
-        values.append(json.dumps(repositories))
-    return [PackageRow(*row) for row in txn.query(query, *values)]
-
-
-def search_external_results(txn: ReadTxn, text: str, repositories: list[int] | None) -> list[ExternalResultRow]:
-    """Return the reports of external scanners whose encoded form contains the text. It scans like `search_packages`."""
-    query = "SELECT content, body FROM job_results WHERE kind = 'external' AND instr(body, ?)"
-    values: list[object] = [text.encode()]
-    if repositories is not None:
-        query += f" AND content IN ({_CONTENTS_OF})"
-        values.append(json.dumps(repositories))
-    return [ExternalResultRow(*row) for row in txn.query(query, *values)]
-
-
-def contents_with_package(txn: ReadTxn, package_id: int) -> list[int]:
-    """Return the content ids of the images and SBOMs that have a package."""
-    return [content for (content,) in txn.query("SELECT content FROM image_packages WHERE package = ?", package_id)]
-
-
-def places_of(txn: ReadTxn, content: int) -> list[ManifestPlace]:
-    """Return each repository that has the manifest with this content id."""
-    query = (
-        "SELECT r.name, c.digest FROM manifests m CROSS JOIN repositories r ON r.id = m.repository"
-        " CROSS JOIN contents c ON c.id = m.content WHERE m.content = ?"
-    )
-    return [ManifestPlace(*row) for row in txn.query(query, content)]
-
-
-def first_tag(txn: ReadTxn, repository: RepositoryName, content: int) -> str:
-    """Return one tag of the manifest with this content id, or "" if it has none."""
-    query = "SELECT name FROM tags INDEXED BY tags_by_content WHERE repository = ? AND content = ? LIMIT 1"
-    rows = txn.query(query, txn.repository_id(repository), content)
-    return rows[0][0] if rows else ""
 
 
 def _decode_job(kind: str, repository: str, digest: bytes, scanner: str) -> Job:

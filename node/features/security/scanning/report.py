@@ -15,6 +15,14 @@ from consensus.state.scans.queries import matched_feeds
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
 from node.features.security.scanning import catalogers, queries
+from node.features.security.scanning.coverage import (
+    NOT_MATCHED,
+    CoverageGap,
+    GapReason,
+    feed_gaps,
+    limit_gaps,
+    package_gap,
+)
 from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
@@ -83,7 +91,8 @@ class ScanReport(Schema, frozen=True):
         counts: The number of findings by severity.
         findings: The findings, ranked by known exploitation, severity, available fix and EPSS score.
         suppressed: The findings that an exception or a VEX statement covers.
-        not_covered: What could not be judged. The image is clean only if this and `findings` are both empty.
+        gaps: Everything that the report does not cover. The image is clean only if this and `findings` are both empty.
+        not_covered: The gaps with the reasons "no_feed" and "unknown_content". Admission policies can refuse these.
         warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
         needs_request: Whether a request would queue a scan, or move one ahead in the queue.
@@ -107,6 +116,7 @@ class ScanReport(Schema, frozen=True):
     sboms: tuple[str, ...]
     needs_request: bool = False
     catalogers: tuple[str, ...] = ()
+    gaps: tuple[CoverageGap, ...] = ()
 
 
 class _Package(NamedTuple):
@@ -150,7 +160,7 @@ class ReportBuilder:
         self.awaits_statements = False
 
         self._findings: dict[_FindingKey, ScanFinding] = {}
-        self._not_covered: dict[str, set[str]] = {}  # Each reason, with the packages to which it applies.
+        self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
         self._scans: list[StoredResult[ScanResult]] = []
         self._outdated: set[Job] = set()
         self._errors: list[str] = []
@@ -167,17 +177,18 @@ class ReportBuilder:
 
         absent = reader.absent_entries(digest)
         if absent:
-            self._not_covered["the index lists content that is not a manifest here"] = {entry[:19] for entry in absent}
+            self._add_gap("unknown_content", "the index lists content that is not a manifest here", *absent)
         is_empty = not leaves and not absent
         if is_empty or any(leaf.kind == "artifact" for leaf in leaves):
-            self._not_covered["the artifact is not a container image"] = set()
+            self._add_gap("unknown_content", "the artifact is not a container image")
 
     def build(self) -> ScanReport:
         """Return the report."""
         ranked = sorted(self._findings.values(), key=rank)
         findings = tuple(finding for finding in ranked if not finding.suppressed_by)
         counts = Counter(finding.severity for finding in findings)
-        not_covered = sorted(self._not_covered.items())[:MAX_NOT_COVERED]
+        gaps = self.gaps()
+        not_covered = sorted({gap.detail for gap in gaps if gap.reason in ("no_feed", "unknown_content")})
         systems = {scan.result.os for scan in self._scans if scan.result.os}
 
         return ScanReport(
@@ -195,7 +206,8 @@ class ReportBuilder:
             counts={severity: counts[severity] for severity in reversed(SEVERITIES)},
             findings=findings,
             suppressed=tuple(finding for finding in ranked if finding.suppressed_by),
-            not_covered=tuple(_describe(reason, packages) for reason, packages in not_covered),
+            not_covered=tuple(not_covered[:MAX_NOT_COVERED]),
+            gaps=gaps,
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
@@ -220,6 +232,18 @@ class ReportBuilder:
         needs_scan = any(job.kind is JobKind.SCAN for job in (*self.missing, *self._outdated))
         return catalogers.reason_to_wait(self._reader.txn, self._reader.repository) if needs_scan else ""
 
+    def gaps(self) -> tuple[CoverageGap, ...]:
+        """Return what the report does not cover."""
+        gaps = [CoverageGap("scan_failed", f"a scan failed: {error}") for error in self._errors]
+        recorded = sorted(self._gaps, key=lambda gap: (gap.detail, gap.ecosystem))
+        gaps += [replace(gap, detail=_describe(gap.detail, self._gaps[gap])) for gap in recorded]
+        gaps += feed_gaps(self._reader.txn, self.packages)
+        return limit_gaps(gaps)
+
+    def _add_gap(self, reason: GapReason, detail: str, *digests: Digest | str) -> None:
+        names = self._gaps.setdefault(CoverageGap(reason, detail), set())
+        names.update(str(digest)[:19] for digest in digests)
+
     def _status(self) -> ScanStatus:
         if self._errors:
             return "failed"
@@ -234,6 +258,7 @@ class ReportBuilder:
         if problem is None:
             self.missing[verification_job(self._reader, part)] = None
             self._is_pending = True
+            self._add_gap("not_scanned", "attachments have not been checked yet", part.digest)
         elif problem:
             self._errors.append(f"manifest {str(part.digest)[:19]} does not match its media types: {problem}")
 
@@ -277,19 +302,23 @@ class ReportBuilder:
             scan = None
         if scan is None:
             self._is_pending = True
+            self._add_gap("not_scanned", "there is no scan yet", image.digest)
             return
 
         self._scans.append(scan)
+        if catalogers.is_outdated(self._reader.txn, scan.result.cataloger):
+            self._add_gap("not_scanned", "there is no scan with the current cataloger yet", image.digest)
         if scan.result.error:
             self._errors.append(scan.result.error)
         for reason in scan.result.not_covered:
-            self._not_covered[reason] = set()
+            self._add_gap("unknown_content", reason)
         yield from self._package_findings(image, image, BUILT_IN)
 
     def _external_findings(self, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
         stored = self._result(image, JobKind.EXTERNAL, ExternalReport, scanner)
         if stored is None:
             self._is_pending = True
+            self._add_gap("not_scanned", f"there is no scan by ExternalScanner {scanner} yet", image.digest)
             return
 
         report = stored.result
@@ -297,6 +326,7 @@ class ReportBuilder:
             self._errors.append(f"ExternalScanner {scanner}: {report.error}")
         if report.rescan_error:
             self._warnings.append(f"the findings of ExternalScanner {scanner} are old: {report.rescan_error}")
+            self._add_gap("stale_feed", f"the findings of ExternalScanner {scanner} are old")
 
         for finding in report.findings:
             advisory = Advisory(
@@ -331,6 +361,7 @@ class ReportBuilder:
 
             if row.matches is None:
                 self._is_matching = True
+                self._gaps[NOT_MATCHED] = set()
                 if is_own_scan:
                     self._is_pending = True
                 continue
@@ -342,7 +373,7 @@ class ReportBuilder:
             parsed = parse_package(row.url)
             package = _Package(parsed.name, parsed.version, row.url)
             if matches.not_covered and is_own_scan:
-                self._not_covered.setdefault(matches.not_covered, set()).add(package.name)
+                self._gaps.setdefault(package_gap(row.url, matches.not_covered), set()).add(package.name)
             for advisory in matches.advisories:
                 yield self._finding(package, advisory, image, scanner)
 

@@ -42,10 +42,11 @@ async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: 
     assert [result["ruleId"] for result in run["results"]] == ["CVE-2024-1", "CVE-2024-2"]
     assert await terminal.json("scan team/app:bad") == await node.report("team/app", "bad")
 
-    assert [each["tags"] for each in await terminal.json("image search cve-2024-2")] == [["bad"]]
-    (row,) = (await terminal.run("image search --package click@8.0")).splitlines()[1:]
+    assert [each["tags"] for each in (await terminal.json("image search cve-2024-2"))["items"]] == [["bad"]]
+    row, counts = (await terminal.run("image search --package click@8.0")).splitlines()[1:]
+    assert counts.startswith("You may pull 2 images: 0 not scanned")
     assert row.split()[:2] == ["team/app", "good"]
-    assert "No scanned image matches" in await terminal.run("image search CVE-1999-1")
+    assert "no loaded feed knows" in await terminal.run("image search CVE-1999-1", code=3)
     assert "give an ID" in await terminal.run("image search", code=2)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from consensus.system import clock
 from node.features.security.inspection.advisories import osv, parts
 from node.features.security.inspection.advisories.parts import (
     ExploitRecord,
@@ -32,18 +33,19 @@ def convert_feed(request: ConvertRequest, stream: object = None) -> FeedSummary:
     """Write the parts of the feed. Raise InspectionFailed if the file is damaged or has no usable record."""
     path = Path(request.path)
     counts: Counter[str] = Counter()
+    newest_ms: dict[str, int] = {}
     try:
         with path.open("rb") as file:
             max_unpacked_bytes = MAX_RECORD_BYTES + MAX_COMPRESSION_RATIO * path.stat().st_size
             texts = _split(file, max_unpacked_bytes)
-            parts.write_parts(_convert(texts, counts), Path(request.directory))
+            parts.write_parts(_convert(texts, counts, newest_ms), Path(request.directory))
     except (*parts.DECODING_ERRORS, zipfile.BadZipFile) as error:
         raise InspectionFailed(f"the file cannot be converted: {str(error)[:200]}") from None
 
     skipped = counts.pop(_SKIPPED, 0)
     if not counts:
         raise InspectionFailed("the file has no OSV record of a supported ecosystem, no EPSS score and no KEV entry")
-    return FeedSummary(dict(sorted(counts.items())), skipped)
+    return FeedSummary(dict(sorted(counts.items())), skipped, _across_releases(newest_ms))
 
 
 def _split(file: Any, max_bytes: int) -> Iterator[bytes]:
@@ -115,7 +117,7 @@ def _split_array(text: str, file: Any) -> Iterator[bytes]:
             end = 0
 
 
-def _convert(texts: Iterator[bytes], counts: Counter[str]) -> Iterator[bytes]:
+def _convert(texts: Iterator[bytes], counts: Counter[str], newest_ms: dict[str, int]) -> Iterator[bytes]:
     """Yield the line for each well-formed record, and count all records by their labels."""
     for text in texts:
         try:
@@ -126,7 +128,32 @@ def _convert(texts: Iterator[bytes], counts: Counter[str]) -> Iterator[bytes]:
             continue
 
         counts.update(labels or [_SKIPPED])
+        if isinstance(record, FeedRecord):
+            _update_newest(newest_ms, record)
         yield line  # A record without supported packages still supersedes its older copies.
+
+
+def _update_newest(newest_ms: dict[str, int], record: FeedRecord) -> None:
+    """Ignore a time in the future, and a record that affects several types of package, as all their exports have it."""
+    ecosystems = {package.ecosystem for package in record.affected}
+    purl_types = {parts.ECOSYSTEMS[ecosystem.partition(":")[0]].purl_type for ecosystem in ecosystems}
+    if len(purl_types) > 1:
+        return
+
+    modified_ms = int(1000 * record.modified)
+    if clock.is_future(modified_ms, clock.cluster_ms()):
+        modified_ms = 0
+    for ecosystem in ecosystems:
+        newest_ms[ecosystem] = max(newest_ms.get(ecosystem, 0), modified_ms)
+
+
+def _across_releases(newest_ms: dict[str, int]) -> dict[str, int]:
+    """Give each release the time of its distribution, because a current export may have nothing new for an old one."""
+    by_distribution: dict[str, int] = {}
+    for ecosystem, time_ms in newest_ms.items():
+        distribution = ecosystem.partition(":")[0]
+        by_distribution[distribution] = max(by_distribution.get(distribution, 0), time_ms)
+    return {ecosystem: by_distribution[ecosystem.partition(":")[0]] for ecosystem in sorted(newest_ms)}
 
 
 def _parse(text: bytes) -> tuple[FeedRecord | ExploitRecord, set[str]]:

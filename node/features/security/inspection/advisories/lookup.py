@@ -1,7 +1,10 @@
 """The names under which advisories list a package, from its URL."""
 
 import re
+from functools import lru_cache
 from typing import Any, NamedTuple
+
+from packageurl import PackageURL
 
 from node.features.security.inspection.advisories.parts import ECOSYSTEMS, OsvEcosystem
 
@@ -75,6 +78,20 @@ def identify_owner(purl: Any) -> Lookup | None:
     except LookupError:
         return None
     return distribution._replace(names=[NameAndVersion(name, "")])
+
+
+def ecosystem_of(purl: str) -> str:
+    """Return the ecosystem of a package, such as PyPI or Debian:12, or "" if it is not supported."""
+    distro = re.search("[?&](distro=[^&#]*)", purl)
+    return _ecosystem_of(purl.partition("/")[0], distro[1] if distro else "")
+
+
+@lru_cache(maxsize=1024)
+def _ecosystem_of(scheme_and_type: str, qualifier: str) -> str:
+    try:
+        return identify(PackageURL.from_string(f"{scheme_and_type}/any/any@1?{qualifier}")).label
+    except (LookupError, ValueError):
+        return ""
 
 
 def _distribution(purl_type: str, qualifier: str) -> Lookup:

@@ -100,7 +100,7 @@ def _legacy_key(text: str) -> tuple[str, ...]:
     return tuple(key)
 
 
-def _is_order_doubtful(first: str, second: str) -> bool:
+def is_order_doubtful(first: str, second: str) -> bool:
     """Return whether a Python version sorts below another only because it is from before PEP 440, as 2.0p1 and 1.0."""
     lower, higher = sorted((first, second), key=lambda text: parse_version("Pypi", text))
     is_mixed = parse_version("Pypi", lower).is_pep_440 != parse_version("Pypi", higher).is_pep_440
@@ -139,7 +139,7 @@ def _evaluate_range(events: RangeEvents, scheme: str, text: str) -> RangeMatch:
         return RangeMatch(is_affected=True if affects_all_versions else None)
 
     bounds = (bound for boundary in boundaries for bound in boundary.events.values())
-    if scheme == "Pypi" and any(_is_order_doubtful(text, bound) for bound in bounds):
+    if scheme == "Pypi" and any(is_order_doubtful(text, bound) for bound in bounds):
         return RangeMatch(is_affected=None)
 
     limits = [boundary.version for boundary in boundaries if "limit" in boundary.events]

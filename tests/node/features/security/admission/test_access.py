@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from chaos.harness.access import binding
-from node.features.security.scanning import api as scanning_api
+from node.features.security.scanning.vulnerability_exceptions import parse_package
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, advance_wall_clock, headers_of, secured_node
 from tests.support.management import document
@@ -116,8 +116,8 @@ async def test_a_search_does_not_examine_hidden_images(node: SecuredNode, monkey
     async with scanning.controllers():
         await scanning.scan("prod/app", "v1")
     reader = await node.robot("reader", "reader", "dev/**")
-    examined = Mock(wraps=scanning_api._package_matches)
-    monkeypatch.setattr(scanning_api, "_package_matches", examined)
+    examined = Mock(wraps=parse_package)
+    monkeypatch.setattr("node.features.security.scanning.search.api.parse_package", examined)
 
     for query in ({"package": "flask"}, {"vulnerability": "CVE-2024-1"}):
         assert (await node.call(reader, "GET", "/search/contents", **query)).json()["items"] == []

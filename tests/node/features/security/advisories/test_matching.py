@@ -92,7 +92,7 @@ async def test_a_scan_completes_once_its_packages_are_matched(node: ManagedNode)
         await record_scan(node, "team/app", A, B, C, "pkg:npm/d@1.0.0")
         await match_all(node)
         await until(partial(events, node, "scan.completed"))
-    summary = "4 packages; 1 critical, 2 high, 1 other findings; 1 packages not covered"
+    summary = "4 packages; 1 critical, 2 high, 1 other findings; 1 packages not covered; gaps: no_feed, stale_feed"
     assert await events(node, "scan.completed") == [("team/app", summary)]
     assert await found(node, A) == {"CVE-2024-1": 0, "CVE-2024-2": 0}
     assert not await events(node, "vulnerability.found")

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.features.security.scanning import sarif
+from node.features.security.scanning.coverage import CoverageGap
 from node.features.security.scanning.report import ScanFinding, ScanReport
 
 SCHEMA = json.loads(gzip.decompress((Path(__file__).parents[1] / "data/sarif-2.1.0.schema.json.gz").read_bytes()))
@@ -90,6 +91,7 @@ def test_a_fingerprint_outlasts_a_rebuild() -> None:
         ({"advisories": ""}, False, "no advisories"),
         ({"in_progress": True}, True, "may change"),
         ({"not_covered": ("npm",)}, True, "Not covered: npm"),
+        ({"gaps": (CoverageGap("stale_feed", "npm is stale"),)}, True, "Not covered: npm is stale"),
         ({"warnings": ("the findings are old",)}, True, "are old"),
         ({"suppressed": (replace(FINDING, suppressed_by="an exception"),)}, True, "Suppressed by an exception: jinja"),
     ],

@@ -16,6 +16,8 @@ from node.features.security.inspection.model import MAX_PART_BYTES, FeedSummary
 from node.features.security.inspection.sandbox import InspectionFailed
 from tests.support.security.advisories import convert_file, osv_record, osv_zip
 
+MODIFIED_MS = 1_704_067_200_000
+NEWEST = {"PyPI": MODIFIED_MS}
 RECORDS = [osv_record(f"A-{n}", "PyPI", "demo", summary='é ] } " \\ \u2028 ✓') for n in range(30)]
 LINES = "\n".join(json.dumps(each, ensure_ascii=False) for each in RECORDS).encode()
 ARRAY = json.dumps(RECORDS, indent=1, ensure_ascii=False).encode()
@@ -34,13 +36,13 @@ def test_every_format_gives_the_same_bytes(tmp_path: Path, content: bytes, monke
     (tmp_path / "input").write_bytes(content)
     summary, [part] = convert_file(tmp_path / "input")
     _, [expected] = convert_file(osv_zip(tmp_path / "all.zip", *RECORDS))
-    assert summary == FeedSummary({"PyPI": 30})
+    assert summary == FeedSummary({"PyPI": 30}, 0, NEWEST)
     assert Path(part).read_bytes() == Path(expected).read_bytes()
     assert Path(part).read_bytes()[4:8] == bytes(4)  # The time in the gzip header.
 
 
 def test_single_record(tmp_path: Path) -> None:
-    assert convert(tmp_path, json.dumps(RECORDS[0], indent=2).encode())[0] == FeedSummary({"PyPI": 1})
+    assert convert(tmp_path, json.dumps(RECORDS[0], indent=2).encode())[0] == FeedSummary({"PyPI": 1}, 0, NEWEST)
 
 
 @pytest.mark.parametrize("content", [EPSS, gzip.compress(EPSS)], ids=["plain", "gzip"])
@@ -66,7 +68,7 @@ def test_unusable_records_are_counted(tmp_path: Path) -> None:
     bad = [json.dumps(RECORDS[0] | each) for each in changes]
     bad += [json.dumps(osv_record("A", "Android", "a")), "{broken", "7", "null", '{"a":' * 100_000]
     summary, _ = convert(tmp_path, "\n".join([*bad, json.dumps(RECORDS[0])]).encode())
-    assert summary == FeedSummary({"PyPI": 1}, len(bad))
+    assert summary == FeedSummary({"PyPI": 1}, len(bad), NEWEST)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +104,7 @@ def test_large_and_bzip2_entries_are_skipped(tmp_path: Path, monkeypatch: pytest
     path = osv_zip(tmp_path / "all.zip", RECORDS[0], RECORDS[1] | {"details": " " * 10_000})
     with zipfile.ZipFile(path, "a") as archive:
         archive.writestr("other.json", json.dumps(RECORDS[2]), zipfile.ZIP_BZIP2)
-    assert convert_file(path)[0] == FeedSummary({"PyPI": 1}, 2)
+    assert convert_file(path)[0] == FeedSummary({"PyPI": 1}, 2, NEWEST)
 
 
 def test_parts_are_limited_in_size_and_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -113,7 +115,7 @@ def test_parts_are_limited_in_size_and_number(tmp_path: Path, monkeypatch: pytes
         lines.append(json.dumps(RECORDS[number] | {"affected": affected}))
     (path := tmp_path / "input").write_text("\n".join(lines))
     summary, paths = convert_file(path)
-    assert summary == FeedSummary({"npm": 3}, 1)
+    assert summary == FeedSummary({"npm": 3}, 1, {"npm": MODIFIED_MS})
     assert [len(parts.read_part(each, "test")) for each in paths] == [2, 1]
     assert all(Path(each).stat().st_size <= MAX_PART_BYTES for each in paths)
     monkeypatch.setattr(parts, "MAX_PARTS", 1)

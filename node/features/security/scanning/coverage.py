@@ -1,0 +1,159 @@
+"""The gaps in a report or a search, and the age of the advisories of each ecosystem.
+
+Staleness is computed for each request and is never stored, so a wrong clock has no effect once it is corrected.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.scans.queries import matched_feeds
+from consensus.state.view import ReadTxn, ResourceRows
+from consensus.system import clock
+from node.features.security.inspection.advisories.lookup import ecosystem_of
+from node.features.security.scanning.settings import scan_policy
+from node.schemas.base import Schema
+from node.units import format_duration
+
+TASK_KIND = "AdvisoryTask"
+MAX_GAPS = 50  # For each reason.
+_NOT_ECOSYSTEMS = frozenset({"EPSS", "KEV", "withdrawn"})  # The other labels of a feed's records.
+
+GapReason = Literal[
+    "no_feed", "stale_feed", "not_scanned", "scan_failed", "not_matched", "unknown_content", "unknown_id"
+]
+
+
+class CoverageGap(Schema, frozen=True):
+    """Something that a report or a search does not cover.
+
+    Attributes:
+        reason: "no_feed" or "stale_feed" if advisories are missing or too old. "not_scanned", "scan_failed" or
+            "not_matched" if work is incomplete. "unknown_content" for files, packages and versions that cannot be
+            judged. "unknown_id" if the feeds do not have the id that a search asks for.
+        detail: A sentence for people.
+        ecosystem: The ecosystem whose advisories are missing or too old, such as PyPI or Debian:12, or "".
+    """
+
+    reason: GapReason
+    detail: str
+    ecosystem: str = ""
+
+
+NOT_MATCHED = CoverageGap("not_matched", "packages have not been matched against the newest advisories yet")
+
+
+class _StoredContent(msgspec.Struct):
+    records: dict[str, int]
+    parts: tuple[str, ...]
+
+
+class _StoredFeed(msgspec.Struct):
+    """The fields that this module needs of `advisories.feeds.Feed`, whose feature depends on this one."""
+
+    content: _StoredContent
+    time_ms: int
+    is_synced: bool = False
+    newest_ms: dict[str, int] = {}
+
+    @property
+    def ecosystems(self) -> Iterable[str]:
+        """Release 0.10 did not store `newest_ms`."""
+        return self.newest_ms or self.content.records.keys() - _NOT_ECOSYSTEMS
+
+
+class _StoredTask(msgspec.Struct):
+    """The fields that this module needs of `advisories.feeds.AdvisoryTask`."""
+
+    time_ms: int = 0
+    failures: int = 0
+    synced_ms: int = 0
+
+
+class FeedTimes(NamedTuple):
+    """The parts of the OSV feeds, smallest feed first, and the Unix times at which each ecosystem's were current."""
+
+    parts: tuple[str, ...]
+    current_ms: dict[str, list[int]]
+
+
+def _decode_feeds(rows: ResourceRows) -> FeedTimes:
+    """A synced feed was current at its last successful sync, and an imported one when its newest record changed."""
+    tasks = {name: msgspec.json.decode(spec, type=_StoredTask) for kind, name, spec in rows if kind == TASK_KIND}
+    feeds = {name: msgspec.json.decode(spec, type=_StoredFeed) for kind, name, spec in rows if kind == FEED_KIND}
+
+    parts: list[str] = []
+    current_ms: dict[str, list[int]] = {}
+    for name, feed in sorted(feeds.items(), key=lambda item: len(item[1].content.parts)):
+        if feed.ecosystems:
+            parts += feed.content.parts
+
+        task = tasks.get(name, _StoredTask())
+        synced_ms = task.synced_ms if task.failures else task.time_ms  # Release 0.10 stores only the last attempt.
+        for ecosystem in feed.ecosystems:
+            known_ms = synced_ms if feed.is_synced else feed.newest_ms.get(ecosystem)
+            current_ms.setdefault(ecosystem, []).append(known_ms or feed.time_ms)
+    return FeedTimes(tuple(parts), current_ms)
+
+
+def feed_times(txn: ReadTxn) -> FeedTimes:
+    """Return the times of the current feeds."""
+    return txn.compiled((FEED_KIND, TASK_KIND), _decode_feeds)
+
+
+def advisory_ages(txn: ReadTxn) -> dict[str, float]:
+    """Return the age in seconds of each ecosystem's freshest feed. It is infinite if all are dated in the future."""
+    times = feed_times(txn).current_ms
+    return {ecosystem: min(map(clock.age_ms, times[ecosystem])) / 1000 for ecosystem in sorted(times)}
+
+
+def stale_feeds(txn: ReadTxn) -> dict[str, CoverageGap]:
+    """Return a gap for each ecosystem whose advisories are older than the limit of the ScanPolicy."""
+    max_age_seconds = scan_policy(txn).max_advisory_age_seconds
+    gaps = {}
+    for ecosystem, age_seconds in advisory_ages(txn).items():
+        if age_seconds > max_age_seconds:
+            detail = f"the advisories for {ecosystem} are stale: {_describe_age(age_seconds, max_age_seconds)}"
+            gaps[ecosystem] = CoverageGap("stale_feed", detail, ecosystem)
+    return gaps
+
+
+def _describe_age(age_seconds: float, max_age_seconds: int) -> str:
+    if math.isinf(age_seconds):
+        return "they are dated in the future, so a clock is or was wrong"
+    return f"they are {format_duration(age_seconds)} old, and the limit is {format_duration(max_age_seconds)}"
+
+
+def feed_gaps(txn: ReadTxn, package_urls: Iterable[str]) -> Iterator[CoverageGap]:
+    """Yield the reasons why the matches of these packages may be out of date."""
+    ecosystems = set(map(ecosystem_of, package_urls))
+    for ecosystem, gap in stale_feeds(txn).items():
+        if ecosystem in ecosystems:
+            yield gap
+
+    if ecosystems and matched_feeds(txn).version != txn.kind_mod_index(FEED_KIND):
+        yield NOT_MATCHED
+
+
+def package_gap(package_url: str, not_covered: str) -> CoverageGap:
+    """Return the gap for a package whose `PackageMatches` have this `not_covered`."""
+    if not_covered.startswith(("no advisories ", "the feeds have only old advisories ")):
+        return CoverageGap("no_feed", not_covered, ecosystem_of(package_url))
+    return CoverageGap("unknown_content", not_covered)
+
+
+def limit_gaps(gaps: Iterable[CoverageGap]) -> tuple[CoverageGap, ...]:
+    """Return the distinct gaps, grouped by reason. The limit applies to each reason, so that none is left out."""
+    by_reason: dict[GapReason, list[CoverageGap]] = {}
+    for gap in dict.fromkeys(gaps):
+        by_reason.setdefault(gap.reason, []).append(gap)
+
+    kept = []
+    for group in by_reason.values():
+        kept += group[:MAX_GAPS]
+    return tuple(kept)

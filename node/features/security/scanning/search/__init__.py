@@ -1,0 +1,1 @@
+"""The search for the images that contain a package or a vulnerability."""

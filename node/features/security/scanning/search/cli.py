@@ -1,0 +1,83 @@
+"""The `meridian image search` command."""
+
+from itertools import chain
+
+import click
+from msgspec.structs import replace
+
+from node.client.api import NOT_READY, ApiClient
+from node.client.connection import pass_client
+from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table
+from node.errors import InvalidRequest
+from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.scanning.search import api
+from node.features.security.scanning.search.packages import PackageFilter
+
+
+@click.command("search")
+@click.argument("vulnerability", metavar="[ID]", default="")
+@click.option("--package", metavar="NAME[RANGE]", default="", help="Find the images that contain this package.")
+@click.option("--severity", type=click.Choice(SEVERITIES), help="Find the images with a finding of this severity.")
+@pass_client
+@json_option
+def search(client: ApiClient, *, vulnerability: str, package: str, severity: Severity | None, as_json: bool) -> None:
+    """Find the scanned images that contain a vulnerability or a package.
+
+    NAME can have the wildcards * and ?. RANGE is @VERSION or comparisons, as in 'django<3.2.20' or
+    'log4j-core>=2.0,<2.15'. Up to 10 matches are listed for each image, including suppressed findings. Exits with code
+    3 if nothing matches but the search does not cover everything.
+
+    \b
+    Examples:
+      meridian image search CVE-2021-44228
+      meridian image search --package log4j-core@2.14.1
+      meridian image search --package 'log4j*'
+    """
+    if not (vulnerability or package or severity):
+        raise click.UsageError("give an ID, --package or --severity")
+    try:
+        PackageFilter.parse(package)
+    except InvalidRequest as error:
+        raise click.BadParameter(str(error), param_hint="--package") from error
+
+    pages = list(client.pages(api.search_contents, api.ContentQuery(vulnerability, package, severity or "")))
+    images = tuple(chain.from_iterable(page.items for page in pages))
+    results = replace(pages[0], items=images, next=None)
+
+    if as_json:
+        show_json(results)
+    else:
+        _show_matches(results, has_findings=bool(vulnerability or severity))
+        _show_coverage(results)
+
+    is_covered = results.images is not None and not results.gaps
+    if not images and not is_covered:
+        click.echo("meridian: it is unknown whether an image is affected, because the search is incomplete.", err=True)
+        click.get_current_context().exit(NOT_READY)
+
+
+def _show_matches(results: api.ContentResults, *, has_findings: bool) -> None:
+    rows = []
+    for image in results.items:
+        cells = {"repository": image.repository, "tags": " ".join(image.tags), "digest": short_digest(image.digest)}
+        rows += [row_of(match) | cells for match in image.matches]
+
+    if rows:
+        findings = ("id", "severity", "fixed in") if has_findings else ()
+        show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
+    elif not results.gaps:
+        click.echo("No scanned image matches.", err=True)
+
+
+def _show_coverage(results: api.ContentResults) -> None:
+    lines = []
+    if results.similar_packages:
+        lines.append(f"Packages with similar names: {', '.join(results.similar_packages)}")
+    if results.images:
+        lines.append(results.images.describe())
+    if results.gaps:
+        lines.append("Not covered:")
+        lines += [f"  {gap.detail}" for gap in results.gaps]
+
+    for line in lines:
+        click.echo(printable(line), err=True)

@@ -1,0 +1,189 @@
+"""What a search does not cover. Every figure is computed only from the repositories that the caller may pull."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from consensus.errors import ManifestDamaged
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.view import ReadTxn
+from node.features.security.inspection.advisories.lookup import ecosystem_of
+from node.features.security.inspection.model import Cataloger
+from node.features.security.scanning.catalogers import is_outdated
+from node.features.security.scanning.coverage import NOT_MATCHED, CoverageGap, feed_gaps, package_gap
+from node.features.security.scanning.report import decode_matches
+from node.features.security.scanning.results import ExternalReport, ScanResult
+from node.features.security.scanning.search import queries
+from node.features.security.scanning.settings import ScanSettings
+from node.registry.images.graph import ManifestReader
+from node.schemas.base import Schema
+from node.units import format_count
+
+MAX_PARSED_MANIFESTS = 10_000  # Further manifests without a scan count as images.
+MAX_COUNTED_ROWS = 500_000  # Pairs of an image and a package that is not covered.
+
+_State = Literal["scanned", "not_scanned", "failed"]
+_decode_scan = msgspec.msgpack.Decoder(ScanResult).decode
+
+
+class ImageCounts(Schema, frozen=True):
+    """The distinct images that the caller may pull. Each platform of an index is one image.
+
+    Attributes:
+        total: All of them. The other numbers count those with a gap.
+        not_scanned: Those that lack the result of a scanner.
+        not_covered: Those with files that could not be read, or in a search for findings, with packages that could
+            not be matched.
+        is_exact: False if there was too much to count. `total` and `not_scanned` may then include other artifacts, and
+            `not_covered` may be too low.
+    """
+
+    total: int = 0
+    not_scanned: int = 0
+    failed: int = 0
+    not_covered: int = 0
+    is_exact: bool = True
+
+    def describe(self) -> str:
+        """Return the numbers as a sentence."""
+        about = "" if self.is_exact else "about "
+        return (
+            f"You may pull {about}{format_count(self.total, 'image')}: {self.not_scanned} not scanned, "
+            f"{self.failed} with a failed scan, {self.not_covered} with content that is not covered."
+        )
+
+
+class SearchCoverage:
+    """The gaps of a search in the repositories with the given ids, or in all.
+
+    Feeds and external scanners matter only if the search `needs_findings`. The sets hold content ids.
+    """
+
+    def __init__(self, txn: ReadTxn, repositories: list[int] | None, *, needs_findings: bool) -> None:
+        self._txn = txn
+        self._repositories = repositories
+        self._settings = ScanSettings(txn)
+
+        self._images: dict[_State, set[int]] = {"scanned": set(), "not_scanned": set(), "failed": set()}
+        self._not_covered: set[int] = set()
+        self._catalogers: set[Cataloger] = set()
+        self._parsed_manifests = 0
+        self._is_exact = True
+        self._gaps: list[CoverageGap] = []
+
+        images = list(self._read_images())
+        if self._not_covered:
+            detail = f"some files of {format_count(len(self._not_covered), 'image')} could not be read"
+            self._gaps.append(CoverageGap("unknown_content", detail))
+        if needs_findings:
+            self._check_external_scans(images)
+            self._check_packages()
+
+    def counts(self) -> ImageCounts:
+        """Return the numbers of images."""
+        return ImageCounts(
+            total=len(set().union(*self._images.values())),
+            not_scanned=len(self._images["not_scanned"] - self._images["failed"]),
+            failed=len(self._images["failed"]),
+            not_covered=len(self._not_covered),
+            is_exact=self._is_exact,
+        )
+
+    def gaps(self) -> Iterator[CoverageGap]:
+        """Yield the gaps."""
+        counts = self.counts()
+        if not self._images["scanned"]:
+            yield CoverageGap("not_scanned", "no image that you may pull has been scanned")
+        elif counts.not_scanned:
+            yield CoverageGap("not_scanned", f"there is no scan of {format_count(counts.not_scanned, 'image')} yet")
+        if any(is_outdated(self._txn, cataloger) for cataloger in self._catalogers):
+            yield CoverageGap("not_scanned", "some images have no scan with the current cataloger yet")
+        if counts.failed:
+            yield CoverageGap("scan_failed", f"the scan of {format_count(counts.failed, 'image')} failed")
+        yield from self._gaps
+
+    def _read_images(self) -> Iterator[queries.ScannedManifest]:
+        """Record the state of each image's built-in scan, and yield the images."""
+        for manifest in queries.possible_images(self._txn, self._repositories):
+            scan = _decode_scan(manifest.result) if manifest.result else ScanResult()
+            if scan.engine and not scan.error:
+                self._images["scanned"].add(manifest.content)
+                self._catalogers.add(scan.cataloger)
+            elif self._may_be_image(manifest):
+                self._images["failed" if scan.error else "not_scanned"].add(manifest.content)
+            else:
+                continue
+
+            if scan.not_covered:
+                self._not_covered.add(manifest.content)
+            yield manifest
+
+    def _may_be_image(self, manifest: queries.ScannedManifest) -> bool:
+        if self._parsed_manifests == MAX_PARSED_MANIFESTS:
+            self._is_exact = False
+            return True
+
+        self._parsed_manifests += 1
+        digest = Digest.from_bytes(queries.packed_digest(self._txn, manifest.content))
+        try:
+            parsed = ManifestReader(self._txn, RepositoryName(manifest.repository)).get(digest)
+        except ManifestDamaged:
+            return True
+        return parsed is not None and (parsed.kind == "image" or parsed.resembles_image)
+
+    def _check_external_scans(self, images: list[queries.ScannedManifest]) -> None:
+        repositories = {image.repository for image in images}
+        scanners = {repository: self._settings.scanners(repository) for repository in repositories}
+        if not any(scanners.values()):
+            return
+
+        results = queries.external_failures(self._txn, self._repositories)
+        outdated = set()
+        for image in images:
+            for scanner in scanners[image.repository]:
+                if (image.content, scanner) not in results:
+                    self._images["not_scanned"].add(image.content)
+                elif body := results[image.content, scanner]:
+                    report = msgspec.msgpack.decode(body, type=ExternalReport)
+                    if report.error:
+                        self._images["failed"].add(image.content)
+                    if report.rescan_error:
+                        outdated.add(scanner)
+
+        for scanner in sorted(outdated):
+            self._gaps.append(CoverageGap("stale_feed", f"some findings of ExternalScanner {scanner} are old"))
+
+    def _check_packages(self) -> None:
+        uncovered_ids: list[int] = []
+        examples = []  # One package URL for each kind of package.
+        for group in queries.package_groups(self._txn, self._repositories):
+            examples.append(group.example_url)
+            if group.is_unmatched:
+                self._gaps.append(NOT_MATCHED)
+            elif group.example_matches:
+                uncovered_ids += group.uncovered_ids
+                self._gaps.append(_group_gap(group))
+        self._gaps += feed_gaps(self._txn, examples)
+
+        if uncovered_ids:
+            found = queries.contents_with_any(self._txn, uncovered_ids, self._repositories, MAX_COUNTED_ROWS)
+            images = set().union(*self._images.values())
+            self._not_covered |= images.intersection(found.contents)
+            self._is_exact &= found.rows < MAX_COUNTED_ROWS
+
+
+def _group_gap(group: queries.PackageGroup) -> CoverageGap:
+    assert group.example_matches
+    gap = package_gap(group.example_url, decode_matches(group.example_matches).not_covered)
+    if gap.reason == "no_feed":
+        names_ecosystem = gap.ecosystem in gap.detail  # It does not if there are no feeds at all.
+        return gap if names_ecosystem else replace(gap, detail=f"{gap.detail}, so {gap.ecosystem} is not covered")
+
+    example = group.example_url.partition("?")[0]
+    packages = format_count(len(group.uncovered_ids), "package")
+    detail = f"{packages} cannot be judged completely, such as {example}: {gap.detail}"
+    return CoverageGap(gap.reason, detail, ecosystem_of(group.example_url))

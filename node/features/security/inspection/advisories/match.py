@@ -66,12 +66,15 @@ def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> Pack
         return PackageMatches()
 
     scheme = lookup.ecosystem.scheme
+    hits, doubts = find_hits(db, lookup)
+    # Go's main modules and the parts of npm packages often have no version. That matters only if advisories name them.
+    needs_version = lookup.label not in {"Go", "npm"} or bool(hits or doubts)
+
     reasons = [_gap_in_feeds(db, lookup.label)]
     for _, version, _ in lookup.names:
-        if parse_version(scheme, version) is None:
+        if parse_version(scheme, version) is None and (version or needs_version):
             reasons.append(f"the version {version} cannot be parsed" if version else "the package has no version")
 
-    hits, doubts = find_hits(db, lookup)
     groups = _group(hits)
     if owner and groups:
         left_to_owner = cves_fixed_in(db, owner)

@@ -100,6 +100,13 @@ def test_listed_versions_replace_an_unusable_range(match: Match, unusable: list[
     assert result.not_covered == "advisory A has no versions that can be evaluated"
 
 
+@pytest.mark.parametrize(("ecosystem", "prefix"), [("Go", "pkg:golang"), ("npm", "pkg:npm")])
+def test_missing_version_matters_only_if_advisories_name_the_package(match: Match, ecosystem: str, prefix: str) -> None:
+    record = with_entry(ecosystem, ranges=ranges("introduced=0 fixed=2.0.0", "SEMVER"))
+    named, other = match([record], f"{prefix}/demo", f"{prefix}/other")
+    assert (named.not_covered, other) == ("the package has no version", PackageMatches())
+
+
 def test_listed_version_outside_the_ranges_is_affected(match: Match) -> None:
     assert match([with_entry(ranges=ranges("introduced=2"), versions=["1"])], DEMO)[0].advisories
 

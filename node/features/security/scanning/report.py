@@ -14,6 +14,7 @@ from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.queries import matched_feeds
 from node.errors import TooLarge
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
+from node.features.security.inspection.packages.package import standard_url
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.coverage import (
     NOT_MATCHED,
@@ -156,6 +157,8 @@ class ReportBuilder:
         self.missing: dict[Job, None] = {}
         self.packages: set[str] = set()
         self.scanned_packages: set[str] = set()
+        # An attached SBOM lacks the owner, vendor or module of these packages, and would bring back false findings.
+        self._with_origin: set[tuple[Digest, str]] = set()
         self.expires_ms: int | None = None
         self.awaits_statements = False
 
@@ -355,6 +358,12 @@ class ReportBuilder:
         is_own_scan = source is image
         for row in queries.packages_of(self._reader.txn, source.content):
             self._count()
+            url = standard_url(row.url)
+            if is_own_scan and url != row.url:
+                self._with_origin.add((image.digest, url))
+            elif not is_own_scan and (image.digest, url) in self._with_origin:
+                continue
+
             self.packages.add(row.url)
             if is_own_scan:
                 self.scanned_packages.add(row.url)
@@ -371,7 +380,7 @@ class ReportBuilder:
                 continue
 
             parsed = parse_package(row.url)
-            package = _Package(parsed.name, parsed.version, row.url)
+            package = _Package(parsed.name, parsed.version, url)
             if matches.not_covered and is_own_scan:
                 self._gaps.setdefault(package_gap(row.url, matches.not_covered), set()).add(package.name)
             for advisory in matches.advisories:

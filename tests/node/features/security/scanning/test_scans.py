@@ -27,7 +27,7 @@ from tests.support.security.images import (
     tag_attachment,
     with_foreign_layer,
 )
-from tests.support.security.layers import layer, python_package
+from tests.support.security.layers import debian_system, layer, python_package
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey, in_toto_statement
 from tests.support.waiting import until
@@ -127,6 +127,21 @@ async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
     ]
     (found,) = (await node.api.get("/search/contents", vulnerability="PYSEC-4"))["items"]
     assert (found["digest"], found["tags"]) == (IMAGE.digest, ["v1"])
+
+
+async def test_package_that_debian_owns_is_left_to_its_advisories(node: ScanningNode) -> None:
+    files = python_package("urllib3", "1.26.12")
+    files |= {"var/lib/dpkg/info/python3-urllib3.list": "\n".join(files)}
+    image = image_of(layer(files | debian_system(12, {"python3-urllib3": "1.26.12-1+deb12u1"})))
+    await node.advise(osv_record("CVE-2023-43804", "PyPI", "urllib3"))
+    await node.push("team/app", image, "v1")
+    (finding,) = (await node.report("team/app", "v1"))["findings"]
+    assert finding["package_url"] == "pkg:pypi/urllib3@1.26.12"
+
+    await node.advise(osv_record("CVE-2023-43804", "PyPI", "urllib3"), osv_record("DSA-1", "Debian:12", "other"))
+    sbom = sbom_of({"bomFormat": "CycloneDX", "components": [{"purl": finding["package_url"]}]})
+    await node.push("team/app", referrer(image, sbom))
+    assert ids(await node.scan("team/app", "v1")) == []
 
 
 @pytest.mark.parametrize(

@@ -254,6 +254,11 @@ def unidentified_jar(path: str) -> str:
     return f"The Java archive /{printable(path)} cannot be identified, because it has no pom.properties."
 
 
+def shaded_library(path: str, group: str) -> str:
+    """Return the sentence about a Java archive that has the classes of a library, but not its metadata."""
+    return f"The Java archive /{printable(path)} has classes of {group}, whose version is unknown."
+
+
 def _unexplained_classes(path: str, names: list[str], groups: set[str]) -> Iterator[str]:
     """Yield a sentence for the classes of a jar that belong to none of the Maven groups in its pom.properties files."""
     classes = [name for name in names if name.endswith(".class") and not name.startswith(_APPLICATION_CLASSES)]
@@ -265,7 +270,7 @@ def _unexplained_classes(path: str, names: list[str], groups: set[str]) -> Itera
     lines = "\n".join(classes)
     for group, directory in _SHADED_LIBRARIES.items():
         if group not in groups and re.search(rf"^{directory}", lines, re.M):
-            yield f"The Java archive /{printable(path)} has classes of {group}, whose version is unknown."
+            yield shaded_library(path, group)
 
 
 @contextmanager

@@ -222,18 +222,20 @@ def _put_database(results: Results, path: str, artifacts: list[_Artifact]) -> li
 
 def _put_jar(results: Results, artifacts: list[_Artifact], known_names: set[str]) -> None:
     """Add Java packages to `results`. The sentence about an unidentified jar stays unless syft knows its group."""
+    explained = set()
     for jar in artifacts:
         results += _results(jar)
 
         nested_path = _SEPARATE_DIRECTORY.sub("", _metadata(jar).get("virtualPath", "").lstrip("/"))
-        sentence = formats.unidentified_jar(nested_path)
-        is_identified = jar.name in known_names or _has_pom(jar)
-        was_read = all(re.fullmatch(formats.JAR_NAME, part) for part in nested_path.split(":"))
-        if is_identified and sentence in results:
-            results.remove(sentence)
-        elif not is_identified and not was_read:
-            results.append(sentence)
-    results[:] = {result if isinstance(result, str) else result.url(): result for result in results}.values()
+        unidentified = formats.unidentified_jar(nested_path)
+        if jar.name in known_names or _has_pom(jar):
+            group = jar.purl.removeprefix("pkg:maven/").partition("/")[0]
+            explained |= {unidentified, formats.shaded_library(nested_path, group)}
+        elif not all(re.fullmatch(formats.JAR_NAME, part) for part in nested_path.split(":")):
+            results.append(unidentified)  # The built-in reader has not read this kind of archive.
+
+    distinct = {result if isinstance(result, str) else result.url(): result for result in results}
+    results[:] = [result for key, result in distinct.items() if key not in explained]
 
 
 def _results(artifact: _Artifact) -> Iterator[CatalogedPackage | str]:

@@ -83,6 +83,13 @@ def test_only_a_jar_with_a_guessed_group_is_not_covered(install: Install) -> Non
     assert [sentence.split()[3] for sentence in inventory.not_covered] == ["/app.jar:tools-1.jar", "/flow.nar"]
 
 
+def test_a_library_with_only_the_poms_of_its_dependencies_is_not_taken_for_a_shaded_one(install: Install) -> None:
+    driver = nested_jar("pkg:maven/org.postgresql/postgresql@42.2.5", "driver.jar")
+    install(driver, jars=(driver,))
+    files = {"META-INF/maven/a/b/pom.properties": "groupId=a\nartifactId=b\nversion=1", "org/postgresql/A.class": ""}
+    assert not catalog(layer({"driver.jar": jar(files)}), use_syft=True).not_covered
+
+
 @pytest.mark.parametrize(("upper", "is_listed"), [({}, False), ({"usr/bin/bash": "another build"}, True)])
 def test_a_program_is_listed_unless_a_package_owns_it(install: Install, upper: Files, *, is_listed: bool) -> None:
     install(artifact("usr/bin/bash", "pkg:generic/bash@5.2.15", "binary"))

@@ -147,6 +147,9 @@ class Syft:
 
         `results_of` returns the list to change, for the position of an entry and a path of its content.
         """
+        if not self._sizes:  # syft needs a second of CPU time even for an empty directory.
+            return []
+
         report = self._run(self._root)
         self.version = printable(report.descriptor.version)
 

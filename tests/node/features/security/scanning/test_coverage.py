@@ -10,8 +10,9 @@ import pytest
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.system import clock
 from node.features.operations.members.diagnosis import check_advisories
-from node.features.security.advisories import feeds
+from node.features.security.advisories import feeds, sources
 from node.features.security.advisories.api import AdvisoryStatus
+from node.features.security.advisories.metrics import STALE_ECOSYSTEMS
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger
 from node.features.security.scanning.catalogers import CHOICE_KIND, CatalogerChoice
 from node.features.security.scanning.search import api, coverage, ids
@@ -19,11 +20,12 @@ from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
-from tests.support.security.feeds import import_records, match_all, store_scan
+from tests.support.security.feeds import import_records, match_all, running_controller, store_scan
 from tests.support.security.images import image_of, index_of, python_image
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("cheap_passwords")
 
@@ -165,6 +167,9 @@ async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Termin
         assert "advisories for PyPI are stale" in await terminal.run(command, code=code)
     (finding,) = check_advisories(msgspec.convert(await node.api.get("/advisories"), AdvisoryStatus))
     assert (finding.severity, "Go, PyPI are stale" in finding.problem) == ("warning", True)
+
+    async with running_controller(node.api, sources.CONTROLLER):
+        await until(lambda: next(iter(STALE_ECOSYSTEMS.collector.collect())).samples[0].value == 2)
 
     await node.api.apply(document("ScanPolicy", "default", {"max_advisory_age_seconds": 1000 * DAY_SECONDS}))
     await terminal.run("scan team/app:v1 --require-coverage")

@@ -31,6 +31,7 @@ from node.features.security.inspection.packages.package import (
 from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_DEPTH = 200  # Of the directories above a file.
+MAX_DIRECTORIES = 500_000  # They take disk space, and one short entry can imply many.
 MAX_HARD_LINK_BYTES = 128 * 1024**2  # Of the copies that stand in for hard links.
 
 # With a file of its own, syft searches neither the layer nor the host for one. No image cataloger runs a program, and
@@ -104,6 +105,7 @@ class Syft:
         self._positions: dict[str, int] = {}  # Of the entry that has the content, by the path below `_root`.
         self._sizes: dict[str, int] = {}
         self._hard_link_bytes = 0
+        self._directory_count = 0
 
     def add(self, position: int, entry: PathEntry, content: IO[bytes] | None) -> Path | None:
         """Take the entry at a position of the layer. Return the copy of `content`, or None if its path is invalid."""
@@ -128,7 +130,7 @@ class Syft:
         for place in (path, f".wh.{position}/{path}"):
             copy = self._root / place
             try:
-                copy.parent.mkdir(parents=True, exist_ok=True)
+                self._make_directory(copy.parent)
                 copy.touch(exist_ok=False)
             except OSError as error:
                 if error.errno not in (errno.EEXIST, errno.ENOTDIR, errno.ENAMETOOLONG):
@@ -141,6 +143,16 @@ class Syft:
             self._positions[place] = position
             return copy
         return None
+
+    def _make_directory(self, directory: Path) -> None:
+        if directory.is_dir():
+            return
+
+        self._make_directory(directory.parent)
+        directory.mkdir()
+        self._directory_count += 1
+        if self._directory_count > MAX_DIRECTORIES:
+            raise InspectionFailed(f"the layer has more than {MAX_DIRECTORIES:,} directories to give to syft")
 
     def catalog(self, results_of: Callable[[int, str], Results]) -> list[FileList]:
         """Run syft, put its packages in place of the built-in reader's results, and return the file lists that it read.

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from node.features.security.inspection.packages import syft
 from node.features.security.inspection.sandbox import InspectionFailed
 from tests.support.security.catalog import catalog
 from tests.support.security.layers import Files, debian_system, jar, layer, link
@@ -130,3 +131,10 @@ def test_syft_gets_only_copies_of_regular_files(install: Install, tmp_path: Path
     assert not (tmp_path / "escaped").exists()
     assert inventory.packages == ("pkg:generic/busybox@1.36.1",)
     assert [sentence.endswith("is too long for syft.") for sentence in inventory.not_covered] == [True]
+
+
+def test_directories_are_limited(install: Install, monkeypatch: pytest.MonkeyPatch) -> None:
+    install()
+    monkeypatch.setattr(syft, "MAX_DIRECTORIES", 3)
+    with pytest.raises(InspectionFailed, match="more than 3 directories"):
+        catalog(layer({"a": "a", "a/b/c/d": "a"}), use_syft=True)

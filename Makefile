@@ -75,6 +75,8 @@ dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd servic
 	cp deploy/systemd/* build/bundle/meridian
 	echo $(SERVER_PYTHON) >build/bundle/meridian/python-version
 	$(BIN)/python deploy/select_requirements.py requirements.lock $(SERVER_PYTHON) >build/bundle/requirements.txt
+	$(BIN)/python deploy/install_syft.py --arch $(ARCH) --channel "$(SYFT_CHANNEL)" --cache build/conda-forge \
+		build/bundle/meridian/syft
 	$(BIN)/hatchling build --target wheel
 	$(BIN)/pip download --quiet --disable-pip-version-check --no-deps --require-hashes -r build/bundle/requirements.txt \
 		--python-version $(SERVER_PYTHON) $(foreach tag,_2_34 _2_28 _2_26 _2_17 2014,--platform manylinux$(tag)_$(ARCH)) \

@@ -93,7 +93,7 @@ class NodeProcess:
         self.prefix = tuple(prefix)
         self.process: subprocess.Popen[bytes] | None = None
         self._source_root = source_root or _SOURCE_ROOT
-        self._environment = dict(environment or {})
+        self.environment = dict(environment or {})
         self._log_start = 0
         self._is_upgraded = False
         self._settings: dict[str, object] = {
@@ -128,7 +128,7 @@ class NodeProcess:
             self.process = subprocess.Popen(
                 [*self.prefix, sys.executable, "-m", "node.cli", "serve", "--config", str(self.config_file)],
                 cwd=self._source_root,
-                env=inherited | {"PYTHONPATH": python_path} | self._environment,
+                env=inherited | {"PYTHONPATH": python_path} | self.environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -27,6 +27,13 @@ rm -f /opt/meridian/bin/python*
 "$python" -m venv /opt/meridian
 /opt/meridian/bin/pip install --quiet --disable-pip-version-check --no-index --no-deps --force-reinstall wheels/*.whl
 /opt/meridian/bin/python -c 'import grpc' || fail "grpc cannot be loaded: install the C++ runtime library, libstdc++"
+if [ -d syft ]; then
+	# A running node must never find half of the program.
+	install -m 0755 syft/bin/syft /opt/meridian/bin/syft.new
+	mv /opt/meridian/bin/syft.new /opt/meridian/bin/syft
+	rm -rf /opt/meridian/share/licenses/syft
+	cp -R syft/share /opt/meridian/
+fi
 ln -sf /opt/meridian/bin/meridian /usr/local/bin/meridian
 
 systemd-sysusers --inline 'u meridian - "Meridian container registry" /var/lib/meridian'

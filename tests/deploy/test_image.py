@@ -9,11 +9,16 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.ports import free_ports
+from deploy.install_syft import VERSION as SYFT_VERSION
+from tests.security.images import spring_boot_image
 from tests.support.certificates import make_certificate
 from tests.support.deploy.containers import Podman, private_podman
 from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
 from tests.support.deploy.tools import ROOT, run
 from tests.support.oci_client import push_image
+from tests.support.security.advisories import osv_record, osv_zip
+from tests.support.security.images import image_of
+from tests.support.security.remote import push
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(900)
@@ -28,6 +33,22 @@ def podman() -> Iterator[Podman]:
         yield podman
 
 
+def configure_node(directory: Path) -> tuple[str, list[str]]:
+    """Write a node's secrets into a directory. Return the node's address, and the options that run it hardened."""
+    make_certificate(directory / "tls.crt", directory / "tls.key")
+    (directory / "password").write_text(PASSWORD)
+    directory.chmod(0o755)
+    address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
+    options = [*HARDENED, "--network=host", f"--volume={directory}:/secrets:ro"]
+    options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
+    options += [
+        "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
+        "--env=MERIDIAN_LISTEN_TLS_KEY=/secrets/tls.key",
+    ]
+    options += ["--env=MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE=/secrets/password"]
+    return address, options
+
+
 @pytest.mark.parametrize(
     ("user", "user_options"),
     [(10001, []), (1000680000, ["--user=1000680000:0", "--passwd=false"])],
@@ -36,20 +57,11 @@ def podman() -> Iterator[Podman]:
 def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(
     podman: Podman, tmp_path: Path, user: int, user_options: list[str]
 ) -> None:
-    make_certificate(tmp_path / "tls.crt", tmp_path / "tls.key")
-    (tmp_path / "password").write_text(PASSWORD)
-    tmp_path.chmod(0o755)
-    address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
+    address, options = configure_node(tmp_path)
     # Podman gives a new volume to the container's user, so the image's own user creates it.
     volume = f"--volume=data-{user}:/var/lib/meridian"
     podman("run", "--network=none", volume, IMAGE, "version")
-    options = [*HARDENED, *user_options, "--network=host", volume, f"--volume={tmp_path}:/secrets:ro"]
-    options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
-    options += [
-        "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
-        "--env=MERIDIAN_LISTEN_TLS_KEY=/secrets/tls.key",
-    ]
-    options += ["--env=MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE=/secrets/password"]
+    options += [*user_options, volume]
     with admin_client(address, tmp_path / "tls.crt") as client:
         container = podman("run", "--detach", *options, IMAGE)
         eventually(lambda: can_log_in(client), 180)
@@ -67,6 +79,36 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(
         eventually(lambda: can_log_in(client), 180)
         assert client.get("/v2/team/app/manifests/v1").content == manifest
         assert client.get(f"/v2/team/app/blobs/{json.loads(manifest)['layers'][0]['digest']}").content == b"v1" * 100
+
+
+def test_push_of_a_spring_boot_application_finds_spring4shell(podman: Podman, tmp_path: Path) -> None:
+    """Only syft can identify Spring's jars. The advisory is written by hand, with one range of the real one."""
+    advisory = osv_record(
+        "GHSA-36p3-wjmg-h94x",
+        "Maven",
+        "org.springframework:spring-beans",
+        introduced="5.3.0",
+        fixed="5.3.18",
+        severity="critical",
+        aliases=["CVE-2022-22965"],
+    )
+    osv_zip(tmp_path / "Maven.zip", advisory)
+    application = image_of(*(layer.read_bytes() for layer in spring_boot_image()))
+    address, options = configure_node(tmp_path)
+
+    with admin_client(address, tmp_path / "tls.crt") as client:
+        container = podman("run", "--detach", *options, IMAGE)
+        eventually(lambda: can_log_in(client), 180)
+        podman("exec", container, "meridian", "advisories", "import", "/secrets/Maven.zip")
+        push(client, "team/shop", application, "v1")
+        eventually(lambda: client.get("/api/v1/scans/team/shop?reference=v1").json()["status"] != "pending", 180)
+
+    report = json.loads(podman("exec", container, "meridian", "scan", "team/shop:v1", "--json"))
+    (finding,) = report["findings"]
+    assert (finding["id"], finding["version"], finding["fixed_in"]) == ("CVE-2022-22965", "5.3.13", "5.3.18")
+    assert report["catalogers"][0].endswith(f"syft {SYFT_VERSION}")
+    assert "Apache License" in podman("exec", container, "cat", "/opt/meridian/share/licenses/syft/src/LICENSE")
+    podman("stop", "--time=35", container)
 
 
 def test_group_0_may_write_to_the_data_directory_of_the_image(podman: Podman) -> None:

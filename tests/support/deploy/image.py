@@ -16,11 +16,15 @@ PASSWORD = "the first password"
 
 
 def build_image(podman: Podman) -> None:
-    """Build IMAGE from the unchanged Containerfile. A mounted pip.conf replaces PyPI with the downloaded packages."""
+    """Build IMAGE from the unchanged Containerfile. A mounted pip.conf replaces PyPI with the downloaded packages.
+
+    The same directory serves as the mirror of conda-forge, from which syft comes.
+    """
     pip_conf = podman.directory / "pip.conf"
     pip_conf.write_text("[global]\nno-index = true\nfind-links = /mnt\n")
     options = ["--network=none", "--layers=false", f"--build-arg=BASE={BASE_IMAGE}", f"--tag={IMAGE}"]
     options += [f"--volume={pip_conf}:/etc/pip.conf:ro", f"--volume={DOWNLOADS}:/mnt:ro"]
+    options += ["--build-arg=SYFT_CHANNEL=file:///mnt"]
     podman("build", *options, "--file", ROOT / "deploy/container/Containerfile", ROOT)
 
 

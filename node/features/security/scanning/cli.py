@@ -164,7 +164,7 @@ def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
         "packages": report.packages,
         "cataloger": "; ".join(report.catalogers) or "-",
         "findings": counts or ("none" if is_covered else "unknown, because the image has not been fully checked"),
-        "advisories": report.advisories or "none. Import some with `meridian advisories import FILE`.",
+        "advisories": report.advisories or "none. An administrator can run `meridian advisories setup`.",
     }
     click.echo("\n".join(printable(f"{name + ':':<12}{value}") for name, value in header.items()))
     for title, findings, columns in (

@@ -15,7 +15,7 @@ from consensus.state.scans.commands import FEED_KIND
 from consensus.state.scans.queries import matched_feeds
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
-from node.features.security.inspection.advisories.lookup import ecosystem_of
+from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of
 from node.features.security.scanning.settings import scan_policy
 from node.schemas.base import Schema
 from node.units import format_duration
@@ -25,7 +25,7 @@ MAX_GAPS = 50  # For each reason.
 _NOT_ECOSYSTEMS = frozenset({"EPSS", "KEV", "withdrawn"})  # The other labels of a feed's records.
 
 GapReason = Literal[
-    "no_feed", "stale_feed", "not_scanned", "scan_failed", "not_matched", "unknown_content", "unknown_id"
+    "no_feed", "stale_feed", "not_scanned", "scan_failed", "not_matched", "unknown_content", "third_party", "unknown_id"
 ]
 
 
@@ -35,7 +35,8 @@ class CoverageGap(Schema, frozen=True):
     Attributes:
         reason: "no_feed" or "stale_feed" if advisories are missing or too old. "not_scanned", "scan_failed" or
             "not_matched" if work is incomplete. "unknown_content" for files, packages and versions that cannot be
-            judged. "unknown_id" if the feeds do not have the id that a search asks for.
+            judged. "third_party" for programs without a package manager and OS packages of other vendors, which no feed
+            describes. "unknown_id" if the feeds do not have the id that a search asks for.
         detail: A sentence for people.
         ecosystem: The ecosystem whose advisories are missing or too old, such as PyPI or Debian:12, or "".
     """
@@ -144,6 +145,8 @@ def package_gap(package_url: str, not_covered: str) -> CoverageGap:
     """Return the gap for a package whose `PackageMatches` have this `not_covered`."""
     if not_covered.startswith(("no advisories ", "the feeds have only old advisories ")):
         return CoverageGap("no_feed", not_covered, ecosystem_of(package_url))
+    if not_covered.startswith(THIRD_PARTY):
+        return CoverageGap("third_party", not_covered)
     return CoverageGap("unknown_content", not_covered)
 
 

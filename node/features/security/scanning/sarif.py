@@ -113,7 +113,7 @@ def _notifications(report: ScanReport, *, has_timed_out: bool) -> Iterator[_Obje
     for content in report.not_covered:
         yield _notification("warning", f"Not covered: {content}")
     for gap in report.gaps:
-        if gap.reason in ("stale_feed", "not_matched", "not_scanned"):
+        if gap.reason != "scan_failed" and gap.detail not in report.not_covered:
             yield _notification("warning", f"Not covered: {gap.detail}")
     for warning in report.warnings:
         yield _notification("warning", warning)

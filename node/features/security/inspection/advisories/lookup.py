@@ -8,6 +8,8 @@ from packageurl import PackageURL
 
 from node.features.security.inspection.advisories.parts import ECOSYSTEMS, OsvEcosystem
 
+THIRD_PARTY = "no feed describes third-party software"  # The start of the reasons that no feed could remove.
+
 # A container runs on the kernel of its host, so the kernel's flaws are not in these. gpg-pubkey is a key, not software.
 _WITHOUT_CODE = {
     "deb": re.compile(r"linux-libc-dev(-.+-cross)?|linux(-.+)?-headers(-.+)?|linux-kbuild-.+"),
@@ -51,6 +53,9 @@ class Lookup(NamedTuple):
 
 def identify(purl: Any) -> Lookup:
     """Return how advisories name a package. Raise LookupError, with the reason, if none can describe it."""
+    if purl.type == "generic":
+        raise LookupError(f"{THIRD_PARTY} that was installed without a package manager")
+
     labels = [label for label, ecosystem in ECOSYSTEMS.items() if ecosystem.purl_type == purl.type]
     if not labels:
         raise LookupError(f"packages of type {purl.type} are not supported")
@@ -64,7 +69,7 @@ def identify(purl: Any) -> Lookup:
     if _WITHOUT_CODE[purl.type].fullmatch(purl.name):
         return distribution
     if purl.qualifiers.get("vendor") == "other":
-        raise LookupError(f"the advisories for {distribution.label} do not describe packages of other vendors")
+        raise LookupError(f"{THIRD_PARTY} that other vendors have packaged for {distribution.label}")
     names = _os_package_names(purl, distribution.ecosystem)
     absent_cves = _ABSENT_CVES.get((purl.type, purl.name), ())
     return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""), absent_cves=absent_cves)

@@ -83,6 +83,21 @@ async def test_an_empty_search_is_clean_only_without_gaps(terminal: Terminal, no
     assert "findings:   none" in await terminal.run("scan team/app:v1 --require-coverage")
 
 
+async def test_third_party_software_is_a_gap_that_refuses_no_image(terminal: Terminal, node: ScanningNode) -> None:
+    nginx = "pkg:deb/debian/nginx@1.27.0-1?distro=debian-12&vendor=other"
+    await import_records(node.api, record("CVE-2024-1"), record("CVE-2024-2", "Debian:12"))
+    await push_scanned(node, "team/app", DJANGO, "pkg:generic/python@3.12.1", nginx)
+    await match_all(node.api)
+    policy = {"repositories": ["team/**"], "vulnerabilities": {}}
+    await node.api.apply(document("AdmissionPolicy", "default", policy))
+
+    report = await node.api.get("/scans/team/app", reference="v1")
+    assert [gap["reason"] for gap in report["gaps"]] == ["third_party", "third_party"]
+    await terminal.run("admission check team/app:v1")
+    await terminal.run("scan team/app:v1 --require-coverage", code=1)
+    assert "third-party software" in await terminal.run("scan team/app:v1 --sarif -")
+
+
 async def test_packages_are_found_without_findings(
     terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -116,7 +116,7 @@ def test_packages_that_cannot_be_judged(match: Match) -> None:
         "pkg:npm/demo@1.0.0": "no advisories for npm have been imported",
         DEBIAN: "no advisories for Debian:11 have been imported",
         "pkg:deb/ubuntu/demo@1?distro=ubuntu-22.04": "no advisories for Ubuntu:22.04 have been imported",
-        "pkg:generic/demo@1": "packages of type generic are not supported",
+        "pkg:cran/demo@1": "packages of type cran are not supported",
         "pkg:deb/debian/demo@1": "the distribution of the package is unknown or not supported",
         "pkg:deb/debian/demo@1?distro=debian": "the distribution debian is unknown or not supported",
         "pkg:rpm/fedora/demo@1?distro=fedora-40": "the distribution fedora-40 is unknown or not supported",

@@ -58,7 +58,7 @@ class LayerReader:
     def __init__(self, request: LayerRequest, stream: IO[bytes]) -> None:
         self._limit = min(request.max_unpacked_bytes, FREE_BYTES + MAX_RATIO * request.size_bytes)
         self._spent = 0
-        self._source = _as_file(_decompress(stream))
+        self._source = _as_file(decompress(stream))
 
     def entries(self) -> Iterator[LayerEntry]:
         """Yield the entries in order. An entry's content can be read only until the next entry is requested."""
@@ -105,19 +105,19 @@ def decode_path(name: bytes) -> str:
     return name.replace(b"\\", rb"\x5c").decode(errors="backslashreplace")
 
 
-def _decompress(stream: IO[bytes]) -> Iterator[bytes]:
+def decompress(stream: IO[bytes]) -> Iterator[bytes]:
     """Yield the tar archive in chunks. The compression is detected from the first bytes, as in Docker and Podman."""
     start = stream.read(tar.BLOCK_BYTES)
     chunks = itertools.chain([start], iter(partial(stream.read, CHUNK_BYTES), b""))
-    decompress = _decompressor_for(start)
-    if decompress is None:
+    decompressor = _decompressor_for(start)
+    if decompressor is None:
         yield from chunks
         return
     if len(start) == tar.BLOCK_BYTES and tar.is_header(start):  # containerd would go by the media type.
         raise ValueError("it starts both as a tar archive and as compressed data")
 
     try:
-        yield from decompress(_as_file(chunks))
+        yield from decompressor(_as_file(chunks))
     except (OSError, zlib.error, lzma.LZMAError, zstandard.ZstdError) as error:
         if isinstance(error, OSError) and error.errno:  # bz2 reports damage without an error number.
             raise

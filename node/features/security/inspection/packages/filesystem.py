@@ -24,9 +24,6 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from node.features.security.inspection.packages.package import printable
-from node.features.security.inspection.sandbox import InspectionFailed
-
 WHITEOUT_PREFIX = ".wh."
 OPAQUE_WHITEOUT = ".wh..wh..opq"
 MAX_LINKS = 255  # In one path. This is containerd's limit, and Linux has a lower one.
@@ -77,12 +74,13 @@ class FileSystem:
     def __init__(self, *, is_overlay: bool) -> None:
         self.root = Node(EntryType.DIRECTORY)
         self.ambiguous: set[str] = set()
+        self.unwritable = ""  # The path of an entry that was skipped because it leads into a loop of links.
         self.last_layer_through_link = -1  # The highest layer that has an entry whose path includes a link.
         self._is_overlay = is_overlay
         self._layer = -1
 
     def apply(self, entries: Sequence[PathEntry]) -> None:
-        """Apply the next layer. Raises InspectionFailed if it writes into a loop of links, which no runtime can do."""
+        """Apply the next layer."""
         self._layer += 1
         root = Node(EntryType.DIRECTORY) if self._is_overlay else self.root
         unpacked: set[tuple[Node, str]] = set()
@@ -119,9 +117,9 @@ class FileSystem:
         self._note_links(found, entry)
         directory = found.node
         if directory is None or directory.type != EntryType.DIRECTORY:
-            if is_whiteout:  # Some tools write whiteouts below a directory that they have just deleted or replaced.
-                return
-            raise InspectionFailed(f"the layer writes /{printable(entry.path)} through a loop of symbolic links")
+            if not is_whiteout:  # Some tools write whiteouts below a directory that they have just deleted.
+                self.unwritable = entry.path
+            return
 
         if name == OPAQUE_WHITEOUT:
             # Podman and Docker do not follow a link to the directory itself, so they keep the lower files.

@@ -16,6 +16,7 @@ from node.features.security.inspection.packages.filesystem import (
 )
 from node.features.security.inspection.packages.layer import LayerCatalog, kind_of
 from node.features.security.inspection.packages.package import FileList, PackageFile, Results, printable
+from node.features.security.inspection.sandbox import InspectionFailed
 
 
 class LayerStack:
@@ -39,6 +40,10 @@ class LayerStack:
             self.syft = layer.syft or self.syft
             if layer.omits_files:
                 self._layers_that_omit_files.append(number)
+
+        if self.overlay.unwritable and self.copied.unwritable:
+            path = printable(self.overlay.unwritable)
+            raise InspectionFailed(f"a layer writes /{path} through a loop of symbolic links")
 
     def files(self) -> list[PackageFile]:
         """Return the package files that a container sees with either driver, sorted by path."""

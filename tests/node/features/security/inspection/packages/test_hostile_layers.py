@@ -128,11 +128,11 @@ def test_damage_causes_no_other_error(changes: dict[int, int]) -> None:
 
 @pytest.mark.parametrize(
     ("case", "reason"),
-    [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "loop of symbolic links")],
+    [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "malformed")],
 )
 async def test_sandbox_needs_little_memory_and_leaves_no_files(case: str, reason: str, tmp_path: Path) -> None:
     outside = {f"{tmp_path}/a.jar": "x", "link": link(str(tmp_path)), "link/b.jar": "x", "../../../../a.jar": "x"}
-    traversal = layer(outside | {"a.json": "{}", "loop": link("loop"), "loop/a": ""})
+    traversal = layer(outside | {"var/lib/dpkg/status": "nonsense"})
     content = {"bomb": bomb(header("a", 1024 * MIB)), "traversal": traversal}.get(case) or CASES[case][0]
 
     async def stream() -> AsyncIterator[bytes]:

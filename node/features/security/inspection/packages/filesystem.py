@@ -168,6 +168,7 @@ class FileSystem:
             directory.is_opaque = True
             return
 
+        # As in containerd. Podman also deletes the entries that this layer has written through a link.
         pending = [directory]
         while pending:
             parent = pending.pop()

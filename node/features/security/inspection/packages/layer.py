@@ -58,6 +58,8 @@ _KINDS = {
 _PATTERNS = {kind: re.compile(pattern, re.S) for kind, pattern in _KINDS.items()}
 _DATABASES = {"dpkg": formats.read_dpkg, "apk": formats.read_apk, "rpm": formats.read_rpm}
 _PARSERS = _DATABASES | {"os-release": formats.read_os_release, "Python": formats.read_python, "npm": formats.read_npm}
+# A link in another layer often makes these package files, as in an npm workspace, so they are read in any directory.
+_KINDS_BY_NAME = {"package.json": "npm", "METADATA": "Python", "PKG-INFO": "Python", "os-release": "os-release"}
 _TOO_MANY = "the layer has too many packages, directories, links or deleted files"
 # The usual first four bytes of the files that _PARSERS read.
 _PARSER_MAGIC = re.compile(rb"\{|Meta|Name|Pack|[CP]:|SQLi|PRET|NAME|VERS|ID=")
@@ -72,7 +74,7 @@ class LayerCatalog(msgspec.Struct):
         hidden: Whiteouts, opaque directories, and some links and executables. Release 0.10 uses it for `entries`.
         entries: All entries in order, or None in a result of release 0.10.
         readings: Further results by an entry's position and by kind. They belong to entries whose path occurs again,
-            and to files that a link turns into package files.
+            and to files that a link can turn into package files.
         omits_files: Whether regular files without results were left out of `entries` to fit the size limit.
         file_lists: The files of the OS packages that the layer lists, as far as they can have results.
     """
@@ -170,7 +172,7 @@ class _Cataloger:
             self._positions[path] = len(self._entries) - 1
 
     def read_linked_files(self) -> None:
-        """Parse the files that the layer's own links turn into package files, such as those of npm workspaces."""
+        """Parse the files that the layer's own links turn into package files, such as those of pnpm's store."""
         if not self._copies or not any(entry.target for entry in self._entries):
             return
 
@@ -181,8 +183,7 @@ class _Cataloger:
                 place = self._copies.get(node.position)
                 if place and kind in _PARSERS and kind not in self.catalog.readings.get(node.position, ()):
                     copies.seek(place.start)
-                    self._file.write_bytes(copies.read(len(place)))
-                    self._add_reading(node.position, kind, self._counted(self._run_parser(kind, path)))
+                    self._read_as(kind, node.position, path, copies.read(len(place)))
 
     def run_syft(self) -> None:
         if not self._syft:
@@ -250,7 +251,9 @@ class _Cataloger:
         magic = content.read(4)
         if magic.startswith(_EXECUTABLE_MAGIC):
             return formats.read_go(content, path)
-        if _PARSER_MAGIC.match(magic) and header.size_bytes <= formats.MAX_READ_BYTES:
+        if linked_kind := _KINDS_BY_NAME.get(path.rpartition("/")[2]):
+            self._read_as(linked_kind, len(self._entries) - 1, path, magic + content.read(formats.MAX_METADATA_BYTES))
+        elif _PARSER_MAGIC.match(magic) and header.size_bytes <= formats.MAX_READ_BYTES:
             self._keep_copy(magic + content.read())
         return ()
 
@@ -291,6 +294,11 @@ class _Cataloger:
                 reason = f"a package has no field {error}" if isinstance(error, KeyError) else printable(str(error))
                 raise InspectionFailed(f"the {kind} database /{printable(path)} is malformed: {reason}") from None
             yield f"The {kind} file /{printable(path)} is malformed or too large."
+
+    def _read_as(self, kind: str, position: int, path: str, content: bytes) -> None:
+        """Parse an entry that is a package file only where a link gives it another path."""
+        self._file.write_bytes(content)
+        self._add_reading(position, kind, self._counted(self._run_parser(kind, path)))
 
     def _add_reading(self, position: int, kind: str, results: Results) -> None:
         self.catalog.readings.setdefault(position, {})[kind] = results

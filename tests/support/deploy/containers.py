@@ -29,7 +29,7 @@ network_config_dir = "{directory}/networks"
 """
 _STORAGE_CONF = """
 [storage]
-driver = "overlay"
+driver = "{driver}"
 graphroot = "{directory}/storage"
 runroot = "{directory}/run"
 """
@@ -56,18 +56,27 @@ class Podman:
 
 
 @contextmanager
-def private_podman() -> Iterator[Podman]:
-    """Yield a Podman that has BASE_IMAGE, which is Debian with Python and systemd. Remove its containers on exit."""
+def empty_podman(driver: str = "overlay") -> Iterator[Podman]:
+    """Yield a Podman that has no images."""
     require_root()
-    if not (DEPLOY_TOOLS / "base.tar").exists():
-        pytest.skip("the base image is not installed; run `make test-deploy`")
     with TemporaryDirectory(prefix="podman-") as directory:  # Podman limits the length of these paths.
         podman = Podman(Path(directory))
         (podman.directory / "containers.conf").write_text(_CONTAINERS_CONF.format(directory=directory))
-        (podman.directory / "storage.conf").write_text(_STORAGE_CONF.format(directory=directory))
+        (podman.directory / "storage.conf").write_text(_STORAGE_CONF.format(directory=directory, driver=driver))
+        try:
+            yield podman
+        finally:
+            run_unchecked("umount", "--lazy", podman.directory / "storage/overlay")
+
+
+@contextmanager
+def private_podman() -> Iterator[Podman]:
+    """Yield a Podman that has BASE_IMAGE, which is Debian with Python and systemd. Remove its containers on exit."""
+    if not (DEPLOY_TOOLS / "base.tar").exists():
+        pytest.skip("the base image is not installed; run `make test-deploy`")
+    with empty_podman() as podman:
         try:
             podman("import", "--quiet", DEPLOY_TOOLS / "base.tar", BASE_IMAGE)
             yield podman
         finally:
             podman.unchecked("rm", "--all", "--force", "--time=0")
-            run_unchecked("umount", "--lazy", podman.directory / "storage/overlay")

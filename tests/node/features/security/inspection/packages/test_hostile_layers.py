@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import lzma
 import sqlite3
 import tarfile
 from collections.abc import AsyncIterator
@@ -55,6 +56,11 @@ CASES = {
     "truncated header": (PLAIN[:2600], "ends too early"),
     "truncated gzip": (gzip.compress(PLAIN)[:-4], "not a valid tar"),
     "truncated zstd": (zstandard.compress(PLAIN[:2560]) + zstandard.compress(PLAIN[2560:])[:-4], "ends too early"),
+    "truncated xz": (lzma.compress(PLAIN, preset=0)[:-4], "ends too early"),
+    "damaged bzip2": (b"BZh9" + bytes(100), "not a valid tar"),
+    "zeros between gzip members": (gzip.compress(PLAIN[:2560]) + b"\0" + gzip.compress(PLAIN[2560:]), "other data"),
+    "both tar and zstd": (header("P*M\x18", 0) + PLAIN, "both as a tar archive and as compressed data"),
+    "entry after half an end marker": (PLAIN[:2560] + bytes(512) + PLAIN[2560:], "invalid header"),
     "damaged header": (PLAIN[:2560] + b"?" + PLAIN[2561:], "invalid header"),
     "dpkg syntax": (layer({"var/lib/dpkg/status": "Package: a\nnonsense"}), "dpkg .* malformed: line 2"),
     "dpkg field": (layer({"var/lib/dpkg/status": "Package: a\n"}), "no field 'Version'"),

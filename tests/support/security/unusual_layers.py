@@ -102,6 +102,9 @@ _DELETIONS = {
     "whiteout of a parent": UnusualImage([OLD, raw(f"{DIRECTORY}/.wh...")], "old", "vfs", _DISAGREE),
     "opaque before": UnusualImage([OLD, OPAQUE + OTHER], "other"),
     "opaque after": UnusualImage([OLD, OTHER + OPAQUE], "other"),
+    "opaque through a link": UnusualImage(
+        [OLD, directory("node_modules") + symlink("l", "node_modules") + raw("l/.wh..wh..opq")], "old"
+    ),
     "opaque root": UnusualImage([OLD, raw(".wh..wh..opq")], "old"),
     "file replaces a directory": UnusualImage([OLD, raw(DIRECTORY)], ""),
     "directory replaces a file": UnusualImage([OLD, directory(PATH)], ""),

@@ -122,8 +122,8 @@ class FileSystem:
             return
 
         if name == OPAQUE_WHITEOUT:
-            # Podman and Docker do not follow a link to the directory itself, so they keep the lower files.
-            if not parent or _lookup(root, parent) is directory:
+            # Podman's copying drivers keep the lower files if the directory's own name is a link.
+            if self._is_overlay or not parent or _lookup(root, parent) is directory:
                 self._make_opaque(directory, unpacked)
         elif is_whiteout:
             self._delete(directory, name.removeprefix(WHITEOUT_PREFIX), entry)

@@ -50,6 +50,14 @@ def jar(files: Mapping[str, bytes | str], compression: int = zipfile.ZIP_DEFLATE
     return buffer.getvalue()
 
 
+def go_binary(modules: str = "", *, flags: int = 2, offset: int = 64) -> bytes:
+    """Return the start of a program that Go 1.22.1 has built, with the build information at `offset`."""
+    info = bytes.fromhex("3077af0c9274080241e1c107e6d618e6") + modules.encode() + bytes.fromhex("f932433186182072")
+    header = (b"\xff Go buildinf:\x08" + bytes([flags])).ljust(32, b"\0")
+    length = bytes([len(info)] if len(info) < 128 else [len(info) % 128 + 128, len(info) // 128])
+    return b"\x7fELF".ljust(offset, b"\0") + header + b"\x10go1.22.1 X:boring"[:17] + length + info
+
+
 def python_package(name: str, version: str) -> Files:
     """Return the files of `pkg:pypi/<name>@<version>`."""
     path = f"usr/lib/python3/site-packages/{name}-{version}.dist-info/METADATA"

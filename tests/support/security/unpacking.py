@@ -93,7 +93,7 @@ def unpack(layers: list[bytes], driver: str) -> Unpacked:
     find_program("podman")
     with empty_podman(driver) as podman, _mounted(podman, layers) as root:
         tree: Tree = {}
-        packages = {}
+        packages: dict[str, str] = {}
         for path in _walk(root):
             name = _scanner_name(path.relative_to(root))
             mode = _mode(path)

@@ -20,6 +20,7 @@ from tests.support.security.catalog import catalog
 from tests.support.security.layers import (
     Files,
     debian_system,
+    go_binary,
     jar,
     layer,
     link,
@@ -51,13 +52,6 @@ Package: removed
 Status: deinstall ok config-files
 Version: 1
 """
-
-
-def go_binary(modules: str = "", *, flags: int = 2, offset: int = 64) -> bytes:
-    info = bytes.fromhex("3077af0c9274080241e1c107e6d618e6") + modules.encode() + bytes.fromhex("f932433186182072")
-    header = (b"\xff Go buildinf:\x08" + bytes([flags])).ljust(32, b"\0")
-    length = bytes([len(info)] if len(info) < 128 else [len(info) % 128 + 128, len(info) // 128])
-    return b"\x7fELF".ljust(offset, b"\0") + header + b"\x10go1.22.1 X:boring"[:17] + length + info
 
 
 def test_every_compression_gives_the_same_inventory() -> None:

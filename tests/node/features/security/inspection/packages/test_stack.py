@@ -15,15 +15,18 @@ from node.features.security.inspection.packages import layer as layer_module
 from node.features.security.inspection.packages import links
 from node.features.security.inspection.packages.image import catalog_image
 from node.features.security.inspection.sandbox import InspectionFailed
-from tests.node.features.security.inspection.packages.test_catalog import go_binary
 from tests.support.security.catalog import DIGEST, MAX_UNPACKED_BYTES, catalog
-from tests.support.security.layers import debian_system, layer, link
+from tests.support.security.layers import debian_system, go_binary, layer, link
 from tests.support.security.tar_entries import raw
 from tests.support.security.unusual_layers import DIRECTORY, OLD, OTHER, UNUSUAL_IMAGES, WHITEOUT, symlink
 
 RELEASE, STATUS = debian_system(11, {"a": "1"}).values()
 DEBIAN_URL = "pkg:deb/debian/a@1?arch=amd64&distro=debian-11"
-APK = {"etc/os-release": "ID=wolfi", "lib": link("usr/lib"), "usr/lib/apk/db/installed": "P:a\nV:1"}
+APK: dict[str, str | tarfile.TarInfo] = {
+    "etc/os-release": "ID=wolfi",
+    "lib": link("usr/lib"),
+    "usr/lib/apk/db/installed": "P:a\nV:1",
+}
 METADATA = "Metadata-Version: 2.1\nName: a\nVersion: 1"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import hashlib
 import io
 import json
@@ -28,6 +29,7 @@ from tests.support.security.catalog import MAX_UNPACKED_BYTES, catalog
 from tests.support.security.generated_layers import generated_image
 
 _OCI = "application/vnd.oci.image"
+_LIBC = ctypes.CDLL(None, use_errno=True)
 _OPENAT2 = 437  # The same number on all architectures.
 _RESOLVE_IN_ROOT = 0x10
 
@@ -150,7 +152,10 @@ def _opened(root: Path, path: Path) -> Iterator[int]:
     """Open a path as Linux does for a process that has this root."""
     how = struct.pack("QQQ", os.O_RDONLY, 0, _RESOLVE_IN_ROOT)
     root_descriptor = os.open(root, os.O_PATH)
-    descriptor = ctypes.CDLL(None).syscall(_OPENAT2, root_descriptor, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+    arguments = (_OPENAT2, root_descriptor, os.fsencode(path), how, ctypes.c_size_t(len(how)))
+    descriptor = _LIBC.syscall(*arguments)
+    while descriptor < 0 and ctypes.get_errno() == errno.EAGAIN:  # Any process's rename or mount can disturb "..".
+        descriptor = _LIBC.syscall(*arguments)
     os.close(root_descriptor)
     if descriptor < 0:
         raise OSError(f"cannot open {path}")

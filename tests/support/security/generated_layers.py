@@ -101,11 +101,11 @@ def _is_accepted(layers: list[list[PathEntry]], entry: PathEntry, driver: str) -
         return False
     if driver == "overlay" and name.startswith(".wh.") and _child(before, f"{parent}/{name.removeprefix('.wh.')}"):
         return False
-    if driver == "vfs" and name == OPAQUE_WHITEOUT and before.last_layer_through_link == len(layers) - 1:
-        return False  # Podman would delete what the layer has written through links. The scanner keeps it on purpose.
 
     entries = [*layers[-1], entry]
     after = _unpacked([*layers[:-1], entries], driver)
+    if driver == "vfs" and name == OPAQUE_WHITEOUT and after.last_layer_through_link == len(layers) - 1:
+        return False  # Podman can then delete entries of the same layer, which the scanner keeps on purpose.
     if entry.type == EntryType.HARD_LINK:
         linked = _child(after, normalize(entry.target))
         is_same_file = linked is _child(after, entry.path) and _child(before, normalize(entry.target))

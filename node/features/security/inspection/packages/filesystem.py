@@ -168,7 +168,7 @@ class FileSystem:
             directory.is_opaque = True
             return
 
-        # As in containerd. Podman also deletes the entries that this layer has written through a link.
+        # As in containerd. Podman also deletes entries of this layer if a link gives them or the marker other names.
         pending = [directory]
         while pending:
             parent = pending.pop()

@@ -70,12 +70,16 @@ class ContentMatch(Schema, frozen=True):
 
 
 class MatchingImage(Schema, frozen=True):
-    """An image with up to 10 of its matches, and up to 10 tags of it or of the indexes that contain it."""
+    """An image with up to 10 of its matches, and up to 10 tags of it or of the indexes that contain it.
+
+    `has_more_matches` means that some of its matches were left out.
+    """
 
     repository: str
     digest: str
     tags: tuple[str, ...]
     matches: tuple[ContentMatch, ...]
+    has_more_matches: bool = False
 
 
 class ContentResults(Schema, frozen=True):
@@ -117,8 +121,12 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
     matcher = _Matcher(query)
     by_content: dict[int, list[ContentMatch]] = defaultdict(list)
     for content, matches in matcher.find(txn, searched):
-        room = MAX_LISTED - len(by_content[content])
-        by_content[content] += matches[:room]
+        kept = by_content[content]
+        for match in matches:
+            if len(kept) > MAX_LISTED:  # One match beyond the limit shows that there are more.
+                break
+            if match not in kept:
+                kept.append(match)
 
     by_image: dict[ManifestPlace, list[ContentMatch]] = defaultdict(list)
     for content, matches in by_content.items():
@@ -143,11 +151,13 @@ def _matching_image(txn: ReadTxn, place: ManifestPlace, matches: list[ContentMat
     digest = Digest.from_bytes(place.packed_digest)
     related = txn.related_manifests(RepositoryName(place.repository), digest, MAX_LISTED)
     tags = chain.from_iterable(manifest.tags for manifest in related)
+    distinct = tuple(dict.fromkeys(matches))
     return MatchingImage(
         repository=place.repository,
         digest=str(digest),
         tags=tuple(islice(tags, MAX_LISTED)),
-        matches=tuple(dict.fromkeys(matches))[:MAX_LISTED],
+        matches=distinct[:MAX_LISTED],
+        has_more_matches=len(distinct) > MAX_LISTED,
     )
 
 

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
-from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table
+from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table, warn
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.search import api
 from node.features.security.scanning.search.packages import PackageFilter
+from node.units import format_count
 
 
 @click.command("search")
@@ -67,6 +68,10 @@ def _show_matches(results: api.ContentResults, *, has_findings: bool) -> None:
         show_table(("repository", "tags", "digest", "package", "version", *findings), rows)
     elif not results.gaps:
         click.echo("No scanned image matches.", err=True)
+
+    if truncated := sum(image.has_more_matches for image in results.items):
+        images = format_count(truncated, "image")
+        warn(f"only {api.MAX_LISTED} of the matches are listed for {images}. Narrow the search to see the others.")
 
 
 def _show_coverage(results: api.ContentResults) -> None:

@@ -115,6 +115,15 @@ async def test_packages_are_found_without_findings(
     assert "too many packages" in await terminal.run("image search --package dj*", code=1)
 
 
+async def test_search_warns_if_it_leaves_out_matches(terminal: Terminal, node: ScanningNode) -> None:
+    packages = [f"pkg:npm/plugin@{version}.0.0" for version in range(api.MAX_LISTED + 1)]
+    await push_scanned(node, "team/app", packages[1] + "?arch=all", *packages)
+    assert "only 10 of the matches are listed for 1 image" in await terminal.run("image search --package plugin")
+
+    (image,) = (await node.api.get("/search/contents", package="plugin>=1"))["items"]
+    assert (len(image["matches"]), image["has_more_matches"]) == (api.MAX_LISTED, False)
+
+
 async def test_figures_count_only_images_that_the_caller_may_pull(
     terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,11 +101,12 @@ def _check_threshold(report: ScanReport, image: str, fail_on: Severity) -> None:
         raise click.ClickException(f"{image} has findings of severity {fail_on} or higher")
     if unknown := report.counts["unknown"]:
         warn(f"--fail-on {fail_on} ignores {format_count(unknown, 'finding')} of unknown severity")
-    if report.not_covered:
-        warn("--fail-on ignores the content that is not covered")
-    for gap in report.gaps:
-        if gap.reason in ("stale_feed", "not_matched"):
-            warn(f"--fail-on may miss findings, because {printable(gap.detail)}")
+
+    outdated = [gap for gap in report.gaps if gap.reason in ("stale_feed", "not_matched")]
+    for gap in outdated:
+        warn(f"--fail-on may miss findings, because {printable(gap.detail)}")
+    if len(_gap_details(report)) > len(outdated):
+        warn("--fail-on ignores the content that is not covered. Add --require-coverage to fail on it.")
 
 
 def _gap_details(report: ScanReport) -> list[str]:

@@ -96,6 +96,7 @@ async def test_third_party_software_is_a_gap_that_refuses_no_image(terminal: Ter
     await terminal.run("admission check team/app:v1")
     await terminal.run("scan team/app:v1 --require-coverage", code=1)
     assert "third-party software" in await terminal.run("scan team/app:v1 --sarif -")
+    assert "--fail-on ignores the content" in await terminal.run("scan team/app:v1 --json --fail-on critical")
 
 
 async def test_packages_are_found_without_findings(

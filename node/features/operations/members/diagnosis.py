@@ -79,7 +79,17 @@ def check_expiry(subject: str, days_left: float, fix: str) -> Iterator[Finding]:
 
 
 def check_advisories(status: AdvisoryStatus) -> Iterator[Finding]:
-    """Report stale advisories. They refuse no image, so they are only a warning."""
+    """Report the problems of feeds and of matching, and stale advisories. A source that never synced is never stale."""
+    for feed in status.feeds:
+        if feed.problem:
+            fix = "Correct the source or import the file again. `meridian advisories status` lists the feeds."
+            yield Finding("warning", "advisories", f"feed {feed.name}: {feed.problem}", fix)
+
+    if status.error:
+        problem = f"findings are not updated, because packages cannot be matched: {status.error}"
+        fix = "If the error names a feed, start the region that stores it, import the file again, or remove the feed."
+        yield Finding("warning", "advisories", problem, fix)
+
     if status.stale:
         ecosystems = sorted({gap.ecosystem.partition(":")[0] for gap in status.stale})
         problem = f"the advisories for {', '.join(ecosystems)} are stale, so reports may miss vulnerabilities"

@@ -294,6 +294,10 @@ def _show(current: api.AdvisoryStatus, as_json: bool) -> None:
         show_json(current)
         return
 
+    if not current.feeds and current.matching == "done":
+        click.echo("The cluster has no advisories. Run `meridian advisories setup`, or import some.")
+        return
+
     rows = [row_of(feed, records=sum(feed.records.values())) for feed in current.feeds]
     show_table(["name", "origin", "records", "skipped", "updated", "checked", "problem"], rows)
     reason = f": {current.error}" if current.error else ""

@@ -16,6 +16,7 @@ from node.features.operations.members.diagnosis import DiskFacts, Finding
 from node.features.operations.members.links import SILENT, Port, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.placement.copies.api import BlobSafety
+from node.features.security.advisories.api import AdvisoryStatus, FeedStatus
 from node.runtime.alarm import Alarm
 from node.schemas.status import CheckResult
 
@@ -206,3 +207,12 @@ def test_clock_that_its_own_check_reports_is_reported_once() -> None:
 def test_unreachable_blobs_need_not_be_pushed_again() -> None:
     (finding,) = diagnosis.check_blobs(BlobSafety(0, 0, None, 0, 2, (), (), truncated=False))
     assert "again" not in finding.fix
+
+
+def test_failing_sources_and_matching_are_reported() -> None:
+    feeds = tuple(
+        FeedStatus(name, is_synced=True, origin="", records={}, skipped=0, updated=None, checked=None, problem=problem)
+        for name, problem in (("npm", ""), ("pypi", "cannot sync"))
+    )
+    status = AdvisoryStatus(feeds, matching="failing", error="a part is lost")
+    expect(diagnosis.check_advisories(status), "warning: feed pypi: cannot sync", "warning: *a part is lost")

@@ -116,6 +116,11 @@ async def test_packages_are_found_without_findings(
     assert "too many packages" in await terminal.run("image search --package dj*", code=1)
 
 
+@pytest.mark.usefixtures("node")
+async def test_status_without_feeds_is_not_shown_as_done(terminal: Terminal) -> None:
+    assert (await terminal.run("advisories status")).startswith("The cluster has no advisories")
+
+
 async def test_search_warns_if_it_leaves_out_matches(terminal: Terminal, node: ScanningNode) -> None:
     packages = [f"pkg:npm/plugin@{version}.0.0" for version in range(api.MAX_LISTED + 1)]
     await push_scanned(node, "team/app", packages[1] + "?arch=all", *packages)

@@ -67,7 +67,7 @@ async def test_wait_requests_a_scan_and_outlasts_errors(
     async with node.controllers():
         text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low")
         failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
-    for expected in ("status:     completed", "findings:   unknown", "meridian advisories import", "Not covered:"):
+    for expected in ("status:     completed", "findings:   unknown", "meridian advisories setup", "Not covered:"):
         assert expected in text
     assert "--fail-on ignores the content that is not covered" in text
     assert json.JSONDecoder().raw_decode(failure)[0]["status"] == "failed"

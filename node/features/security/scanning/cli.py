@@ -54,8 +54,8 @@ def scan(  # noqa: PLR0913
     """Show the vulnerabilities of an image, and request its scan if necessary.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. Requesting a scan needs the permission push. Exits with code 1 if the
-    scan failed, --fail-on is reached or --require-coverage is not met, and with code 3 if the scan has not finished.
-    The severity unknown ranks lowest.
+    scan failed, --fail-on is reached or --require-coverage is not met, and with code 3 if the scan has not finished
+    or --fail-on has no advisories to use. The severity unknown ranks lowest.
 
     \b
     Examples:
@@ -96,7 +96,11 @@ def _levels_from(lowest: Severity) -> tuple[Severity, ...]:
 
 
 def _check_threshold(report: ScanReport, image: str, fail_on: Severity) -> None:
-    """Raise ClickException if a finding reaches `fail_on`, and otherwise warn about what that check cannot see."""
+    """Fail if a finding reaches `fail_on` or none could exist, and otherwise warn about what the check cannot see."""
+    if not report.can_have_findings:
+        advice = "An administrator can run `meridian advisories setup`"
+        click.echo(f"meridian: cannot check --fail-on, because the cluster has no advisories. {advice}.", err=True)
+        click.get_current_context().exit(NOT_READY)
     if any(report.counts[level] for level in _levels_from(fail_on)):
         raise click.ClickException(f"{image} has findings of severity {fail_on} or higher")
     if unknown := report.counts["unknown"]:

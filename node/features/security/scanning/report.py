@@ -94,6 +94,7 @@ class ScanReport(Schema, frozen=True):
         suppressed: The findings that an exception or a VEX statement covers.
         gaps: Everything that the report does not cover. The image is clean only if this and `findings` are both empty.
         not_covered: The gaps with the reasons "no_feed" and "unknown_content". Admission policies can refuse these.
+        external_scanners: The names of the ExternalScanners that select the image.
         warnings: A sentence about each external scanner whose last scan failed, and each problem of an attached SBOM.
         sboms: The digests of the manifests of the generated SBOMs.
         needs_request: Whether a request would queue a scan, or move one ahead in the queue.
@@ -118,6 +119,12 @@ class ScanReport(Schema, frozen=True):
     needs_request: bool = False
     catalogers: tuple[str, ...] = ()
     gaps: tuple[CoverageGap, ...] = ()
+    external_scanners: tuple[str, ...] = ()
+
+    @property
+    def can_have_findings(self) -> bool:
+        """Whether any advisories or external scanners have been consulted."""
+        return bool(self.advisories or self.external_scanners or self.findings)
 
 
 class _Package(NamedTuple):
@@ -211,6 +218,7 @@ class ReportBuilder:
             suppressed=tuple(finding for finding in ranked if finding.suppressed_by),
             not_covered=tuple(not_covered[:MAX_NOT_COVERED]),
             gaps=gaps,
+            external_scanners=tuple(sorted({job.scanner for job in self.jobs if job.kind is JobKind.EXTERNAL})),
             warnings=tuple(dict.fromkeys(self._warnings))[:MAX_NOT_COVERED],
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )

@@ -101,7 +101,7 @@ def _notifications(report: ScanReport, *, has_timed_out: bool) -> Iterator[_Obje
         yield _notification("error", f"The scan failed: {report.reason}")
     elif report.status != "completed" or has_timed_out:
         yield _notification("error", "The scan has not finished.")
-    elif not report.advisories and not report.findings:
+    elif not report.can_have_findings:
         yield _notification("error", "The cluster has no advisories. Run `meridian advisories setup`.")
     elif report.in_progress:
         yield _notification("warning", "Another scan is in progress, so the findings may change.")

@@ -65,11 +65,11 @@ async def test_wait_requests_a_scan_and_outlasts_errors(
 
     monkeypatch.setattr(ApiClient, "call", flaky)
     async with node.controllers():
-        text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low")
+        text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low", code=3)
         failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
     for expected in ("status:     completed", "findings:   unknown", "meridian advisories setup", "Not covered:"):
         assert expected in text
-    assert "--fail-on ignores the content that is not covered" in text
+    assert "cannot check --fail-on, because the cluster has no advisories" in text
     assert json.JSONDecoder().raw_decode(failure)[0]["status"] == "failed"
 
 

@@ -156,7 +156,7 @@ serviceMonitor:  # For the Prometheus Operator.
 
 resources:  # There is no CPU limit, because throttling delays heartbeats and therefore writes in all regions.
   requests: {cpu: "2", memory: 2Gi}
-  limits: {memory: 4Gi}
+  limits: {memory: 8Gi}  # Three scans can run at once, and each can use 2 GiB.
 
 # Any user id works, but it must not change while the volumes have data. Set a key to null to leave it out.
 # On OpenShift, the chart leaves out the three ids 10001.

@@ -37,7 +37,7 @@ def main() -> None:
     except MemoryError:
         reason = f"the memory limit of {memory_bytes // 1024**2} MiB was exceeded"
     except Exception as error:
-        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EINTR):
             raise SystemExit(os.EX_TEMPFAIL) from error
         reason = f"unexpected error: {error!r}"
     else:

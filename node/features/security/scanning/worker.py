@@ -8,9 +8,11 @@ import math
 import os
 import sqlite3
 from collections import Counter
-from collections.abc import Container, Mapping, Set
+from collections.abc import Container, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import partial
 from itertools import product
+from pathlib import Path
 from typing import NamedTuple
 
 from consensus.errors import ConsensusError
@@ -27,22 +29,51 @@ from node.errors import RegistryError
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.assignment import NO_MEMBER
 from node.features.security.scanning.jobs import JobRun
+from node.features.security.scanning.kinds import GIB, ScanPolicy
 from node.features.security.scanning.planner import JOB_QUEUE
 from node.management.controllers import Controller, ControllerContext
 from node.registry.rules import limits_of
 from node.runtime.disk_space import SpaceLimit, missing_bytes
 from replication.stores import StoreError
 
-CONCURRENCY = {JobKind.SCAN: max(1, (os.cpu_count() or 1) // 4), JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
 MAX_RETRY_SECONDS = 60.0
 FULL_DISK_RETRY_SECONDS = 5.0
 LOOKAHEAD = 4  # The jobs of each project, kind and priority to read beyond those that are running or have failed.
 BACKLOG_TURN = 4  # One start in this many goes to the backlog or to a retry, so that urgent jobs cannot stop those.
 RESULTS_FACTOR = 2  # A result is never refused, so no job runs while the metadata exceeds its limit by this factor.
 GIVE_UP_SECONDS = 3600.0  # A job that has kept failing for this long gets a failure as its result.
+CPUS_PER_SCAN = 4
+NODE_MEMORY_BYTES = 2 * GIB  # For everything but scans.
+EXTRA_SLOTS = 2  # `JobScheduler` adds one for an idle project and one for a request.
+
+_LIMIT_FILES = (Path("/sys/fs/cgroup/memory.max"), Path("/sys/fs/cgroup/memory/memory.limit_in_bytes"))
 
 
 log = logging.getLogger(__name__)
+
+
+def container_memory_bytes(files: Sequence[Path] = _LIMIT_FILES) -> int | None:
+    """Return the memory limit of this container under cgroup version 2 or 1, or None if it has none."""
+    for file in files:
+        with suppress(OSError, ValueError):  # The file has "max" if there is no limit.
+            return int(file.read_text())
+    return None
+
+
+def scan_slots(cpus: int, memory_bytes: int | None) -> int:
+    """Return the number of regular slots, so that all scans fit in memory at their default limit. It is at least 1.
+
+    A container sees all CPUs of its host, so their number alone would allow too many.
+    """
+    slots = cpus // CPUS_PER_SCAN
+    if memory_bytes is not None:
+        fitting = (memory_bytes - NODE_MEMORY_BYTES) // ScanPolicy().max_memory_bytes
+        slots = min(slots, fitting - EXTRA_SLOTS)
+    return max(1, slots)
+
+
+_SCAN_SLOTS = scan_slots(os.cpu_count() or 1, container_memory_bytes())
+CONCURRENCY = {JobKind.SCAN: _SCAN_SLOTS, JobKind.SIGNATURE: 2, JobKind.EXTERNAL: 4}
 
 
 class _Failure(NamedTuple):

@@ -7,6 +7,7 @@ directory never has a link, so neither syft nor an entry of the layer can reach 
 import errno
 import re
 import shutil
+import signal
 import subprocess
 import zipfile
 from collections.abc import Callable, Iterator
@@ -211,6 +212,8 @@ class Syft:
         command = [self._program, "scan", f"dir:{source.name}", f"--config={configuration.name}", "--output=syft-json"]
         environment = {"HOME": str(self._directory), "TMPDIR": str(self._directory), "GOMAXPROCS": "2"}
         done = subprocess.run(command, cwd=self._directory, env=environment, capture_output=True, check=False)  # noqa: S603
+        if done.returncode == -signal.SIGKILL:  # The machine lacks memory, which is no fault of the layer.
+            raise OSError(errno.EINTR, "syft was killed")
         if done.returncode or not done.stdout:
             reason = printable(done.stderr.decode(errors="replace").strip())
             raise InspectionFailed(f"syft failed with status {done.returncode}: {reason}")

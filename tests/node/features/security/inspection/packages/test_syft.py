@@ -71,6 +71,13 @@ def test_a_failing_or_missing_syft_fails_the_scan(monkeypatch: pytest.MonkeyPatc
         catalog(layer({}), use_syft=True)
 
 
+@pytest.mark.usefixtures("install")
+def test_a_killed_syft_is_a_temporary_failure(tmp_path: Path) -> None:
+    (tmp_path / "syft").write_text("#!/bin/sh\nkill -9 $$")
+    with pytest.raises(OSError, match="syft was killed"):
+        catalog(layer({"a": "a"}), use_syft=True)
+
+
 def test_only_a_jar_with_a_guessed_group_is_not_covered(install: Install) -> None:
     known = nested_jar("pkg:maven/junit/junit@4.12", "app.jar:junit-4.12.jar")
     guessed = nested_jar("pkg:maven/com.acme.tools/tools@1", "app.jar:tools-1.jar")

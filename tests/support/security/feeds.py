@@ -18,6 +18,7 @@ from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, 
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, ConvertRequest, PackageMatches
+from node.features.security.scanning.coverage import are_matched
 from node.features.security.scanning.results import ScanResult
 from node.management.controllers import Controller
 from tests.support.gateway.controllers import controller_context
@@ -60,7 +61,7 @@ async def running_controller(node: ManagedNode, controller: Controller = matchin
 
 def is_matched(txn: ReadTxn) -> bool:
     """Return whether all packages have been matched against the current feeds."""
-    is_current = feeds.are_matched(txn)
+    is_current = are_matched(txn)
     return is_current and not txn.query("SELECT 1 FROM packages WHERE matches IS NULL")
 
 

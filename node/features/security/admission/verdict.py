@@ -322,7 +322,8 @@ class _Facts:
             more = f" and {len(blocking) - MAX_NAMED} more" if len(blocking) > MAX_NAMED else ""
             yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
 
-        if report.not_covered and rule.not_covered == "deny":
+        denies_gaps = report.not_covered and rule.not_covered == "deny"
+        if denies_gaps and not self._is_in_grace_period(rule, self._builder.not_covered_ms):
             yield f"the scan does not cover all of it: {report.not_covered[0]}"
 
     def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
@@ -331,21 +332,21 @@ class _Facts:
         if rule.only_fixable and not finding.fixed_in:
             return False
 
-        grace_ends_ms = self._grace_period_end_ms(rule, finding)
-        self._expire_at(grace_ends_ms)
-        return grace_ends_ms is None
+        found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp()) if finding.found else None
+        return not self._is_in_grace_period(rule, found_ms)
 
-    def _grace_period_end_ms(self, rule: VulnerabilityRule, finding: ScanFinding) -> int | None:
-        """Return when the finding's grace period ends, or None if it is not in one. A promotion has none."""
+    def _is_in_grace_period(self, rule: VulnerabilityRule, found_ms: int | None) -> bool:
+        """Return whether a grace period is running, and if so end the verdict with it. A promotion has none."""
         is_promotion = self._criteria.is_promotion_from(self._reader.repository)
-        if is_promotion or not finding.found or not rule.grace_period_seconds:
-            return None
+        if is_promotion or not found_ms or not rule.grace_period_seconds:
+            return False
 
         now_ms = self._criteria.now_ms
-        found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp())
         ends_ms = found_ms + 1000 * rule.grace_period_seconds
         is_running = now_ms < ends_ms and not clock.is_future(found_ms, now_ms)
-        return ends_ms if is_running else None
+        if is_running:
+            self._expire_at(ends_ms)
+        return is_running
 
     def _check_expression(self, policy: AdmissionPolicy) -> str:
         manifest = self._reader.get(self._digest)

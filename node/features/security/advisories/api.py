@@ -17,7 +17,7 @@ from node.features.security.advisories.feeds import FeedContent
 from node.features.security.advisories.sources import SOURCE
 from node.features.security.advisories.standard import StandardFile, standard_files
 from node.features.security.inspection.model import MAX_PART_BYTES
-from node.features.security.scanning.coverage import CoverageGap, stale_feeds
+from node.features.security.scanning.coverage import CoverageGap, are_matched, stale_feeds
 from node.management.operation import operation
 from node.management.services import Services
 from node.registry.purposes import CONTINUATION
@@ -174,7 +174,8 @@ async def publish_feeds(services: Services, request: PublishFeedsRequest) -> Pag
 
     new = {}
     for name, content in zip(names, request.feeds, strict=True):
-        new[name] = await feeds.put_feed(services.read, services.registry.artifacts, name, content)
+        feed = await feeds.put_feed(services.read, services.registry.artifacts, name, content)
+        new[name] = feed if content.newest_ms else replace(feed, revision=0)  # The CLI of release 0.10 sends no times.
     await feeds.change_feeds(services.read, services.proposer, new)
     await services.proposer.propose(feeds.write_task(feeds.MATCHING, None))  # Failed matching is retried at once.
     return Page(items=tuple(names), next=None)
@@ -218,7 +219,7 @@ def _status(txn: ReadTxn) -> AdvisoryStatus:
     task = feeds.read_task(feeds.MATCHING, txn)
     if task.error and task.version == version:
         return AdvisoryStatus(statuses, matching="failing", error=task.error, stale=stale)
-    return AdvisoryStatus(statuses, matching="done" if feeds.are_matched(txn) else "running", error="", stale=stale)
+    return AdvisoryStatus(statuses, matching="done" if are_matched(txn) else "running", error="", stale=stale)
 
 
 def _feed_status(txn: ReadTxn, name: str, feed: feeds.Feed | None) -> FeedStatus:

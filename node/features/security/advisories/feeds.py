@@ -1,7 +1,6 @@
 """Feeds of advisories. A resource of FEED_KIND defines each one, and a tagged artifact keeps its parts as blobs."""
 
 from collections.abc import Mapping
-from hashlib import sha256
 from pathlib import Path
 from typing import Annotated
 
@@ -16,12 +15,10 @@ from consensus.proposer import Proposer
 from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
 from consensus.state.resources import get_resource, list_resources
 from consensus.state.scans.commands import FEED_KIND
-from consensus.state.scans.queries import MatchedFeeds, matched_feeds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
-from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import InvalidRequest
-from node.features.security.inspection.model import FEED_REVISION, MATCH_REVISION
+from node.features.security.inspection.model import FEED_REVISION
 from node.features.security.scanning import coverage
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.outcomes import propose
@@ -51,7 +48,7 @@ class FeedContent(ApiRequest, frozen=True):
 class Feed(Schema, frozen=True):
     """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name.
 
-    `revision` is the FEED_REVISION of the release that stored it, and 0 for release 0.10.
+    `revision` is the FEED_REVISION of the release that stored it, and 0 if release 0.10 converted or stored it.
     `newest_ms` is stored outside `content`, in which release 0.10 rejects unknown fields.
     """
 
@@ -65,7 +62,7 @@ class Feed(Schema, frozen=True):
     @property
     def is_outdated(self) -> bool:
         """Whether it has OSV records that this release would convert differently."""
-        return self.revision < FEED_REVISION and bool(self.content.records.keys() - {"EPSS", "KEV"})
+        return self.revision < FEED_REVISION and bool(self.content.records.keys() - {"EPSS", "KEV", "withdrawn"})
 
 
 class AdvisoryTask(Schema, frozen=True):
@@ -91,23 +88,8 @@ def read_feeds(txn: ReadTxn) -> dict[str, Feed]:
 
 
 def digest_of(stored: Mapping[str, Feed], cluster_version: int) -> str:
-    """Return the digest of all that matches depend on, or "" without feeds.
-
-    It includes the cluster version, because a leader of the older release may have matched packages during an upgrade.
-    """
-    if not stored:
-        return ""
-    inputs = [str(MATCH_REVISION), str(cluster_version), *(feed.manifest for feed in stored.values())]
-    return f"sha256:{sha256(' '.join(inputs).encode()).hexdigest()}"
-
-
-def are_matched(txn: ReadTxn) -> bool:
-    """Return whether a pass has matched all packages against the current feeds."""
-    matched = matched_feeds(txn)
-    version = txn.kind_mod_index(FEED_KIND)
-    if txn.cluster_version < MAX_CLUSTER_VERSION:  # The leader may run the older release, with another digest.
-        return matched.version == version
-    return matched == MatchedFeeds(version, digest_of(read_feeds(txn), txn.cluster_version))
+    """Return the `matching_digest` of the feeds."""
+    return coverage.matching_digest([feed.manifest for feed in stored.values()], cluster_version)
 
 
 def is_intact(name: str, feed: Feed, txn: ReadTxn) -> bool:

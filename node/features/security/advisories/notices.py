@@ -11,8 +11,10 @@ from consensus.state.view import ReadTxn
 from node.features.security.advisories import queries
 from node.features.security.inspection.model import SEVERITIES, Advisory
 from node.features.security.scanning.coverage import CoverageGap, feed_gaps, package_gap
+from node.features.security.scanning.report import overruled_packages
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import ANY_WRITE, writes_while
+from node.registry.images.graph import ManifestReader
 
 MAX_IMAGES = 10_000  # Per update.
 MAX_IDS = 3  # Per event.
@@ -31,8 +33,15 @@ def found_notices(added: Mapping[str, list[Advisory]], txn: ReadTxn) -> list[Not
     """Return an event for each image that has one of the packages, each of which is given with its new advisories."""
     notices = []
     for image in queries.images_with_packages(txn, list(added), MAX_IMAGES):
+        urls = image.package_urls
+        if image.has_sbom:
+            overruled = overruled_packages(ManifestReader(txn, image.repository), image.digest)
+            urls = [url for url in urls if url not in overruled]
+        if not urls:
+            continue
+
         by_id: dict[str, Advisory] = {}
-        for url in image.package_urls:
+        for url in urls:
             by_id |= {advisory.id: advisory for advisory in added[url]}
 
         worst = worst_first(by_id.values())[:MAX_IDS]

@@ -19,11 +19,12 @@ class StoredPackage(NamedTuple):
 
 
 class ImagePackages(NamedTuple):
-    """An image, with those of the requested packages that it has."""
+    """An image, with those of the requested packages that it or an attached SBOM has."""
 
     repository: RepositoryName
     digest: Digest
     package_urls: list[str]
+    has_sbom: bool
 
 
 def unmatched_packages(txn: ReadTxn, limit: int) -> list[StoredPackage]:
@@ -65,11 +66,11 @@ def has_content(txn: ReadTxn, manifest: Digest) -> bool:
 def images_with_packages(txn: ReadTxn, urls: list[str], limit: int) -> Iterator[ImagePackages]:
     """Yield up to `limit` images that have any of the packages. Those of an attached SBOM count for its subject."""
     query = """
-        SELECT name, coalesce(subject, digest), group_concat(positions) FROM (
+        SELECT name, coalesce(subject, digest), group_concat(positions), count(subject) FROM (
           SELECT content, group_concat(key) AS positions FROM json_each(?) CROSS JOIN packages ON url = value
           CROSS JOIN image_packages ON package = packages.id GROUP BY content
         ) CROSS JOIN manifests USING (content) CROSS JOIN contents ON contents.id = content
         CROSS JOIN repositories ON repositories.id = repository GROUP BY 1, 2 LIMIT ?"""
-    for name, packed, positions in txn.query(query, msgspec.json.encode(urls).decode(), limit):
+    for name, packed, positions, sboms in txn.query(query, msgspec.json.encode(urls).decode(), limit):
         package_urls = [urls[int(position)] for position in positions.split(",")]
-        yield ImagePackages(RepositoryName(name), Digest.from_bytes(packed), package_urls)
+        yield ImagePackages(RepositoryName(name), Digest.from_bytes(packed), package_urls, has_sbom=sboms > 0)

@@ -22,7 +22,8 @@ from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger
 from node.features.security.inspection.sandbox import program_path
-from node.features.security.scanning.settings import scan_policy
+from node.features.security.scanning.results import ScanResult
+from node.features.security.scanning.settings import ScanSettings, scan_policy
 from node.management.controllers import ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
@@ -152,6 +153,13 @@ def cluster_cataloger(txn: ReadTxn) -> Cataloger | None:
 def is_outdated(txn: ReadTxn, used: Cataloger) -> bool:
     """Return whether a result of the cataloger `used` should be made again."""
     return cluster_cataloger(txn) not in (None, used)
+
+
+def is_rescan_due(txn: ReadTxn, result: ScanResult, settings: ScanSettings) -> bool:
+    """Return whether a result is outdated. A failed rescan is repeated only with another cataloger or ScanPolicy."""
+    if not result.rescan_error:
+        return is_outdated(txn, result.cataloger)
+    return result.policy_version != settings.policy_version or is_outdated(txn, result.rescan_cataloger)
 
 
 async def usable_cataloger(context: ControllerContext) -> Cataloger | None:

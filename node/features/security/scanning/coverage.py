@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
+from hashlib import sha256
 from typing import Literal, NamedTuple
 
 import msgspec
 
+from consensus.state.resources import list_resources
 from consensus.state.scans.commands import FEED_KIND
-from consensus.state.scans.queries import matched_feeds
+from consensus.state.scans.queries import MatchedFeeds, matched_feeds
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
+from consensus.version import MAX_CLUSTER_VERSION
 from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of
+from node.features.security.inspection.model import MATCH_REVISION
 from node.features.security.scanning.settings import scan_policy
 from node.schemas.base import Schema
 from node.units import format_duration
@@ -58,6 +62,7 @@ class _StoredFeed(msgspec.Struct):
     """The fields that this module needs of `advisories.feeds.Feed`, whose feature depends on this one."""
 
     content: _StoredContent
+    manifest: str
     time_ms: int
     is_synced: bool = False
     newest_ms: dict[str, int] = {}
@@ -105,6 +110,29 @@ def _decode_feeds(rows: ResourceRows) -> FeedTimes:
 def feed_times(txn: ReadTxn) -> FeedTimes:
     """Return the times of the current feeds."""
     return txn.compiled((FEED_KIND, TASK_KIND), _decode_feeds)
+
+
+def matching_digest(feed_manifests: list[str], cluster_version: int) -> str:
+    """Return the digest of all that matches depend on, or "" without feeds. The oldest feed comes first.
+
+    It includes the cluster version, because a leader of the older release may have matched packages during an upgrade.
+    """
+    if not feed_manifests:
+        return ""
+    inputs = [str(MATCH_REVISION), str(cluster_version), *feed_manifests]
+    return f"sha256:{sha256(' '.join(inputs).encode()).hexdigest()}"
+
+
+def are_matched(txn: ReadTxn) -> bool:
+    """Return whether a pass has matched all packages against the current feeds."""
+    matched = matched_feeds(txn)
+    version = txn.kind_mod_index(FEED_KIND)
+    if txn.cluster_version < MAX_CLUSTER_VERSION:  # The leader may run the older release, with another digest.
+        return matched.version == version
+
+    feeds = sorted(list_resources(txn, FEED_KIND), key=lambda feed: feed.version)
+    manifests = [msgspec.json.decode(feed.spec, type=_StoredFeed).manifest for feed in feeds]
+    return matched == MatchedFeeds(version, matching_digest(manifests, txn.cluster_version))
 
 
 def advisory_ages(txn: ReadTxn) -> dict[str, float]:

@@ -35,7 +35,9 @@ from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
     SignatureResult,
+    addition_times,
     stored_result,
+    successful_scan,
 )
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet
@@ -191,14 +193,16 @@ class JobRun:
             outcome = _Outcome(report, "scan.failed", reason)
         await self._finish(outcome)
 
-    async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome | None:
-        earlier = await self._context.read(partial(self._earlier_result, result_type=ScanResult))
-        if is_temporary and earlier and not earlier.error and earlier.cataloger != self._cataloger:
-            return None  # An outage must not block an image that is only scanned again for a new cataloger.
-
+    async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome:
+        """A successful scan stays, because a failure would block a running image in every repository that has it."""
         version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
-        result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
-        return _Outcome(result, "scan.failed", reason)
+        earlier = await self._context.read(partial(successful_scan, self._job))
+        if earlier is None:
+            result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
+            return _Outcome(result, "scan.failed", reason)
+
+        result = replace(earlier.result, rescan_error=reason, rescan_cataloger=self._cataloger, policy_version=version)
+        return _Outcome(result, "scan.failed", reason, tuple(row.url for row in earlier.packages))
 
     async def _scan(self, manifest: ManifestInfo) -> _Outcome | None:
         policy = self._settings.policy
@@ -216,12 +220,18 @@ class JobRun:
         if previous and not sbom:  # Other repositories share the result and keep their SBOM.
             sbom = previous.sbom
 
+        earlier = await self._context.read(partial(successful_scan, self._job))
+        added_ms = {}
+        if earlier:
+            added_ms = await asyncio.to_thread(addition_times, earlier, inventory, clock.cluster_ms())
+
         result = ScanResult(
             not_covered=inventory.not_covered,
             os=inventory.os,
             engine=inventory.engine,
             sbom=sbom,
             cataloger=self._cataloger,
+            added_ms=added_ms,
         )
         return _Outcome(result, "scan.cataloged", f"{len(inventory.packages)} packages", inventory.packages)
 

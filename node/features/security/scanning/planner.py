@@ -20,7 +20,7 @@ from consensus.state.cluster import get_membership
 from consensus.state.commands import DeleteManifest
 from consensus.state.resources import changed_projects, mod_index_for
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
-from consensus.state.scans.queries import has_jobs, has_results
+from consensus.state.scans.queries import has_jobs, has_results, matched_feeds
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import run_all
@@ -35,6 +35,7 @@ from node.features.security.scanning.assignment import (
     choose_member,
     plan_jobs,
 )
+from node.features.security.scanning.coverage import are_matched
 from node.features.security.scanning.metrics import OLDEST_JOB, QUEUED_JOBS
 from node.features.security.scanning.report import has_sbom
 from node.features.security.scanning.results import (
@@ -43,6 +44,7 @@ from node.features.security.scanning.results import (
     SignatureResult,
     content_problem,
     stored_result,
+    successful_scan,
     verification_job,
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
@@ -75,6 +77,7 @@ class _Planner:
     def __init__(self, context: ControllerContext) -> None:
         self._context = context
         self._unreachable: frozenset[str] = frozenset()
+        self._has_postponed_rescans = False
 
     async def follow_events(self, cursor: int) -> None:
         cursor = await self._skip_events_while_unused(cursor)
@@ -96,10 +99,12 @@ class _Planner:
     async def sweep_repeatedly(self) -> None:
         swept_version = -1
         due_at = 0.0
-        async for _ in self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION):
+        async for _ in self._context.watch(*SETTINGS_KINDS, *_SWEEP_KINDS, CLUSTER_VERSION, matched_feeds):
             version = await self._context.read(_sweep_version)
             is_active = await self._context.read(lambda txn: ScanSettings(txn).is_active)
-            if is_active and (version != swept_version or clock.monotonic() > due_at):
+            can_resume_rescans = self._has_postponed_rescans and await self._context.read(are_matched)
+            if is_active and (version != swept_version or clock.monotonic() > due_at or can_resume_rescans):
+                self._has_postponed_rescans = False
                 swept_version = version
                 due_at = clock.monotonic() + SWEEP_SECONDS
                 await self._sweep()
@@ -191,8 +196,16 @@ class _Planner:
                 else:
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
 
+        if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
+            jobs = self._without_rescans(txn, jobs)
         assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
         return _Work(assignments, obsolete)
+
+    def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
+        """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""
+        kept = [job for job in jobs if job.kind is not JobKind.SCAN or successful_scan(job, txn) is None]
+        self._has_postponed_rescans |= len(kept) < len(jobs)
+        return kept
 
     def _plan_moves(self, member: str, txn: ReadTxn) -> Assignments:
         """Return other members for the jobs of a member that is unreachable or removed, or lacks the cataloger."""
@@ -269,7 +282,7 @@ def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSe
         return False  # Jobs that cannot run would fill the backlog, and so stop the examination of other manifests.
 
     scan = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
-    if scan and catalogers.is_outdated(reader.txn, scan.result.cataloger):
+    if scan and catalogers.is_rescan_due(reader.txn, scan.result, settings):
         return True
     if not settings.scans_on_push(reader.repository.value):
         return False

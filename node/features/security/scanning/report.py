@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Literal, NamedTuple, TypeVar
 
 import msgspec
@@ -45,6 +46,7 @@ ATTACHED_SBOM = "sbom"
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
+_REFUSABLE_GAPS = ("no_feed", "unknown_content")
 
 R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed"]
@@ -149,6 +151,7 @@ class ReportBuilder:
         packages: The package URLs. `scanned_packages` omits those that only an attached SBOM lists.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
+        not_covered_ms: The time since which the report's `not_covered` has had entries, 0 if since the push, or None.
     """
 
     def __init__(
@@ -168,6 +171,7 @@ class ReportBuilder:
         self._with_origin: set[tuple[Digest, str]] = set()
         self.expires_ms: int | None = None
         self.awaits_statements = False
+        self.not_covered_ms: int | None = None
 
         self._findings: dict[_FindingKey, ScanFinding] = {}
         self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
@@ -198,7 +202,7 @@ class ReportBuilder:
         findings = tuple(finding for finding in ranked if not finding.suppressed_by)
         counts = Counter(finding.severity for finding in findings)
         gaps = self.gaps()
-        not_covered = sorted({gap.detail for gap in gaps if gap.reason in ("no_feed", "unknown_content")})
+        not_covered = sorted({gap.detail for gap in gaps if gap.reason in _REFUSABLE_GAPS})
         systems = {scan.result.os for scan in self._scans if scan.result.os}
 
         return ScanReport(
@@ -252,8 +256,19 @@ class ReportBuilder:
         return limit_gaps(gaps)
 
     def _add_gap(self, reason: GapReason, detail: str, *digests: Digest | str) -> None:
-        names = self._gaps.setdefault(CoverageGap(reason, detail), set())
-        names.update(str(digest)[:19] for digest in digests)
+        self._record_gap(CoverageGap(reason, detail), [str(digest)[:19] for digest in digests])
+
+    def _record_gap(self, gap: CoverageGap, names: list[str], added_ms: int = 0) -> None:
+        self._gaps.setdefault(gap, set()).update(names)
+        is_earliest = self.not_covered_ms is None or added_ms < self.not_covered_ms
+        if gap.reason in _REFUSABLE_GAPS and is_earliest:
+            self.not_covered_ms = added_ms
+
+    def _added_ms(self, scan: ScanResult, text: str, image: ManifestInfo) -> int:
+        """Return when a rescan added a package or a sentence, if that was after the push. A promotion is a new push."""
+        added_ms = scan.time_added_ms(text)
+        is_promotion = self._scope != self._reader.repository.value
+        return added_ms if added_ms > image.pushed_ms and not is_promotion else 0
 
     def _status(self) -> ScanStatus:
         if self._errors:
@@ -317,13 +332,15 @@ class ReportBuilder:
             return
 
         self._scans.append(scan)
-        if catalogers.is_outdated(self._reader.txn, scan.result.cataloger):
+        if scan.result.rescan_error:
+            self._add_gap("scan_failed", f"the result is old, because a rescan failed: {scan.result.rescan_error}")
+        elif catalogers.is_outdated(self._reader.txn, scan.result.cataloger):
             self._add_gap("not_scanned", "there is no scan with the current cataloger yet", image.digest)
         if scan.result.error:
             self._errors.append(scan.result.error)
         for reason in scan.result.not_covered:
-            self._add_gap("unknown_content", reason)
-        yield from self._package_findings(image, image, BUILT_IN)
+            self._record_gap(CoverageGap("unknown_content", reason), [], self._added_ms(scan.result, reason, image))
+        yield from self._package_findings(image, scan.result, image)
 
     def _external_findings(self, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
         stored = self._result(image, JobKind.EXTERNAL, ExternalReport, scanner)
@@ -359,11 +376,12 @@ class ReportBuilder:
         if scan.result.error:
             self._warnings.append(f"the attached SBOM {sbom.digest} cannot be read: {scan.result.error}")
         self._warnings += [f"attached SBOM {sbom.digest}: {reason}" for reason in scan.result.not_covered]
-        yield from self._package_findings(sbom, image, ATTACHED_SBOM)
+        yield from self._package_findings(sbom, scan.result, image)
 
-    def _package_findings(self, source: ManifestInfo, image: ManifestInfo, scanner: str) -> Iterator[ScanFinding]:
+    def _package_findings(self, source: ManifestInfo, scan: ScanResult, image: ManifestInfo) -> Iterator[ScanFinding]:
         """Yield the findings of the packages in `source`, which is the image itself or an SBOM that is attached."""
         is_own_scan = source is image
+        scanner = BUILT_IN if is_own_scan else ATTACHED_SBOM
         for row in queries.packages_of(self._reader.txn, source.content):
             self._count()
             url = standard_url(row.url)
@@ -376,10 +394,11 @@ class ReportBuilder:
             if is_own_scan:
                 self.scanned_packages.add(row.url)
 
+            added_ms = self._added_ms(scan, row.url, image)
             if row.matches is None:
                 self._is_matching = True
                 self._gaps[NOT_MATCHED] = set()
-                if is_own_scan:
+                if is_own_scan and not added_ms:  # An image keeps running while a rescan's additions are matched.
                     self._is_pending = True
                 continue
 
@@ -390,9 +409,10 @@ class ReportBuilder:
             parsed = parse_package(row.url)
             package = _Package(parsed.name, parsed.version, url)
             if matches.not_covered and is_own_scan:
-                self._gaps.setdefault(package_gap(row.url, matches.not_covered), set()).add(package.name)
+                self._record_gap(package_gap(row.url, matches.not_covered), [package.name], added_ms)
             for advisory in matches.advisories:
-                yield self._finding(package, advisory, image, scanner)
+                dated = replace(advisory, found_ms=added_ms) if added_ms > advisory.found_ms else advisory
+                yield self._finding(package, dated, image, scanner)
 
     def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str) -> ScanFinding:
         self._count()
@@ -422,8 +442,8 @@ class ReportBuilder:
         stored = stored_result(self._reader, manifest, kind, result_type, scanner)
         if stored is None:
             self.missing[job] = None
-        elif isinstance(stored.result, ScanResult) and catalogers.is_outdated(
-            self._reader.txn, stored.result.cataloger
+        elif isinstance(stored.result, ScanResult) and catalogers.is_rescan_due(
+            self._reader.txn, stored.result, self._settings
         ):
             self._outdated.add(job)
         return stored
@@ -432,6 +452,16 @@ class ReportBuilder:
         self._rows += 1
         if self._rows > MAX_REPORT_ROWS:
             raise TooLarge(f"the image has more than {MAX_REPORT_ROWS} packages and findings. Split its index.")
+
+
+def overruled_packages(reader: ManifestReader, digest: Digest) -> set[str]:
+    """Return the package URLs that do not count in an attached SBOM, because each platform's scan has their origin."""
+    by_platform = []
+    with suppress(TooLarge):
+        for leaf in reader.leaves(digest):
+            scanned = {row.url for row in queries.packages_of(reader.txn, leaf.content)}
+            by_platform.append({standard_url(url) for url in scanned if "?" in url} - scanned)
+    return set.intersection(*by_platform) if by_platform else set()
 
 
 def has_sbom(reader: ManifestReader, result: ScanResult) -> bool:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
 from consensus.state.scans.commands import Job, JobKind
-from node.features.security.inspection.model import Cataloger, Severity, Verification
+from consensus.state.view import ReadTxn
+from node.features.security.inspection.model import Cataloger, PackageList, PackageMatches, Severity, Verification
 from node.features.security.scanning import queries
+from node.features.security.scanning.queries import PackageRow
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # No ScanPolicy has this version.
+MAX_ADDITIONS = 4000  # These fit in a command beside the package URLs. Further ones get no grace period.
 # Release 0.10 stored this reason after "layer N: ".
 _COSE_REJECTION = "COSE envelopes are not supported; sign with notation sign --signature-format jws"
 
@@ -28,9 +32,11 @@ class ScanResult(_Stored, frozen=True):
 
     Attributes:
         error: The reason why the scan failed, or "".
-        policy_version: The version of the ScanPolicy with which the scan failed, or ALWAYS_RETRY.
+        policy_version: The version of the ScanPolicy with which the scan or the rescan failed, or ALWAYS_RETRY.
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
         cataloger: What made the result. `engine` names only the programs that this image needed.
+        rescan_error: Why a later scan, with `rescan_cataloger`, failed. The rest is from the last successful one.
+        added_ms: When a rescan added a package URL or a sentence of `not_covered`, by its `_addition_key`.
     """
 
     error: str = ""
@@ -40,6 +46,18 @@ class ScanResult(_Stored, frozen=True):
     engine: str = ""
     sbom: str = ""
     cataloger: Cataloger = Cataloger()
+    rescan_error: str = ""
+    rescan_cataloger: Cataloger = Cataloger()
+    added_ms: dict[bytes, int] = {}
+
+    def time_added_ms(self, text: str) -> int:
+        """Return the Unix time at which a rescan added a package URL or a sentence, or 0 if the first scan had it."""
+        return self.added_ms.get(_addition_key(text), 0) if self.added_ms else 0
+
+
+def _addition_key(text: str) -> bytes:
+    """Return a short hash, because a command has no room for every package URL twice."""
+    return blake2b(text.encode(), digest_size=8).digest()
 
 
 class ExternalFinding(_Stored, frozen=True):
@@ -126,3 +144,53 @@ def verification_job(reader: ManifestReader, attachment: ManifestInfo, project: 
     With a project, the job only verifies the signatures, and uses that project's signers.
     """
     return Job(JobKind.SIGNATURE, reader.repository, attachment.digest, project)
+
+
+class EarlierScan(NamedTuple):
+    """The last successful scan of a manifest."""
+
+    result: ScanResult
+    packages: list[PackageRow]
+
+
+def successful_scan(job: Job, txn: ReadTxn) -> EarlierScan | None:
+    """Return the successful scan that a job would replace, if there is one."""
+    reader = ManifestReader(txn, job.repository)
+    manifest = reader.get(job.digest)
+    if manifest is None:
+        return None
+
+    stored = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
+    if stored is None or stored.result.error:
+        return None
+    if not (stored.result.engine or manifest.sbom_layers):  # Release 0.10 read this image as an SBOM.
+        return None
+    return EarlierScan(stored.result, queries.packages_of(txn, manifest.content))
+
+
+def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) -> dict[bytes, int]:
+    """Return `ScanResult.added_ms` for a rescan.
+
+    A package is not new if it only has other qualifiers than one with findings. Its grace period would otherwise admit
+    an image that was refused.
+    """
+    urls = set(inventory.packages)
+    replaced = [row for row in earlier.packages if row.url not in urls and _may_have_findings(row)]
+    replaced_by_base = {_without_qualifiers(row.url): row.url for row in replaced}
+    known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
+
+    times_ms: dict[bytes, int] = {}
+    for text in (*inventory.not_covered, *inventory.packages):
+        predecessor = text if text in known else replaced_by_base.get(_without_qualifiers(text))
+        added_ms = earlier.result.time_added_ms(predecessor) if predecessor else now_ms
+        if added_ms and len(times_ms) < MAX_ADDITIONS:
+            times_ms[_addition_key(text)] = added_ms
+    return times_ms
+
+
+def _may_have_findings(row: PackageRow) -> bool:
+    return row.matches is None or bool(msgspec.msgpack.decode(row.matches, type=PackageMatches).advisories)
+
+
+def _without_qualifiers(url: str) -> str:
+    return url.partition("?")[0]

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain, islice
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -21,7 +21,7 @@ from node.features.content.catalog.search import visible_repositories
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.coverage import CoverageGap, feed_times, limit_gaps
 from node.features.security.scanning.queries import PackageRow
-from node.features.security.scanning.report import decode_matches
+from node.features.security.scanning.report import decode_matches, overruled_packages
 from node.features.security.scanning.results import ExternalReport
 from node.features.security.scanning.search import queries
 from node.features.security.scanning.search.coverage import ImageCounts, SearchCoverage
@@ -98,6 +98,13 @@ class ContentResults(Schema, frozen=True):
     similar_packages: tuple[str, ...] = ()
 
 
+class _Package(NamedTuple):
+    """The matches of a package, or with the URL "" those of an external scanner."""
+
+    url: str
+    matches: list[ContentMatch]
+
+
 @operation("GET", "/search/contents", Action.PULL, Conflict, delegated=Action.PULL)
 async def search_contents(services: Services, query: ContentQuery) -> ContentResults:
     """Find the scanned images that contain a package or a vulnerability, whether or not an exception covers it."""
@@ -119,21 +126,17 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
         searched = [repository.id for repository in visible_repositories(txn, caller)]
 
     matcher = _Matcher(query)
-    by_content: dict[int, list[ContentMatch]] = defaultdict(list)
-    for content, matches in matcher.find(txn, searched):
-        kept = by_content[content]
-        for match in matches:
-            if len(kept) > MAX_LISTED:  # One match beyond the limit shows that there are more.
-                break
-            if match not in kept:
-                kept.append(match)
+    by_content: dict[int, list[_Package]] = defaultdict(list)
+    for content, package in matcher.find(txn, searched):
+        by_content[content].append(package)
 
     by_image: dict[ManifestPlace, list[ContentMatch]] = defaultdict(list)
-    for content, matches in by_content.items():
+    for content, packages in by_content.items():
         for place in queries.places_of(txn, content):
             if caller.allows(Action.PULL, place.repository):
-                image = _described_image(txn, RepositoryName(place.repository), Digest.from_bytes(place.packed_digest))
-                by_image[ManifestPlace(place.repository, image.packed)] += matches
+                image, matches = _matches_of_image(txn, place, packages)
+                if matches:
+                    by_image[image] += matches
 
     start = int(query.after or 0)
     end = start + query.limit
@@ -145,6 +148,24 @@ def _search(caller: Caller, query: ContentQuery, txn: ReadTxn) -> ContentResults
         images=coverage.counts(),
         similar_packages=tuple(sorted(matcher.similar_names, key=lambda name: (len(name), name))[:MAX_LISTED]),
     )
+
+
+def _matches_of_image(
+    txn: ReadTxn, place: ManifestPlace, packages: list[_Package]
+) -> tuple[ManifestPlace, list[ContentMatch]]:
+    """Return the image that a manifest is or describes, and the first matches that its report would not leave out."""
+    repository = RepositoryName(place.repository)
+    digest = Digest.from_bytes(place.packed_digest)
+    image = _described_image(txn, repository, digest)
+    overruled = overruled_packages(ManifestReader(txn, repository), image) if image != digest else set()
+
+    kept: list[ContentMatch] = []
+    for match in chain.from_iterable(package.matches for package in packages if package.url not in overruled):
+        if len(kept) > MAX_LISTED:  # One match beyond the limit shows that there are more.
+            break
+        if match not in kept:
+            kept.append(match)
+    return ManifestPlace(place.repository, image.packed), kept
 
 
 def _matching_image(txn: ReadTxn, place: ManifestPlace, matches: list[ContentMatch]) -> MatchingImage:
@@ -189,7 +210,7 @@ class _Matcher:
         self.similar_names: set[str] = set()
         self.gaps: list[CoverageGap] = []
 
-    def find(self, txn: ReadTxn, repositories: list[int] | None) -> Iterator[tuple[int, list[ContentMatch]]]:
+    def find(self, txn: ReadTxn, repositories: list[int] | None) -> Iterator[tuple[int, _Package]]:
         """Yield the ids of contents with their matches. SQLite first narrows the rows by their encoded form."""
         # This part is the same in every spelling of the id.
         longest_number = max(re.findall("[0-9]+", self._vulnerability), key=len, default="")
@@ -199,18 +220,18 @@ class _Matcher:
         matches_by_package = {}
         for row in rows:
             if matches := self._package_matches(row):
-                matches_by_package[row.id] = matches
+                matches_by_package[row.id] = _Package(row.url, matches)
                 self._check_glob(len(matches_by_package), MAX_GLOB_MATCHES)
 
-        for package_id, matches in matches_by_package.items():
+        for package_id, package in matches_by_package.items():
             for content in queries.contents_with_package(txn, package_id):
-                yield content, matches
+                yield content, package
 
         if self.needs_finding:
             for result in queries.search_external_results(txn, longest_number or self._severity, repositories):
                 report = msgspec.msgpack.decode(result.body, type=ExternalReport)
                 if matches := self._external_matches(report):
-                    yield result.content, matches
+                    yield result.content, _Package("", matches)
 
     def _check_glob(self, count: int, limit: int) -> None:
         if self._package.is_glob and count > limit:

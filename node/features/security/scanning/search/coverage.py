@@ -118,6 +118,8 @@ class SearchCoverage:
             else:
                 continue
 
+            if scan.rescan_error:
+                self._images["failed"].add(manifest.content)
             if scan.not_covered:
                 self._not_covered.add(manifest.content)
             yield manifest

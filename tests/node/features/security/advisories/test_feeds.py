@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -18,7 +19,7 @@ from node.features.operations.backup.state import detach
 from node.features.security.advisories import api, feeds
 from tests.support.management import ManagedNode, document, problems
 from tests.support.security.advisories import osv_record
-from tests.support.security.feeds import import_records, match_all, record_scan, stored_matches
+from tests.support.security.feeds import import_records, match_all, publish_parts, record_scan, stored_matches
 
 FIRST, SECOND = osv_record("CVE-2024-1", "PyPI", "a"), osv_record("CVE-2024-2", "PyPI", "a")
 PACKAGE = "pkg:pypi/a@1.0"
@@ -52,6 +53,11 @@ async def test_a_deleted_tag_is_reported_and_repaired(node: ManagedNode) -> None
     assert "Import the file again" in (await listed(node, "problem"))[0]
     await import_records(node, FIRST)
     assert await listed(node, "problem") == [""]
+
+
+async def test_a_feed_from_the_previous_cli_is_reported_as_outdated(node: ManagedNode) -> None:
+    await publish_parts(node, gzip.compress(b""), records={"PyPI": 1})
+    assert "an older release converted" in (await listed(node, "problem"))[0]
 
 
 async def test_superseded_and_removed_feeds_leave_nothing(node: ManagedNode) -> None:

@@ -194,7 +194,7 @@ async def test_after_an_upgrade_packages_are_matched_again(node: ManagedNode, mo
     await import_records(node, flaw(1, "a"))
     await record_scan(node, "team/app", A)
     with monkeypatch.context() as patch:
-        patch.setattr(feeds, "MATCH_REVISION", 0)
+        patch.setattr("node.features.security.scanning.coverage.MATCH_REVISION", 0)
         patch.setattr("node.features.security.inspection.advisories.match.find_hits", lambda *_: ([], []))
         await match_all(node)
     assert (await found(node, A), (await node.get("/advisories"))["matching"]) == ({}, "running")

@@ -8,18 +8,21 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.scans.queries import has_jobs
 from node.features.operations.members.diagnosis import check_catalogers
+from node.features.security.advisories import matching
 from node.features.security.inspection import model
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger
-from node.features.security.inspection.sandbox import IsolatedCall
+from node.features.security.inspection.sandbox import InspectionFailed, IsolatedCall
 from node.features.security.scanning import assignment, catalogers, planner, worker
 from node.features.security.scanning.catalogers import CatalogerChoice, choose, installed_cataloger
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
+from tests.support.security.feeds import import_records
 from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.waiting import until
@@ -93,6 +96,8 @@ class Scanner:
         self.node = node
         self.installed = BUILT_IN
         self.used_syft: list[bool] = []
+        self.error = ""
+        self.packages: tuple[str, ...] = ()  # If set, these replace the packages of the image.
         self.may_read = asyncio.Event()
         self.may_read.set()
         run = IsolatedCall.run
@@ -101,8 +106,11 @@ class Scanner:
             if call is model.CATALOG_LAYER:
                 self.used_syft.append(request.use_syft)
                 await self.may_read.wait()
+                if self.error:
+                    raise InspectionFailed(self.error)
                 request = model.LayerRequest(request.size_bytes, request.max_unpacked_bytes, False, request.cataloger)
-            return await run(call, request, *arguments)
+            result = await run(call, request, *arguments)
+            return replace(result, packages=self.packages) if call is model.CATALOG_IMAGE and self.packages else result
 
         monkeypatch.setattr(IsolatedCall, "run", run_without_syft)
         monkeypatch.setattr(catalogers, "installed_cataloger", lambda: self.installed)
@@ -112,6 +120,12 @@ class Scanner:
         """Change the cataloger, and the policy too, so that the leader asks again at once."""
         self.installed = cataloger
         await self.node.api.apply(document("ScanPolicy", "default", {"timeout_seconds": 100 + len(self.used_syft)}))
+
+    async def enforce(self, **rule: Any) -> str:
+        """Apply a rule on vulnerabilities, and return the reason for which it refuses the image, or ""."""
+        policy = {"repositories": ["team/**"], "vulnerabilities": rule}
+        await self.node.api.apply(document("AdmissionPolicy", "scans", policy))
+        return await self.node.refusal("team/app", "v1")
 
     async def report(self) -> Any:
         return await self.node.api.get("/scans/team/app", reference="v1")
@@ -167,6 +181,91 @@ async def test_unavailable_layer_keeps_the_old_result(scanner: Scanner, monkeypa
     await until(lambda: fetch.called and not scanner.node.api.services.state.read(has_jobs))
     report = await scanner.report()
     assert (report["status"], report["catalogers"], report["needs_request"]) == ("completed", [str(BUILT_IN)], True)
+
+
+async def test_failed_rescan_keeps_the_old_result_and_waits_for_a_change(scanner: Scanner) -> None:
+    verdict = await scanner.enforce()
+    scanner.error = "syft crashed"
+    await scanner.install(SYFT)
+    await until(lambda: len(scanner.used_syft) == 2)
+
+    report = await scanner.node.report("team/app", "v1")
+    assert (report["status"], len(report["findings"]), report["needs_request"]) == ("completed", 1, False)
+    assert [gap["reason"] for gap in report["gaps"] if "syft crashed" in gap["detail"]] == ["scan_failed"]
+    assert await scanner.enforce() == verdict
+    search = await scanner.node.api.get("/search/contents", package="flask")
+    assert (len(search["items"]), search["images"]["failed"]) == (1, 1)
+
+    scanner.error = ""
+    await scanner.install(SYFT)
+    await scanner.until_scanned_with(SYFT)
+    assert "scan_failed" not in [gap["reason"] for gap in (await scanner.report())["gaps"]]
+
+
+@pytest.mark.parametrize(
+    ("added", "reason"), [("pkg:pypi/django@1.0", "PYSEC-2"), ("pkg:cargo/serde@1.0.0", "does not cover")]
+)
+async def test_additions_of_a_rescan_get_the_grace_period(scanner: Scanner, added: str, reason: str) -> None:
+    harmless = osv_record("PYSEC-1", "PyPI", "flask", severity="low")
+    await scanner.node.advise(harmless, osv_record("PYSEC-2", "PyPI", "django", severity="critical"))
+    assert await scanner.enforce() == ""
+
+    scanner.packages = (added, "pkg:pypi/flask@1.0")
+    for cataloger in (SYFT, NEWER_SYFT):
+        await scanner.install(cataloger)
+        await scanner.until_scanned_with(cataloger)
+        assert await scanner.enforce(grace_period_seconds=3600) == ""
+        assert reason in await scanner.enforce()
+
+    await scanner.node.push("team/new", IMAGE, "v1")
+    await scanner.enforce(grace_period_seconds=3600)
+    assert reason in await scanner.node.refusal("team/new", "v1")
+
+
+async def test_other_qualifiers_give_a_known_finding_no_grace_period(scanner: Scanner) -> None:
+    scanner.packages = ("pkg:pypi/flask@1.0?distro=debian-12&owner=deb%2Fpython3-flask",)
+    await scanner.install(SYFT)
+    await scanner.until_scanned_with(SYFT)
+    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period_seconds=3600)
+
+
+async def test_image_is_not_pending_until_additions_are_matched(
+    scanner: Scanner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def hang(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    async def is_rescanned() -> bool:
+        return bool((await scanner.report())["packages"] == 2)
+
+    monkeypatch.setattr(matching._Matcher, "_look_up", hang)
+    scanner.packages = ("pkg:pypi/django@1.0", "pkg:pypi/flask@1.0")
+    await scanner.install(SYFT)
+    await until(is_rescanned)
+    report = await scanner.report()
+    assert (report["status"], report["in_progress"]) == ("completed", True)
+
+
+async def test_rescans_wait_until_the_leader_has_an_index(scanner: Scanner, monkeypatch: pytest.MonkeyPatch) -> None:
+    may_build = asyncio.Event()
+    build_index = matching._Matcher._build_index
+
+    async def build_later(matcher: matching._Matcher) -> set[str]:
+        await may_build.wait()
+        return await build_index(matcher)
+
+    monkeypatch.setattr(matching._Matcher, "_build_index", build_later)
+    await import_records(scanner.node.api, osv_record("PYSEC-2", "PyPI", "django"))
+    monkeypatch.setattr(planner, "plan_jobs", plan_jobs := Mock(wraps=assignment.plan_jobs))
+    await scanner.install(SYFT)
+    await until(lambda: scanner.node.api.services.state.read(catalogers.cluster_cataloger) == SYFT)
+    plan_jobs.reset_mock()
+    await scanner.node.api.apply(document("ScanPolicy", "default", {"timeout_seconds": 50}))
+    await until(lambda: plan_jobs.called)
+    assert plan_jobs.call_args.args[1] == []
+
+    may_build.set()
+    await scanner.until_scanned_with(SYFT)
 
 
 async def test_member_without_the_cataloger_gets_no_scans(scanner: Scanner, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from node.features.operations.members.diagnosis import check_advisories
 from node.features.security.advisories import feeds, sources
 from node.features.security.advisories.api import AdvisoryStatus
 from node.features.security.advisories.metrics import STALE_ECOSYSTEMS
-from node.features.security.inspection.model import CATALOG_REVISION, Cataloger
+from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, Evidence
 from node.features.security.scanning.catalogers import CHOICE_KIND, CatalogerChoice
 from node.features.security.scanning.search import api, coverage, ids
 from node.telemetry.logs import timestamp
@@ -21,7 +21,7 @@ from tests.support.access import advance_wall_clock
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import import_records, match_all, running_controller, store_scan
-from tests.support.security.images import image_of, index_of, python_image
+from tests.support.security.images import image_of, index_of, python_image, referrer
 from tests.support.security.node import ScanningNode, speed_up
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
@@ -237,3 +237,22 @@ async def test_a_source_is_as_old_as_its_last_successful_sync(node: ScanningNode
         await node.api.services.proposer.propose(feeds.write_task("osv", task))
         assert await stale(node) == expected
     assert not feed.content.newest_ms  # Release 0.10 could not read it there.
+
+
+@pytest.mark.parametrize("is_also_installed", [False, True])
+async def test_an_sbom_does_not_bring_back_an_owned_package(node: ScanningNode, is_also_installed: bool) -> None:
+    image = image_of(b"layer")
+    sbom = referrer(image, Evidence("application/vnd.cyclonedx+json", {}, b"{}"))
+    owned = f"{DJANGO}?distro=debian-12&owner=deb%2Fpython3-django"
+    packages = (owned, DJANGO) if is_also_installed else (owned,)
+    await store_scan(node.api, "team/app", await node.push("team/app", image, "v1"), *packages)
+    await store_scan(node.api, "team/app", await node.push("team/app", sbom), DJANGO)
+    await import_records(node.api, record("DSA-1", "Debian:12"))
+    await match_all(node.api)
+    await import_records(node.api, osv_record("CVE-2024-1", "PyPI", "django"))
+    await match_all(node.api)
+
+    findings = (await node.api.get("/scans/team/app", reference="v1"))["findings"]
+    found = (await node.api.get("/search/contents", vulnerability="CVE-2024-1"))["items"]
+    events = [event for event in (await node.api.get("/events"))["items"] if event["type"] == "vulnerability.found"]
+    assert len(findings) == len(found) == len(events) == is_also_installed

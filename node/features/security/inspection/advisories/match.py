@@ -67,8 +67,8 @@ def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> Pack
 
     scheme = lookup.ecosystem.scheme
     hits, doubts = find_hits(db, lookup)
-    # Go's main modules and the parts of npm packages often have no version. That matters only if advisories name them.
-    needs_version = lookup.label not in {"Go", "npm"} or bool(hits or doubts)
+    # Go's main modules, parts of npm packages and jars often have no version. It matters only if advisories name them.
+    needs_version = lookup.label not in {"Go", "npm", "Maven"} or bool(hits or doubts)
 
     reasons = [_gap_in_feeds(db, lookup.label)]
     for _, version, _ in lookup.names:

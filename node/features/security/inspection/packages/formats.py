@@ -52,6 +52,12 @@ _RPM_DIRECTORY_NAMES = 1118
 _RPM_MODULARITY_LABEL = 5096
 
 _APPLICATION_CLASSES = ("BOOT-INF/classes/", "org/springframework/boot/loader/")  # In a Spring Boot application.
+# The jars of a Java runtime, which are no Maven artifacts. Since Java 9, it has only the first one.
+_RUNTIME_JAR = re.compile(
+    r"(.*/)?lib/(jrt-fs|charsets|dt|jce|jconsole|jfr|jsse|rt|sa-jdi|tools"
+    r"|ext/(cldrdata|dnsns|jaccess|localedata|nashorn|sunec|sunjce_provider|sunpkcs11|zipfs))\.jar"
+)
+_RUNTIME_CLASSES = ("com/sun/", "java/", "javax/", "jdk/", "sun/")
 # Widespread libraries that have no pom.properties, so that they leave only their classes in a shaded jar.
 _SHADED_LIBRARIES = {
     "org.springframework": r"org/springframework/(beans|core|web)/",
@@ -263,7 +269,8 @@ def _unexplained_classes(path: str, names: list[str], groups: set[str]) -> Itera
     """Yield a sentence for the classes of a jar that belong to none of the Maven groups in its pom.properties files."""
     classes = [name for name in names if name.endswith(".class") and not name.startswith(_APPLICATION_CLASSES)]
     if not groups:
-        if classes:
+        is_of_runtime = _RUNTIME_JAR.fullmatch(path) and any(name.startswith(_RUNTIME_CLASSES) for name in classes)
+        if classes and not is_of_runtime:
             yield unidentified_jar(path)
         return
 

@@ -270,3 +270,8 @@ def test_order_of_unusual_versions(scheme: str, ascending: str) -> None:
 def test_a_version_from_before_pep_440_is_judged_only_where_its_order_is_clear(match: Match) -> None:
     old, doubtful = match([osv_record("A", "PyPI", "a", fixed="1.0")], "pkg:pypi/a@0.7p1", "pkg:pypi/a@2.0p1")
     assert (ids(old), ids(doubtful), bool(doubtful.not_covered)) == (["A"], [], True)
+
+
+def test_a_jar_needs_a_version_only_if_an_advisory_names_it(match: Match) -> None:
+    named, other = match([osv_record("A", "Maven", "a:a", fixed="2")], "pkg:maven/a/a", "pkg:maven/dnsns/dnsns")
+    assert (named.not_covered, other) == ("the package has no version", CLEAN)

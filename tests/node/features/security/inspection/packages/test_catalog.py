@@ -235,3 +235,17 @@ def test_only_the_main_module_of_an_untagged_go_build_is_marked() -> None:
     main, dependency = (module.url() for module in modules)
     assert (main, dependency) == ("pkg:golang/x.org/a@v0.0.0-2025-abc?main=true", "pkg:golang/x.org/b@v0.0.0-2020-abc")
     assert package.standard_url(main) == "pkg:golang/x.org/a@v0.0.0-2025-abc"
+
+
+@pytest.mark.parametrize(
+    ("path", "member", "is_covered"),
+    [
+        ("opt/java/openjdk/lib/jrt-fs.jar", "jdk/internal/jrtfs/JrtPath.class", True),
+        ("opt/java/openjdk/jre/lib/ext/sunec.jar", "sun/security/ec/SunEC.class", True),
+        ("opt/java/openjdk/jre/lib/ext/mail.jar", "com/sun/mail/Store.class", False),
+        ("app/lib/tools.jar", "org/acme/Main.class", False),
+    ],
+)
+def test_the_jars_of_a_java_runtime_need_no_pom(path: str, member: str, *, is_covered: bool) -> None:
+    inventory = catalog(layer(debian_system(12, {"bash": "5"}) | {path: jar({member: ""})}))
+    assert (not inventory.not_covered) == is_covered

@@ -28,7 +28,7 @@ _OTHER_DEB_MAINTAINER = re.compile(
     r"|^(GitHub|HashiCorp|Google Cloud CLI Authors)\b"
 )
 _DEB_DISTRIBUTOR = re.compile(r"[@.](debian\.org|alioth-lists\.debian\.net|ubuntu\.com|canonical\.com)\b")
-_DEB_UPDATE = re.compile(r"[+~]deb\d+u\d|\dubuntu\d")
+_DEB_UPDATE = re.compile(r"[+~]deb\d+u\d")  # Ubuntu needs none, because it replaces the maintainer of all its packages.
 
 
 class FileListCollector:

@@ -77,10 +77,11 @@ def test_debian_owns_its_python_package(layers: list[Files]) -> None:
         [INSTALLED, {"etc/.wh.os-release": ""}],
         [INSTALLED | status("Acme <build@acme.example>")],
         [INSTALLED | status("Docker <support@docker.com>", "1-1~deb12u1")],
+        [INSTALLED | status("MySQL Release Engineering <mysql-build@oss.oracle.com>", "8.0.35-1ubuntu22.04")],
         [apk() | URLLIB3, apk(others="P:curl\nV:1\n") | URLLIB3],
         [rpm("Acme") | URLLIB3],
     ],
-    ids=["replaced", "with status", "lists copied", "removed", "no system", "private", "vendor", "apk", "rpm"],
+    ids=["replaced", "with status", "lists copied", "removed", "no system", "private", "vendor", "mysql", "apk", "rpm"],
 )
 def test_file_has_no_owner(layers: list[Files]) -> None:
     assert python_urls(*layers) == [URL]

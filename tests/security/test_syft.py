@@ -67,7 +67,8 @@ def test_shaded_spring_is_not_covered() -> None:
 
 def test_debian_owns_its_libraries_and_programs() -> None:
     inventory = scan(images.debian_libraries_image())
-    assert "pkg:pypi/urllib3@1.26.12?distro=debian-12&owner=deb%2Fpython3-urllib3" in inventory.packages
+    owner = "distro=debian-12&owner=deb%2Fpython3-urllib3&upstream=python-urllib3"
+    assert f"pkg:pypi/urllib3@1.26.12?{owner}" in inventory.packages
     assert [url for url in inventory.packages if not url.startswith("pkg:deb/debian/") and "owner=" not in url] == []
     assert not inventory.not_covered
 

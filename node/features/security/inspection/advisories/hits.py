@@ -69,11 +69,14 @@ def find_hits(db: Connection, lookup: Lookup) -> tuple[list[Hit], list[str]]:
 
 def cves_fixed_in(db: Connection, owner: Lookup) -> set[str]:
     """Return the CVEs for which a system package has a fix. Its own version decides whether they are findings."""
+    installed = streams.parse_build("", owner.module)
     cves: set[str] = set()
-    for entry in queries.entries(db, owner.label, owner.names[0].name):
-        fix = entry.package.last_fix
-        if fix and not streams.parse_build(fix, "").is_modular:  # The owner may belong to another stream.
-            cves.update(entry.package.covers or entry.record().covers)
+    for name in {installed_name.name for installed_name in owner.names}:
+        for entry in queries.entries(db, owner.label, name):
+            record = entry.record()
+            fix = streams.parse_fix(entry.package.last_fix, record.summary)
+            if fix.version and streams.is_same_stream(installed, fix, ()):
+                cves.update(entry.package.covers or record.covers)
     return cves
 
 

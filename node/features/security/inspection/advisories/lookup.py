@@ -82,7 +82,10 @@ def identify_owner(purl: Any) -> Lookup | None:
         distribution = _distribution(purl_type, purl.qualifiers.get("distro", ""))
     except LookupError:
         return None
-    return distribution._replace(names=[NameAndVersion(name, "")])
+
+    by_kind = {"binary": name, "source": purl.qualifiers.get("upstream", name)}
+    names = [NameAndVersion(by_kind[kind], "") for kind in distribution.ecosystem.names]
+    return distribution._replace(names=names, module=purl.qualifiers.get("rpmmod", ""))
 
 
 def ecosystem_of(purl: str) -> str:

@@ -54,7 +54,10 @@ def match_packages(request: MatchRequest, stream: object = None) -> list[Package
 def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
     try:
         parsed = PackageURL.from_string(purl)
-        return _fit(_match(db, identify(parsed), identify_owner(parsed)))
+        owner = identify_owner(parsed)
+        if owner and _is_left_to_owner(db, parsed.type, owner):
+            return PackageMatches()
+        return _fit(_match(db, identify(parsed), owner))
     except LookupError as error:
         return PackageMatches(not_covered=str(error)[:200])
     except (AttributeError, TypeError, ValueError, RecursionError):
@@ -62,9 +65,6 @@ def _match_url(db: sqlite3.Connection, purl: str) -> PackageMatches:
 
 
 def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> PackageMatches:
-    if owner and _is_left_to_owner(db, lookup, owner):
-        return PackageMatches()
-
     scheme = lookup.ecosystem.scheme
     hits, doubts = find_hits(db, lookup)
     # Go's main modules, parts of npm packages and jars often have no version. It matters only if advisories name them.
@@ -86,9 +86,10 @@ def _match(db: sqlite3.Connection, lookup: Lookup, owner: Lookup | None) -> Pack
     return PackageMatches(tuple(advisories), not_covered=reason[:200])
 
 
-def _is_left_to_owner(db: sqlite3.Connection, lookup: Lookup, owner: Lookup) -> bool:
-    """Distributions file the flaws of a Go module under its own package, and not under each program that links it."""
-    return owner.ecosystem.lists_unfixed and lookup.label != "Go" and not _gap_in_feeds(db, owner.label)
+def _is_left_to_owner(db: sqlite3.Connection, purl_type: str, owner: Lookup) -> bool:
+    """Distributions file the flaws of a Go module or a crate under its own package, and not under each program."""
+    is_linked_statically = purl_type in {"golang", "cargo"}
+    return owner.ecosystem.lists_unfixed and not is_linked_statically and not _gap_in_feeds(db, owner.label)
 
 
 def _gap_in_feeds(db: sqlite3.Connection, ecosystem: str) -> str:

@@ -135,12 +135,15 @@ def _owned_by(owner: CatalogedPackage, results: Results) -> Results:
     if not _is_of_distribution(owner):
         return results
 
-    name = f"{owner.type}/{owner.name}"
+    source = owner.upstream.partition("@")[0]
+    origin = {
+        "owner": f"{owner.type}/{owner.name}",
+        "distro": owner.distro,
+        "upstream": "" if source == owner.name else source,
+        "rpmmod": owner.rpmmod,
+    }
     packages = [result for result in results if not isinstance(result, str)]
-    return [
-        package if package.is_in_os_database else replace(package, distro=owner.distro, owner=name)
-        for package in packages
-    ]
+    return [package if package.is_in_os_database else replace(package, **origin) for package in packages]
 
 
 def _is_foreign(package: CatalogedPackage, distro: str, has_vendors: bool) -> bool:

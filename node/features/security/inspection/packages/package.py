@@ -30,7 +30,8 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
         packager: The vendor of an RPM package, or the maintainer of a Debian package.
         is_program: Whether syft recognized a program, and did not read a package manager's metadata.
         vendor: "other" for an OS package that does not come from the distribution.
-        owner: The package of the distribution that installed a language package, as TYPE/NAME.
+        owner: The package of the distribution that installed a language package, as TYPE/NAME. `distro`,
+            `upstream` and `rpmmod` are then those of that package.
         is_main: Whether it is the main module of a Go program.
     """
 
@@ -63,7 +64,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
         if self.version:
             url += f"@{quote(self.version, safe='')}"
 
-        upstream = "" if self.upstream == self.name else self.upstream
+        upstream = "" if self.upstream == self.name and not self.owner else self.upstream
         is_untagged_build = self.is_main and self.version.startswith("v0.0.0-")
         qualifiers = {
             "arch": self.arch,
@@ -112,8 +113,10 @@ def standard_url(url: str) -> str:
     """Return one of our package URLs without the qualifiers that exist only for matching."""
     base, _, query = url.partition("?")
     qualifiers = dict(re.findall(r"([^&=]+)=([^&]*)", query))
-    omitted = {"owner", "distro"} if "owner" in qualifiers else {"rpmmod", "vendor"}
-    query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in {*omitted, "main"})
+    omitted = {"main", "rpmmod", "vendor"}
+    if "owner" in qualifiers:
+        omitted |= {"owner", "distro", "upstream"}
+    query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in omitted)
     return f"{base}?{query}" if query else base
 
 

@@ -118,6 +118,30 @@ def test_packages_that_a_system_package_owns(match: Match) -> None:
     assert [ids(result) for result in match(records, *expected)] == list(expected.values())
 
 
+def test_the_source_and_the_stream_of_an_owner_decide_which_fixes_it_has(match: Match) -> None:
+    records = [
+        *(osv_record(f"GHSA-{cve[-1]}", "npm", "demo", aliases=[cve]) for cve in (ONE, TWO, THREE)),
+        osv_record("RLSA-1", "Rocky Linux:9", "nodejs", fixed="1:16-2.el9", upstream=[ONE]),
+        module_erratum(ONE, "nodejs", npm="8-1.el9"),
+        module_erratum(TWO, "nodejs:22", npm="10-1.module_el9+2"),
+        module_erratum(THREE, "nodejs:24", npm="11-1.module_el9+3"),
+    ]
+    expected = {
+        "distro=rocky-9.4": [TWO, THREE],
+        "distro=almalinux-9.4": [TWO, THREE],
+        "distro=almalinux-9.4&rpmmod=nodejs%3A22": [ONE, THREE],
+    }
+    purls = [f"pkg:npm/demo@1.0.0?owner=rpm%2Fnpm&upstream=nodejs&{qualifiers}" for qualifiers in expected]
+    assert [ids(result) for result in match(records, *purls)] == list(expected.values())
+
+
+def test_debian_covers_an_unsupported_type_but_not_a_linked_crate(match: Match) -> None:
+    records = [debian_cve(ONE, "low", "other"), osv_record("A", "crates.io", "demo")]
+    purls = [f"pkg:{kind}/demo@1.0.0?distro=debian-12&owner=deb%2Fdemo" for kind in ("cran", "cargo")]
+    library, crate = match(records, *purls)
+    assert (library, ids(crate)) == (CLEAN, ["A"])
+
+
 def test_a_package_of_another_vendor_is_not_covered(match: Match) -> None:
     [result] = match([debian_cve(ONE, "high")], f"{DEBIAN}&vendor=other")
     assert (ids(result), "other vendors" in result.not_covered) == ([], True)

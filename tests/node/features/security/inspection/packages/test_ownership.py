@@ -98,6 +98,13 @@ def test_apk_and_rpm_own_files() -> None:
     assert python_urls(rpm("Red Hat, Inc.") | URLLIB3) == [f"{URL}?distro=rhel-9.3&owner=rpm%2Fpython3-urllib3"]
 
 
+def test_an_owned_package_has_the_source_of_its_owner() -> None:
+    database = status(f"{TEAM}\nSource: urllib3 (1.26.12-1)")
+    inventory = catalog(layer(INSTALLED | database))
+    assert inventory.packages[-1] == f"{OWNED_URL}&upstream=urllib3"
+    assert f'"{URL}"'.encode() in inventory.sbom
+
+
 def test_a_link_to_an_owned_file_is_owned() -> None:
     inventory = catalog(layer(INSTALLED), layer({"venv/a.egg-info": link(f"/{PATH}")}))
     assert inventory.packages[1:] == (OWNED_URL,)

@@ -117,7 +117,7 @@ def test_a_berkeley_database_gives_all_qualifiers(install: Install) -> None:
 
     inventory = catalog(layer({"etc/os-release": "ID=rhel\nVERSION_ID=8.9"}), layer(upper), use_syft=True)
     assert inventory.packages == (
-        "pkg:npm/npm@10.2.0?distro=rhel-8.9&owner=rpm%2Fnpm",
+        "pkg:npm/npm@10.2.0?distro=rhel-8.9&owner=rpm%2Fnpm&rpmmod=nodejs%3A20&upstream=nodejs",
         "pkg:rpm/redhat/npm@10.2-1.el8?arch=x86_64&distro=rhel-8.9&epoch=1&rpmmod=nodejs%3A20&upstream=nodejs%4020.1-1.el8",
     )
     assert len(inventory.not_covered) == 1  # The nested database.

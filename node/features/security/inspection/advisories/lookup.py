@@ -12,12 +12,13 @@ THIRD_PARTY = "no feed describes third-party software"  # The start of the reaso
 
 # A container runs on the kernel of its host, so the kernel's flaws are not in these. gpg-pubkey is a key, not software.
 _WITHOUT_CODE = {
-    "deb": re.compile(r"linux-libc-dev(-.+-cross)?|linux(-.+)?-headers(-.+)?|linux-kbuild-.+"),
-    "rpm": re.compile(r"kernel(-.+)?-headers|gpg-pubkey"),
-    "apk": re.compile(r"linux-headers"),
+    "deb": re.compile(r"linux-libc-dev(-.+-cross)?|linux(-.+)?-headers(-.+)?|linux-(kbuild|compiler-gcc)-.+"),
+    "rpm": re.compile(r"kernel(-.+)?-(headers|devel|devel-matched)|gpg-pubkey"),
+    "apk": re.compile(r"linux-headers|linux-(lts|virt)-dev"),
 }
 # The flaw is in MiniZip, which is part of zlib's source but not of these (https://github.com/anchore/grype/issues/2412).
-_ABSENT_CVES = {("deb", "zlib1g"): ("CVE-2023-45853",), ("deb", "zlib1g-dev"): ("CVE-2023-45853",)}
+_ZLIB_LIBRARIES = ("zlib1g", "lib32z1", "lib64z1", "libn32z1", "libx32z1")
+_ABSENT_CVES = {("deb", name + suffix): ("CVE-2023-45853",) for name in _ZLIB_LIBRARIES for suffix in ("", "-dev")}
 # What build tools write if they know no version: 0.0.0, 0.0.0-development, Go's zero time, or a Maven property.
 _PLACEHOLDER = re.compile(r"v?0\.0\.0([.+-]?[A-Za-z].*|\+.*|-0|-00010101000000-0+)?|.*\$\{.*")
 

@@ -155,6 +155,18 @@ def test_kernel_headers_have_no_findings(match: Match) -> None:
     assert (ids(kernel), headers) == ([ONE], [CLEAN] * 4)
 
 
+def test_other_packages_with_the_same_content_follow_the_same_rules(match: Match) -> None:
+    records = [debian_cve(ONE, "high", "linux"), debian_cve("CVE-2023-45853", "", "zlib")]
+    records += [osv_record("RLSA-1", "Rocky Linux:9", "kernel"), osv_record("A", "Alpine:v3.20", "linux-lts")]
+    purls = [
+        "pkg:deb/debian/linux-compiler-gcc-12-x86@6.1?distro=debian-12&upstream=linux",
+        "pkg:rpm/rocky/kernel-devel@5-1?distro=rocky-9.4&upstream=kernel",
+        "pkg:apk/alpine/linux-lts-dev@6.6-r0?distro=alpine-3.20.1&upstream=linux-lts",
+        "pkg:deb/debian/lib32z1@1?distro=debian-12&upstream=zlib",
+    ]
+    assert match(records, *purls) == [CLEAN] * 4
+
+
 def test_the_flaw_in_minizip_is_not_in_zlib(match: Match) -> None:
     purls = [f"pkg:deb/debian/{name}@1?distro=debian-12&upstream=zlib" for name in ("zlib1g", "libminizip1")]
     assert [len(result.advisories) for result in match([debian_cve("CVE-2023-45853", "", "zlib")], *purls)] == [0, 1]

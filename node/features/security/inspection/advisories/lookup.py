@@ -63,6 +63,8 @@ def identify(purl: Any) -> Lookup:
 
     ecosystem = ECOSYSTEMS[labels[0]]
     if not ecosystem.distro:
+        if purl.qualifiers.get("private") == "true":  # A published package of this name is another one.
+            return Lookup(labels[0], ecosystem, [])
         name = _library_name(purl, labels[0])
         return Lookup(labels[0], ecosystem, [name], has_placeholder_version=_has_placeholder_version(purl))
 

@@ -33,6 +33,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
         owner: The package of the distribution that installed a language package, as TYPE/NAME. `distro`,
             `upstream` and `rpmmod` are then those of that package.
         is_main: Whether it is the main module of a Go program.
+        is_private: Whether it is a private package.json inside an installed npm package, such as a test fixture.
     """
 
     type: str
@@ -49,6 +50,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
     vendor: str = ""
     owner: str = ""
     is_main: bool = False
+    is_private: bool = False
 
     @property
     def is_in_os_database(self) -> bool:
@@ -72,6 +74,7 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
             "epoch": self.epoch,
             "main": "true" if is_untagged_build else "",
             "owner": self.owner,
+            "private": "true" if self.is_private else "",
             "rpmmod": self.rpmmod,
             "upstream": upstream,
             "vendor": self.vendor,
@@ -113,7 +116,7 @@ def standard_url(url: str) -> str:
     """Return one of our package URLs without the qualifiers that exist only for matching."""
     base, _, query = url.partition("?")
     qualifiers = dict(re.findall(r"([^&=]+)=([^&]*)", query))
-    omitted = {"main", "rpmmod", "vendor"}
+    omitted = {"main", "private", "rpmmod", "vendor"}
     if "owner" in qualifiers:
         omitted |= {"owner", "distro", "upstream"}
     query = "&".join(f"{key}={value}" for key, value in qualifiers.items() if key not in omitted)
@@ -139,7 +142,7 @@ def rpm_source(file_name: str, version: str) -> str:
 def parse_url(url: str, distro: str = "", upstream: str = "") -> CatalogedPackage | None:
     """Parse another tool's package URL, or return None. `distro` and `upstream` stand in for missing qualifiers.
 
-    `owner` and `vendor` are ignored, because they can suppress findings.
+    `owner`, `private` and `vendor` are ignored, because they can suppress findings.
     """
     match = _URL.fullmatch(url) if len(url) <= 4 * MAX_URL_LENGTH else None
     if match is None:

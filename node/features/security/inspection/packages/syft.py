@@ -261,9 +261,19 @@ def _results(artifact: _Artifact) -> Iterator[CatalogedPackage | str]:
     if package:
         is_program = artifact.type == "binary" or artifact.metadata_type.startswith("elf-binary-package-note")
         is_main = artifact.type == "go-module" and _metadata(artifact).get("mainModule") == artifact.name
-        yield replace(package, license=_license(artifact), is_program=is_program, is_main=is_main)
+        package = replace(package, is_program=is_program, is_main=is_main, is_private=_is_private_part(artifact))
+        yield replace(package, license=_license(artifact))
     elif artifact.type not in {"binary", "model"}:  # Many Python images have Windows launchers, which have no URL.
         yield f"The {artifact.type} package {printable(artifact.name)} has no package URL."
+
+
+def _is_private_part(artifact: _Artifact) -> bool:
+    """Return whether it is a package.json that npm would not publish, in a subdirectory of an installed package."""
+    if artifact.type != "npm" or _metadata(artifact).get("private") is not True:
+        return False
+    _, installed, below = f"/{artifact.paths()[0]}".rpartition("/node_modules/")
+    name_parts = 2 if below.startswith("@") else 1
+    return bool(installed) and below.count("/") > name_parts
 
 
 def _os_package(artifact: _Artifact) -> tuple[CatalogedPackage, FileList]:

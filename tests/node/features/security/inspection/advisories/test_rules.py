@@ -311,3 +311,7 @@ def test_a_version_from_before_pep_440_is_judged_only_where_its_order_is_clear(m
 def test_a_jar_needs_a_version_only_if_an_advisory_names_it(match: Match) -> None:
     named, other = match([osv_record("A", "Maven", "a:a", fixed="2")], "pkg:maven/a/a", "pkg:maven/dnsns/dnsns")
     assert (named.not_covered, other) == ("the package has no version", CLEAN)
+
+
+def test_a_private_package_is_not_the_published_one_of_its_name(match: Match) -> None:
+    assert match([osv_record("MAL-1", "npm", "a")], "pkg:npm/a@0.0.0?private=true") == [CLEAN]

@@ -145,3 +145,18 @@ def test_directories_are_limited(install: Install, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(syft, "MAX_DIRECTORIES", 3)
     with pytest.raises(InspectionFailed, match="more than 3 directories"):
         catalog(layer({"a": "a", "a/b/c/d": "a"}), use_syft=True)
+
+
+@pytest.mark.parametrize(
+    ("directory", "is_private", "qualifiers"),
+    [
+        ("node_modules/resolve/test/resolver/multirepo", True, "?private=true"),
+        ("node_modules/next/dist/compiled/a", False, ""),
+        ("node_modules/b/node_modules/@scope/a", True, ""),
+        ("srv/my/app", True, ""),
+    ],
+)
+def test_a_private_part_of_an_npm_package(install: Install, directory: str, qualifiers: str, is_private: bool) -> None:
+    path = f"{directory}/package.json"
+    install(artifact(path, "pkg:npm/a@0.0.0", "npm", metadata={"private": is_private}))
+    assert catalog(layer({path: "{}"}), use_syft=True).packages == (f"pkg:npm/a@0.0.0{qualifiers}",)

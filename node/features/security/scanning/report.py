@@ -167,8 +167,7 @@ class ReportBuilder:
         self.missing: dict[Job, None] = {}
         self.packages: set[str] = set()
         self.scanned_packages: set[str] = set()
-        # An attached SBOM lacks the owner, vendor or module of these packages, and would bring back false findings.
-        self._with_origin: set[tuple[Digest, str]] = set()
+        self._scanned_urls: dict[tuple[Digest, str], set[str]] = {}  # By image, and by the URL without qualifiers.
         self.expires_ms: int | None = None
         self.awaits_statements = False
         self.not_covered_ms: int | None = None
@@ -384,11 +383,11 @@ class ReportBuilder:
         scanner = BUILT_IN if is_own_scan else ATTACHED_SBOM
         for row in queries.packages_of(self._reader.txn, source.content):
             self._count()
-            url = standard_url(row.url)
-            if is_own_scan and url != row.url:
-                self._with_origin.add((image.digest, url))
-            elif not is_own_scan and (image.digest, url) in self._with_origin:
-                continue
+            key = (image.digest, row.url.partition("?")[0])
+            if is_own_scan:
+                self._scanned_urls.setdefault(key, set()).add(row.url)
+            elif key in self._scanned_urls and row.url not in self._scanned_urls[key]:
+                continue  # The scan knows this package's owner, vendor, module and source, so the SBOM would only err.
 
             self.packages.add(row.url)
             if is_own_scan:
@@ -407,7 +406,7 @@ class ReportBuilder:
                 continue
 
             parsed = parse_package(row.url)
-            package = _Package(parsed.name, parsed.version, url)
+            package = _Package(parsed.name, parsed.version, standard_url(row.url))
             if matches.not_covered and is_own_scan:
                 self._record_gap(package_gap(row.url, matches.not_covered), [package.name], added_ms)
             for advisory in matches.advisories:

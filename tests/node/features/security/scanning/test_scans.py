@@ -129,6 +129,16 @@ async def test_attached_sbom_can_only_add_findings(node: ScanningNode) -> None:
     assert (found["digest"], found["tags"]) == (IMAGE.digest, ["v1"])
 
 
+async def test_sbom_with_other_qualifiers_does_not_match_a_package_again(node: ScanningNode) -> None:
+    image = image_of(layer(debian_system(12, {"libpq5": "16.1-1.pgdg120"})))
+    await node.advise(osv_record("DSA-1", "Debian:12", "libpq5"))
+    await node.push("team/app", image, "v1")
+    components = [{"purl": "pkg:deb/debian/libpq5@16.1-1.pgdg120?arch=amd64&distro=debian-12.4"}]
+    await node.push("team/app", referrer(image, sbom_of({"bomFormat": "CycloneDX", "components": components})))
+    report = await node.scan("team/app", "v1")
+    assert (ids(report), report["packages"]) == ([], 1)
+
+
 async def test_package_that_debian_owns_is_left_to_its_advisories(node: ScanningNode) -> None:
     files = python_package("urllib3", "1.26.12")
     files |= {"var/lib/dpkg/info/python3-urllib3.list": "\n".join(files)}

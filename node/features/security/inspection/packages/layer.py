@@ -146,7 +146,7 @@ class _Cataloger:
         self._copies_file = directory / "copies"
         self._copies: dict[int, range] = {}  # The place in that file of an entry's content, by the entry's position.
         self._copies_bytes = 0
-        self._syft = Syft(directory) if request.use_syft else None
+        self._syft = Syft(directory, self.layer.spend) if request.use_syft else None
         self._file_lists = FileListCollector()
 
     def add(self, item: LayerEntry) -> None:

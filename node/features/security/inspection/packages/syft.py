@@ -5,12 +5,14 @@ directory never has a link, so neither syft nor an entry of the layer can reach 
 """
 
 import errno
+import os
 import re
 import shutil
 import signal
 import subprocess
 import zipfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
@@ -34,6 +36,7 @@ from node.features.security.inspection.sandbox import InspectionFailed
 MAX_DEPTH = 200  # Of the directories above a file.
 MAX_DIRECTORIES = 500_000  # They take disk space, and one short entry can imply many.
 MAX_HARD_LINK_BYTES = 128 * 1024**2  # Of the copies that stand in for hard links.
+POLL_SECONDS = 0.1
 
 # With a file of its own, syft searches neither the layer nor the host for one. No image cataloger runs a program, and
 # only `enrich` and the check for updates would use the network.
@@ -91,9 +94,12 @@ class _Report(msgspec.Struct):
 
 
 class Syft:
-    """One use of syft, which keeps its files below `directory`. Raises InspectionFailed if syft is not installed."""
+    """One use of syft, which keeps its files below `directory`. Raises InspectionFailed if syft is not installed.
 
-    def __init__(self, directory: Path) -> None:
+    `spend` counts the bytes that syft unpacks from archives, and raises InspectionFailed beyond the layer's limit.
+    """
+
+    def __init__(self, directory: Path, spend: Callable[[int], None]) -> None:
         program = shutil.which("syft")
         if program is None:
             raise InspectionFailed("syft is enabled, but it is not on the PATH of the member")
@@ -103,6 +109,9 @@ class Syft:
         self._directory = directory
         self._root = directory / "root"
         self._root.mkdir()
+        self._temporary = directory / "temporary"
+        self._temporary.mkdir()
+        self._spend = spend
         self._positions: dict[str, int] = {}  # Of the entry that has the content, by the path below `_root`.
         self._sizes: dict[str, int] = {}
         self._hard_link_bytes = 0
@@ -210,14 +219,42 @@ class Syft:
         configuration.write_bytes(msgspec.json.encode(_CONFIGURATION))
 
         command = [self._program, "scan", f"dir:{source.name}", f"--config={configuration.name}", "--output=syft-json"]
-        environment = {"HOME": str(self._directory), "TMPDIR": str(self._directory), "GOMAXPROCS": "2"}
-        done = subprocess.run(command, cwd=self._directory, env=environment, capture_output=True, check=False)  # noqa: S603
-        if done.returncode == -signal.SIGKILL:  # The machine lacks memory, which is no fault of the layer.
+        environment = {"HOME": str(self._directory), "TMPDIR": str(self._temporary), "GOMAXPROCS": "2"}
+        with subprocess.Popen(  # noqa: S603
+            command, cwd=self._directory, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        ) as process:
+            try:
+                output, errors = self._wait(process)
+            finally:
+                process.kill()
+
+        if process.returncode == -signal.SIGKILL:  # The machine lacks memory, which is no fault of the layer.
             raise OSError(errno.EINTR, "syft was killed")
-        if done.returncode or not done.stdout:
-            reason = printable(done.stderr.decode(errors="replace").strip())
-            raise InspectionFailed(f"syft failed with status {done.returncode}: {reason}")
-        return msgspec.json.decode(done.stdout, type=_Report)
+        if process.returncode or not output:
+            reason = printable(errors.decode(errors="replace").strip())
+            raise InspectionFailed(f"syft failed with status {process.returncode}: {reason}")
+        return msgspec.json.decode(output, type=_Report)
+
+    def _wait(self, process: subprocess.Popen[bytes]) -> tuple[bytes, bytes]:
+        """Return syft's output and errors. It unpacks nested archives without a limit, so its disk usage is watched."""
+        peak_bytes = 0
+        while True:
+            with suppress(subprocess.TimeoutExpired):
+                return process.communicate(timeout=POLL_SECONDS)
+
+            used_bytes = _size_of_files(self._temporary)
+            if used_bytes > peak_bytes:
+                self._spend(used_bytes - peak_bytes)
+                peak_bytes = used_bytes
+
+
+def _size_of_files(directory: Path) -> int:
+    size_bytes = 0
+    for parent, _, names in os.walk(directory):
+        for name in names:
+            with suppress(FileNotFoundError):  # syft has deleted it in the meantime.
+                size_bytes += Path(parent, name).stat().st_size
+    return size_bytes
 
 
 def without_installed_lock_files(files: list[PackageFile]) -> list[PackageFile]:

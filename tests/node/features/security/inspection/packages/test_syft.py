@@ -160,3 +160,10 @@ def test_a_private_part_of_an_npm_package(install: Install, directory: str, qual
     path = f"{directory}/package.json"
     install(artifact(path, "pkg:npm/a@0.0.0", "npm", metadata={"private": is_private}))
     assert catalog(layer({path: "{}"}), use_syft=True).packages == (f"pkg:npm/a@0.0.0{qualifiers}",)
+
+
+@pytest.mark.usefixtures("install")
+def test_what_syft_unpacks_counts_against_the_limit(tmp_path: Path) -> None:
+    (tmp_path / "syft").write_text("#!/bin/sh\nhead -c 200000 /dev/zero >$TMPDIR/a.jar\nexec tail -f /dev/null")
+    with pytest.raises(InspectionFailed, match="decompression bomb"):
+        catalog(layer({"bomb.sar": "a"}), use_syft=True, max_unpacked_bytes=100_000)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 _MODULAR_RELEASE = re.compile(r"\.module[+_]")
+_ERRATUM_ID = re.compile(r"\b[A-Z]{4}-\d{4}:\d+")  # ALSA-2022:5468 looks like a stream.
 _STREAM = re.compile(r"([A-Za-z][\w.+-]*):(\w+(?:\.\w+)*)")
 
 
@@ -49,7 +50,7 @@ def parse_build(version: str, text: str) -> Build:
 def parse_fix(version: str, summary: str) -> Build:
     """Return the build that an advisory names as its fix."""
     may_be_modular = not version or _MODULAR_RELEASE.search(version)
-    return parse_build(version, summary if may_be_modular else "")
+    return parse_build(version, _ERRATUM_ID.sub("", summary) if may_be_modular else "")
 
 
 def is_same_stream(installed: Build, fix: Build, all_fixes: Sequence[Build]) -> bool | None:

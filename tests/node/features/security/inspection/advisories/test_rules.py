@@ -315,3 +315,9 @@ def test_a_jar_needs_a_version_only_if_an_advisory_names_it(match: Match) -> Non
 
 def test_a_private_package_is_not_the_published_one_of_its_name(match: Match) -> None:
     assert match([osv_record("MAL-1", "npm", "a")], "pkg:npm/a@0.0.0?private=true") == [CLEAN]
+
+
+def test_the_id_in_a_summary_is_no_module_stream(match: Match) -> None:
+    record = module_erratum(ONE, "ALSA-2024:1690: varnish", varnish="6.0.13-1.module_el9+2")
+    [result] = match([record], "pkg:rpm/a/varnish@6.0.8-1.module_el9+1?distro=almalinux-9.4&rpmmod=varnish:6")
+    assert ids(result) == [ONE]

@@ -35,7 +35,7 @@ def found_notices(added: Mapping[str, list[Advisory]], txn: ReadTxn) -> list[Not
     for image in queries.images_with_packages(txn, list(added), MAX_IMAGES):
         urls = image.package_urls
         if image.has_sbom:
-            overruled = overruled_packages(ManifestReader(txn, image.repository), image.digest)
+            overruled = overruled_packages(ManifestReader(txn, image.repository), image.digest, urls)
             urls = [url for url in urls if url not in overruled]
         if not urls:
             continue

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Literal, NamedTuple, TypeVar
 
@@ -387,7 +387,7 @@ class ReportBuilder:
             if is_own_scan:
                 self._scanned_urls.setdefault(key, set()).add(row.url)
             elif key in self._scanned_urls and row.url not in self._scanned_urls[key]:
-                continue  # The scan knows this package's owner, vendor, module and source, so the SBOM would only err.
+                continue  # See `overruled_packages`.
 
             self.packages.add(row.url)
             if is_own_scan:
@@ -453,13 +453,17 @@ class ReportBuilder:
             raise TooLarge(f"the image has more than {MAX_REPORT_ROWS} packages and findings. Split its index.")
 
 
-def overruled_packages(reader: ManifestReader, digest: Digest) -> set[str]:
-    """Return the package URLs that do not count in an attached SBOM, because each platform's scan has their origin."""
+def overruled_packages(reader: ManifestReader, digest: Digest, urls: Collection[str]) -> set[str]:
+    """Return the URLs of an attached SBOM that do not count, because each platform's scan has other qualifiers.
+
+    The scan knows a package's owner, vendor, module and source, without which it would get false findings.
+    """
     by_platform = []
     with suppress(TooLarge):
         for leaf in reader.leaves(digest):
             scanned = {row.url for row in queries.packages_of(reader.txn, leaf.content)}
-            by_platform.append({standard_url(url) for url in scanned if "?" in url} - scanned)
+            versions = {url.partition("?")[0] for url in scanned}
+            by_platform.append({url for url in urls if url.partition("?")[0] in versions} - scanned)
     return set.intersection(*by_platform) if by_platform else set()
 
 

@@ -157,7 +157,8 @@ def _matches_of_image(
     repository = RepositoryName(place.repository)
     digest = Digest.from_bytes(place.packed_digest)
     image = _described_image(txn, repository, digest)
-    overruled = overruled_packages(ManifestReader(txn, repository), image) if image != digest else set()
+    urls = [package.url for package in packages]
+    overruled = overruled_packages(ManifestReader(txn, repository), image, urls) if image != digest else set()
 
     kept: list[ContentMatch] = []
     for match in chain.from_iterable(package.matches for package in packages if package.url not in overruled):

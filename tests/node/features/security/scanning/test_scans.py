@@ -137,6 +137,7 @@ async def test_sbom_with_other_qualifiers_does_not_match_a_package_again(node: S
     await node.push("team/app", referrer(image, sbom_of({"bomFormat": "CycloneDX", "components": components})))
     report = await node.scan("team/app", "v1")
     assert (ids(report), report["packages"]) == ([], 1)
+    assert await node.api.items("/search/contents", vulnerability="DSA-1") == []
 
 
 async def test_package_that_debian_owns_is_left_to_its_advisories(node: ScanningNode) -> None:

@@ -31,16 +31,17 @@ class _Coverage:
         self.records += 1
         self.has_only_announcements &= record.id.startswith(_ANNOUNCEMENTS)
         years = [int(cve.split("-")[1]) for cve in record.covers]
-        modified_year = round(
-            1970 + record.modified / _YEAR_SECONDS
-        )  # An id from the future must not end other releases.
+        # An id from the future must not end other releases.
+        modified_year = round(1970 + record.modified / _YEAR_SECONDS)
         self.newest_year = max([self.newest_year, *(year for year in years if year <= modified_year)])
 
     def has_ended_before(self, later: "_Coverage") -> bool:
         """At the end of a release's life, Debian and Ubuntu remove it from their CVE records. Others add no more."""
+        if self.records < MIN_RECORDS_FOR_TREND:
+            return False
         if self.has_only_announcements and not later.has_only_announcements:
             return True
-        return self.records >= MIN_RECORDS_FOR_TREND and later.newest_year - self.newest_year > MAX_YEARS_BEHIND
+        return later.newest_year - self.newest_year > MAX_YEARS_BEHIND
 
 
 def build_index(request: IndexRequest, stream: object = None) -> list[str]:

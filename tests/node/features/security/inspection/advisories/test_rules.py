@@ -280,6 +280,9 @@ def test_rejected_records_are_dropped_and_disputed_ones_are_kept(match: Match) -
 
 def test_a_release_past_its_end_of_life_is_not_covered_but_keeps_its_findings(match: Match) -> None:
     records = [osv_record("DLA-1-1", "Debian:10", "demo", fixed="3", upstream=[ONE]), debian_cve(TWO, "low")]
+    assert match(records, DEBIAN.replace("12", "10"))[0].not_covered == ""  # So few records show no trend.
+
+    records += [osv_record(f"DLA-{number}-2", "Debian:10", "other") for number in range(100)]
     records += [osv_record(f"CVE-2021-{number}", "Alpine:v3.9", "other") for number in range(100)]
     records += [osv_record(f"CVE-2024-{number}", "Alpine:v3.20", "other") for number in range(100)]
     records.append(osv_record("CVE-2099-1", "Alpine:v3.21", "other"))

@@ -1,4 +1,4 @@
-"""What the real syft adds to a scan. test_catalogers.py compares whole images with `syft IMAGE`."""
+"""What the real syft adds to a scan. test_comparison.py compares whole images with `syft IMAGE`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from node.features.security.inspection.model import PackageList
 from node.features.security.inspection.packages.queries import rpm_headers
 from tests.security import images
 from tests.support.security.catalog import catalog
-from tests.support.security.layers import layer
+from tests.support.security.layers import layer, link
 
 pytestmark = pytest.mark.timeout(900)  # The first run downloads packages and builds the images.
 
@@ -92,3 +92,10 @@ def test_rust_binaries_and_gems_are_listed() -> None:
     gem = 'Gem::Specification.new do |s|\n  s.name = "rack".freeze\n  s.version = "2.0.1"\nend\n'
     inventory = catalog(layer({"usr/bin/server": binary, "gems/specifications/rack.gemspec": gem}), use_syft=True)
     assert (inventory.packages, inventory.not_covered) == (("pkg:cargo/itoa@1.0.1", "pkg:gem/rack@2.0.1"), ())
+
+
+def test_npm_package_behind_a_link_of_a_lower_layer_is_covered() -> None:
+    lower = layer({"usr/share/node_modules": link("nodejs")})
+    upper = layer({"usr/share/nodejs/minimist/package.json": '{"name": "minimist", "version": "1.2.0"}'})
+    inventory = catalog(lower, upper, use_syft=True)
+    assert (inventory.packages, inventory.not_covered) == (("pkg:npm/minimist@1.2.0",), ())

@@ -1,4 +1,4 @@
-"""What the real syft adds to a scan. test_comparison.py compares whole images with `syft IMAGE`."""
+"""The packages that the real syft adds. test_comparison.py compares whole images with `syft IMAGE`."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Cataloger(_Value, frozen=True):
-    """What lists packages: a CATALOG_REVISION, which is 0 for release 0.10, and a version of syft or ""."""
+    """The programs that list packages: a CATALOG_REVISION, which is 0 for release 0.10, and syft's version or ""."""
 
     revision: int = 0
     syft: str = ""

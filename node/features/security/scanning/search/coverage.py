@@ -1,4 +1,4 @@
-"""What a search does not cover. Every figure is computed only from the repositories that the caller may pull."""
+"""The gaps of a search. Every figure is computed only from the repositories that the caller may pull."""
 
 from __future__ import annotations
 

@@ -121,6 +121,7 @@ def initialized(scratch: Path, module: str = ".", prefix: tuple[str, ...] = ()) 
     if not (scratch / "deploy").exists():
         ignored = shutil.ignore_patterns(".terraform*", "*.tfstate*", "*.tfvars")
         shutil.copytree(ROOT / "deploy/terraform", scratch / "deploy/terraform", ignore=ignored)
+        (scratch / "dist").symlink_to(BUNDLE.parent)  # The small example needs the bundle even to be valid.
     # OpenTofu looks for the providers under the name of its own registry, and follows no symbolic link there.
     if not (mirror := DEPLOY_TOOLS / "mirror").exists():
         mirror.mkdir()
@@ -155,7 +156,6 @@ class Moto:
         """Create a public hosted zone, and return the small example, ready to be applied in it."""
         if not BUNDLE.exists():
             pytest.skip("run `make dist`")
-        (self.directory / "dist").symlink_to(BUNDLE.parent)
         zone = self("route53", "create-hosted-zone", "--name=example.com", "--caller-reference=test")["HostedZone"]
         tofu = initialized(self.directory, "examples/small", self.prefix)
         tofu.inputs.update(domain_name="registry.example.com", zone_id=zone["Id"].rpartition("/")[2])

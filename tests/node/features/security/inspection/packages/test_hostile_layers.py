@@ -137,8 +137,8 @@ def test_damage_causes_no_other_error(changes: dict[int, int]) -> None:
     [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "malformed")],
 )
 async def test_sandbox_needs_little_memory_and_leaves_no_files(case: str, reason: str, tmp_path: Path) -> None:
-    outside = {f"{tmp_path}/a.jar": "x", "link": link(str(tmp_path)), "link/b.jar": "x", "../../../../a.jar": "x"}
-    traversal = layer(outside | {"var/lib/dpkg/status": "nonsense"})
+    outside = {f"{tmp_path}/a.jar": "x", "../../../../a.jar": "x"}
+    traversal = layer({**outside, "link": link(str(tmp_path)), "link/b.jar": "x", "var/lib/dpkg/status": "nonsense"})
     content = {"bomb": bomb(header("a", 1024 * MIB)), "traversal": traversal}.get(case) or CASES[case][0]
 
     async def stream() -> AsyncIterator[bytes]:

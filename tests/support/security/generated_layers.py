@@ -113,6 +113,11 @@ def _is_accepted(layers: list[list[PathEntry]], entry: PathEntry, driver: str) -
         if not linked or linked.type not in (EntryType.FILE, EntryType.SYMLINK) or not is_same_file or is_itself:
             return False
 
+        # Podman first deletes whatever has the link's name, and the path of the target may lead through that.
+        replaced = _unpacked([*layers[:-1], [*layers[-1], PathEntry(EntryType.FILE, entry.path)]], driver)
+        if not _child(replaced, normalize(entry.target)):
+            return False
+
     # Podman opens each entry by its name, and each directory again at the end.
     opened = [parent, *(other.path for other in entries if other.type == EntryType.DIRECTORY)]
     stays_in_its_case = len(after.root.children) == 1

@@ -6,7 +6,6 @@ import tempfile
 import zipfile
 from pathlib import Path
 
-from consensus.system import disk
 from node.features.security.advisories.sources import MAX_DOWNLOAD_BYTES
 from node.features.security.inspection.model import ConvertRequest
 from node.features.security.inspection.sandbox import InspectionFailed
@@ -17,7 +16,7 @@ SUFFIXES = (".zip", ".gz", ".json", ".jsonl", ".csv")
 
 
 def download_file(url: str, path: Path) -> None:
-    """Replace a file atomically, and only with a complete download.
+    """Replace a file only with a complete download. The file is not synced, because it can be downloaded again.
 
     Raises:
         OutboundError, OSError: the download failed.
@@ -28,9 +27,6 @@ def download_file(url: str, path: Path) -> None:
         draft = Path(work, path.name)
         asyncio.run(download_unguarded(url, draft, DOWNLOAD_SECONDS, MAX_DOWNLOAD_BYTES))
         _check_content(draft)
-
-        with draft.open("rb") as file:
-            disk.sync_file(file.fileno())
         draft.replace(path)
 
 

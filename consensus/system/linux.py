@@ -35,6 +35,13 @@ def pidfd_send_signal(descriptor: int, signum: int) -> None:
     _syscall(_PIDFD_SEND_SIGNAL, descriptor, signum, 0, 0)
 
 
+def tgkill(pid: int, thread_id: int, signum: int) -> None:
+    """Send a signal to one thread of a process (glibc 2.30)."""
+    if not hasattr(_libc, "tgkill"):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    _checked(_libc.tgkill(pid, thread_id, signum))
+
+
 def read_nowait(descriptor: int, buffer: memoryview, offset: int) -> int:
     """Read from the page cache into `buffer` without waiting for the disk, and return the number of bytes.
 

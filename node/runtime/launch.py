@@ -34,6 +34,9 @@ METRICS_DIRECTORY = "metrics"
 SUPERSEDED_SIGNAL = signal.SIGUSR1
 # Makes a process write the stacks of its threads and die. Unlike SIGABRT, it leaves no core dump with secrets.
 HUNG_SIGNAL = signal.SIGALRM
+# Makes one thread write its own stack. If both signals are pending, this handler runs first, because Linux nests the
+# handler of the higher number inside the other.
+OWN_STACK_SIGNAL = signal.SIGVTALRM
 # The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
 STARTED = b"0"
 READY = b"1"

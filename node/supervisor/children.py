@@ -7,6 +7,7 @@ import contextlib
 import logging
 import mmap
 import os
+import resource
 import signal
 from collections.abc import Callable
 from functools import partial
@@ -18,7 +19,7 @@ from consensus.system import clock, linux
 from consensus.system.backoff import Backoff
 from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Pace, read_heartbeats
 from node.config.schema import SupervisorConfig
-from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, READY
+from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, OWN_STACK_SIGNAL, READY
 from node.supervisor import silence
 from node.supervisor.forkserver import ForkServer, Program, describe_exit
 from node.supervisor.handles import shared_memory
@@ -31,6 +32,7 @@ from node.telemetry import metrics
 KILL_SECONDS = 5.0  # The time after SIGKILL at which the supervisor stops waiting for a process.
 HUNG_STACKS_SECONDS = 2.0  # The time that a hung process has to write its stacks.
 STOP_STACKS_SECONDS = 0.25  # The same for a process that has not stopped in time.
+OWN_STACK_SECONDS = 0.1  # The time that a hung thread has to write its own stack first.
 MAX_UNKILLABLE = 2  # For each supervised process. A disk that hangs would trap every further replacement too.
 
 _CRASH_SIGNALS = (Signals.SIGABRT, Signals.SIGBUS, Signals.SIGFPE, Signals.SIGILL, Signals.SIGSEGV, Signals.SIGSYS)
@@ -48,6 +50,7 @@ class ChildProcess:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self.is_reaped = False
+        self._is_being_killed = False
         self._descriptor = linux.pidfd_open(pid)
         self._loop = asyncio.get_running_loop()
         self.exited: asyncio.Future[int] = self._loop.create_future()
@@ -67,8 +70,26 @@ class ChildProcess:
             await self.kill(STOP_STACKS_SECONDS)
         return self.exited.result()
 
-    async def kill(self, stacks_seconds: float) -> None:
-        """Give the process `stacks_seconds` to write its stacks, and send SIGKILL. `exited` is then resolved."""
+    async def kill(self, stacks_seconds: float, hung_thread_id: int | None = None) -> None:
+        """Give the process `stacks_seconds` to write its stacks, and send SIGKILL. `exited` is then resolved.
+
+        `faulthandler` reads the stacks of running threads without a lock, so it can crash before it has written all.
+        A hung thread therefore writes its own stack first, and the process may leave no core dump.
+        """
+        if self.exited.done():
+            return
+        self._is_being_killed = True
+        with contextlib.suppress(OSError):
+            resource.prlimit(self.pid, resource.RLIMIT_CORE, (0, 0))
+
+        if hung_thread_id is not None:
+            self._signal_thread(hung_thread_id, OWN_STACK_SIGNAL)
+            await self.wait(OWN_STACK_SECONDS)
+            self._signal_thread(hung_thread_id, HUNG_SIGNAL)
+            self.signal(signal.SIGCONT)
+            await self.wait(stacks_seconds)
+
+        # Any thread can take this signal, so it also works if the hung one is stuck in the kernel.
         self.signal(HUNG_SIGNAL)
         self.signal(signal.SIGCONT)  # A stopped process handles no signal.
         await self.wait(stacks_seconds)
@@ -83,6 +104,11 @@ class ChildProcess:
         await asyncio.wait([self.exited], timeout=seconds)
         return self.exited.done()
 
+    def _signal_thread(self, thread_id: int, signum: Signals) -> None:
+        if not self.exited.done():
+            with contextlib.suppress(OSError):  # The thread may have ended.
+                linux.tgkill(self.pid, thread_id, signum)
+
     def _reap(self) -> None:
         self._loop.remove_reader(self._descriptor)
         os.close(self._descriptor)
@@ -90,7 +116,8 @@ class ChildProcess:
         self.is_reaped = True
         if not self.exited.done():
             exit_status = os.waitstatus_to_exitcode(status)
-            self.exited.set_result(-signal.SIGKILL if exit_status == -HUNG_SIGNAL else exit_status)
+            was_killed = self._is_being_killed and exit_status < 0
+            self.exited.set_result(-signal.SIGKILL if was_killed else exit_status)
 
 
 class RestartBackoff:
@@ -274,7 +301,7 @@ class Supervised:
             self._cpu_allowance *= 2
 
         waits_in = kernel_function(child.pid, hang.heartbeat.thread_id)
-        await child.kill(HUNG_STACKS_SECONDS)
+        await child.kill(HUNG_STACKS_SECONDS, hang.heartbeat.thread_id)
         extra = {"child": self.name, "pid": child.pid, "reason": str(hang), "waits_in": waits_in}
         log.error("process_hung", extra=extra | output.take_all()._asdict())
 

@@ -36,7 +36,7 @@ from setproctitle import setproctitle
 
 from consensus.system import clock, heartbeats
 from consensus.system.heartbeats import Heartbeat, Pace
-from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, ProcessSpec, failure_report
+from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, OWN_STACK_SIGNAL, ProcessSpec, failure_report
 from node.runtime.majority_time import MajorityTimeFile
 from node.supervisor import silence
 from node.supervisor.silence import Silence, SilenceMeter, sample_process
@@ -263,6 +263,7 @@ def main() -> None:
     faulthandler.enable(2)  # A crash in native code prints the Python stacks, here and in the children.
     signal.signal(HUNG_SIGNAL, signal.SIG_DFL)
     faulthandler.register(HUNG_SIGNAL, 2, chain=True)
+    faulthandler.register(OWN_STACK_SIGNAL, 2, all_threads=False)
 
     # This handler runs last, after the threads have been joined. It skips the teardown of the interpreter, which aborts
     # the process if a daemon thread holds the lock of a stream, or returns from some native code.

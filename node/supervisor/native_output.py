@@ -15,7 +15,7 @@ from typing import NamedTuple
 MAX_BYTES = 256 * 1024  # Enough for the stacks of a hundred threads.
 TAIL_CHARACTERS = 4000
 
-_STACK = re.compile(r"^((?:Current thread|Thread) 0x.*\n)((?:  .*\n)*)", re.MULTILINE)
+_STACK = re.compile(r"^((?:Current thread 0x|Thread 0x|Stack \().*\n)((?:  .*\n)*)", re.MULTILINE)
 
 
 class ParsedOutput(NamedTuple):
@@ -70,7 +70,7 @@ def parse_output(content: bytes) -> ParsedOutput:
     """
     text = content.decode(errors="replace")
     threads: list[tuple[str, str]] = _STACK.findall(text)[::-1]
-    threads.sort(key=lambda thread: not thread[0].startswith("Current"))
+    threads.sort(key=lambda thread: thread[0].startswith("Thread"))
 
     headings: dict[str, str] = {}
     for heading, frames in threads:

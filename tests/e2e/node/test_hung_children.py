@@ -53,7 +53,9 @@ async def deadlocked_loop():
     threading.Event().wait()
 
 async def native_code_with_the_lock():
-    ctypes.PyDLL(None).sleep(600)
+    mutex = ctypes.create_string_buffer(64)
+    for _ in range(2):
+        ctypes.PyDLL(None).pthread_mutex_lock(mutex)
 
 async def spinning_loop():
     while True:
@@ -64,6 +66,17 @@ async def blocked_job():
         with heartbeats.job("Raft thread"):
             threading.Event().wait()
     await asyncio.to_thread(wait_in_job)
+
+async def unreadable_stack():
+    # This does on purpose what a running thread does by chance: faulthandler crashes while it reads that stack.
+    def damage_own_frame():
+        code = sys._getframe().f_code
+        words = (ctypes.c_size_t * (type(code).__basicsize__ // 8)).from_address(id(code))
+        words[list(words).index(id(code.co_filename))] = 1
+        os.write(2, b"damaged\\n")
+        threading.Event().wait()
+    threading.Thread(target=damage_own_frame).start()
+    await healthy()
 
 async def endless_shutdown():
     stopping.set()
@@ -207,6 +220,19 @@ async def test_every_kind_of_hang_is_logged_with_its_stack_and_replaced_but_long
 
         await until(lambda: any(event["stderr"] == "finished" for event in node.events("process_output", "long_jobs")))
         assert len(node.pids("long_jobs")) == 1
+
+
+async def test_stack_of_the_hung_thread_is_logged_even_if_reading_another_one_crashes(supervising: Any) -> None:
+    async with supervising as node:
+        process = node.start("unreadable_stack")
+        await until(lambda: node.events("process_output"))
+        await stop_once_it_beats(process)
+        await until(lambda: node.events("process_died"))
+
+        (event,) = node.events("process_hung")
+        assert "Segmentation fault" in event["stacks"] + event["stderr"]
+        assert "in run_forever" in event["stacks"]
+        assert not node.events("process_crashed")
 
 
 async def test_silent_child_that_waits_for_the_cpu_is_not_replaced(supervising: Any) -> None:

@@ -52,6 +52,15 @@ ActionName = Literal[
 ]
 Description = Annotated[str, Meta(max_length=1000, description="A note for people.")]
 Disabled = Annotated[bool, Meta(description="Whether to refuse all of its credentials and tokens.")]
+Origin = Annotated[
+    str,
+    Meta(
+        max_length=200,
+        description="The object in another system from which it was imported. A document with an origin can replace "
+        "only a resource that has the same one.",
+    ),
+    since(PROJECTS_VERSION),
+]
 
 
 def _version_for(subjects: tuple[str, ...]) -> int:
@@ -64,6 +73,7 @@ class Project(ResourceSpec, frozen=True):
 
     description: Description = ""
     public: Annotated[bool, Meta(description="Whether anyone can list and pull its images without logging in.")] = False
+    origin: Origin = ""
 
 
 class User(ResourceSpec, frozen=True):
@@ -71,6 +81,7 @@ class User(ResourceSpec, frozen=True):
 
     description: Description = ""
     disabled: Disabled = False
+    origin: Origin = ""
 
 
 class Robot(ResourceSpec, frozen=True):
@@ -96,6 +107,7 @@ class Robot(ResourceSpec, frozen=True):
         ),
         since(PROJECTS_VERSION),
     ] = ()
+    origin: Origin = ""
 
     def __post_init__(self) -> None:
         for network in self.allowed_networks:

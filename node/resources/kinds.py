@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 SINGLETON_NAME = "default"
 HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
+ORIGIN_FIELD = "origin"  # A document with this field in its spec replaces only a resource that has the same value.
 
 MAX_SECRET_CHARACTERS = 16_384
 

@@ -25,7 +25,7 @@ from node.metadata.background_reads import BackgroundReader
 from node.resources import glob_limits
 from node.resources.deletions import AccompanyingWrites
 from node.resources.keys import Keyring
-from node.resources.kinds import HIDDEN_FIELD, ResourceKind, Review
+from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.validation import unknown_kind_message, validate
 from node.runtime.pacing import paced
@@ -103,7 +103,7 @@ class ResourceService:
         Raises:
             Forbidden: the caller may not manage one of the resources, either as it is or as it would be.
             InvalidRequest: a document is invalid, or contradicts other resources.
-            Conflict: a resource does not have the version that its document states.
+            Conflict: a resource does not have the version or the origin that its document states.
             TooLarge: the changes do not fit in one command.
             SecretUnavailable: a secret cannot be encrypted now.
         """
@@ -513,6 +513,11 @@ def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:
     if document.version not in (None, stored_version):
         state = f"has version {stored_version}" if stored else "does not exist"
         raise Conflict(entry.problem(f"expected version {document.version}, but the resource {state}", "version"))
+
+    origin = entry.spec.get(ORIGIN_FIELD) if entry.spec else None
+    if origin and stored and msgspec.json.decode(stored.spec).get(ORIGIN_FIELD) != origin:
+        reason = f"the name is taken by a resource that does not come from {origin}; import again to get a new file"
+        raise Conflict(entry.problem(reason, f"spec.{ORIGIN_FIELD}"))
 
 
 def _review_problem(message: str, entries: list[Wanted]) -> Problem:

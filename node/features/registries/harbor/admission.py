@@ -23,8 +23,9 @@ def add_admission_policies(draft: Draft, project: HarborProject, target: str) ->
         severity = project.metadata.get("severity", "").lower()
         rule = {"deny_severity": severity if severity in ("medium", "high", "critical") else "low"}
         policies.append(("harbor-vulnerabilities", scope | {"vulnerabilities": rule}))
+        name = draft.free_name(ADMISSION_KIND, "harbor-vulnerabilities", target)
         reason = (
-            f"the policy harbor-vulnerabilities also REFUSES the images in {target} that Meridian has not scanned or "
+            f"the policy {name} also REFUSES the images in {target} that Meridian has not scanned or "
             "cannot judge, such as charts. Load advisories before you apply it"
         )
         draft.omit(project.name, "prevent_vul", reason)

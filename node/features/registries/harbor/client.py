@@ -11,6 +11,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from consensus.model.projects import project_of
 from consensus.model.tag_order import UNDATED, TagAge
 from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.copy import CopyError
@@ -143,26 +144,36 @@ class HarborImages(RegistryClient):
 
     async def tags(self, repository: RepositoryName, max_items: int = MAX_LIST_ITEMS) -> list[Tag]:
         """Return all valid tags of a repository, and read its artifacts. Raises CopyError if it is refused."""
-        project, _, name = repository.value.partition("/")
+        project = project_of(repository.value)
         if project in self.refused:
             raise CopyError("target", RemoteError(self.refused[project]))
         if project not in self.accepted:
             raise CopyError("source", RemoteError(f"does not list a project named {project}"))
 
         listed = await super().tags(repository, max_items)  # Only this list has the tags of accessories.
+        contents = await self._read_contents(repository)
+        self._contents[repository] = contents
+        return [*listed, *self._valid_names(Tag, list(contents.tags), f"{repository}:")]
+
+    async def artifact_digests(self, repository: RepositoryName) -> set[Digest]:
+        """Return the digests of a repository's artifacts, with or without tags, even if its project is not accepted."""
+        contents = await self._read_contents(repository)
+        return set(contents.accessories)
+
+    async def _read_contents(self, repository: RepositoryName) -> _Contents:
+        project, _, name = repository.value.partition("/")
         # Harbor decodes the path once before it finds the route, so a slash in the name is encoded twice.
         encoded_name = quote(quote(name, safe=""), safe="")
         path = f"/projects/{project}/repositories/{encoded_name}/artifacts"
         try:
             artifacts = await self.api.get_all(path, HarborArtifact, sort="id", with_tag="true", with_accessory="true")
-            self._contents[repository] = _Contents(artifacts)
+            return _Contents(artifacts)
         except RemoteError as error:
             if error.status == 404:  # The copier would take this status for an empty repository.
                 raise RemoteError(f"has the repository, but {error} for its artifacts") from None
             raise
         except InvalidName as error:
             raise RemoteError(f"lists an artifact with an {error}"[:400]) from None
-        return [*listed, *self._valid_names(Tag, list(self._contents[repository].tags), f"{repository}:")]
 
     def untagged(self, repository: RepositoryName) -> list[Digest]:
         """Return the untagged artifacts that `tags` has found."""

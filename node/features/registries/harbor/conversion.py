@@ -63,19 +63,24 @@ def convert(
 
 def name_in_harbor(draft: Draft, target: str) -> str:
     """Return the name of Harbor's project from which an earlier import has created the project `target`."""
-    description = draft.imported_description("Project", target)
+    description: str = draft.imported_spec("Project", target).get("description", "")
     return description.removeprefix(_RENAMED) if description.startswith(_RENAMED) else target
 
 
 def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_merged: bool) -> bool:
     """Add a project and its resources, other than accounts. Return False if Meridian cannot have the project."""
+    harbor_id = export.project.project_id
+    if is_merged:
+        draft.merge_into(target, harbor_id)
+
     try:
         if not is_merged:
             description = "" if target == export.name else _RENAMED + export.name
             spec = {"public": export.project.is_set("public"), "description": description}
-            draft.add("Project", target, spec, harbor_id=export.project.project_id)
+            draft.add("Project", target, spec, harbor_id=harbor_id)
         elif not draft.is_taken("Project", target):
-            draft.add("Project", target, {}, owner=MANUAL_OWNER)  # A later import must not take it for its own.
+            # With this owner, a later import does not take the project for its own.
+            draft.add("Project", target, {}, owner=MANUAL_OWNER, harbor_id=harbor_id)
         add_admission_policies(draft, export.project, target)
     except Unconvertible as error:
         draft.omit(export.name, "project", f"{error}. Choose another name with --map-project")

@@ -13,20 +13,21 @@ from urllib.parse import urlsplit
 import msgspec
 
 from consensus.model.projects import PROJECTS_VERSION, qualified_name
-from node.auth.kinds import PROJECT, USER
+from node.auth.kinds import PROJECT, ROBOT, USER
 from node.errors import InvalidRequest
 from node.features.registries.harbor.schemas import KINDS
+from node.resources.kinds import ORIGIN_FIELD
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 
 MAX_OWNER_LENGTH = 63
 MAX_NAME_LENGTH = 63
 HASH_LENGTH = 12
+ORIGIN_HASH_LENGTH = 8
 MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
-MAX_DESCRIPTION_LENGTH = 950  # This leaves room for the id.
+MAX_DESCRIPTION_LENGTH = 1000
 
 _HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
-_ID_NOTE = re.compile(r" ?\(Harbor id ([0-9]+)\)\Z")
 
 
 class Omission(msgspec.Struct, frozen=True, order=True):
@@ -64,7 +65,8 @@ class Draft:
     """The result of a conversion. It never replaces a resource that does not have its `owner`.
 
     `existing` has all of Meridian's resources. Harbor can give the name of a deleted project, user or robot to a new
-    one, so the description of such a resource ends with its `harbor_id`.
+    one, so the `origin` of such a resource has its `harbor_id`. `apply` checks the origins, which protects the names
+    that come into use after the conversion.
     """
 
     def __init__(self, existing: Sequence[ResourceDocument], owner: str) -> None:
@@ -73,6 +75,7 @@ class Draft:
         self.omissions: list[Omission] = []
         self.foreign = [document for document in existing if document.owner != owner]
         self._imported = {_key_of(document): document.spec for document in existing if document.owner == owner}
+        self._suffixes: dict[str, str] = {}  # Of the names of rules, by merged project.
         self._taken = set(map(_key_of, self.foreign))
         self._counts = Counter((document.kind, document.project) for document in self.foreign)
 
@@ -93,14 +96,18 @@ class Draft:
         """Return the current spec of a resource from an earlier import, or {}."""
         return self._imported.get(_Key(kind, project, name), {})
 
-    def imported_description(self, kind: str, name: str) -> str:
-        """Return the description of a cluster-wide resource from an earlier import, without its id, or ""."""
-        return _ID_NOTE.sub("", self.imported_spec(kind, name).get("description", ""))
+    def merge_into(self, project: str, harbor_id: int) -> None:
+        """Give the rules of a merged project names of their own, so that they do not replace those of another one."""
+        origin_hash = hashlib.sha256(self._origin(harbor_id).encode()).hexdigest()
+        self._suffixes[project] = f".{origin_hash[:ORIGIN_HASH_LENGTH]}"
+
+    def _origin(self, harbor_id: int) -> str:
+        return f"{self._owner}/{harbor_id}"
 
     def belongs_to_another(self, kind: str, name: str, harbor_id: int, project: str = "") -> bool:
         """Return whether an earlier import has used the name for an object with another id, or with an unknown one."""
         spec = self._imported.get(_Key(kind, project, name))
-        return spec is not None and _recorded_id(spec) != harbor_id
+        return spec is not None and spec.get(ORIGIN_FIELD) != self._origin(harbor_id)
 
     def is_taken(self, kind: str, name: str, project: str = "") -> bool:
         """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
@@ -119,7 +126,9 @@ class Draft:
             is_inherited = harbor_id is not None and self.belongs_to_another(kind, name, harbor_id, project)
             return not is_inherited and not self.is_taken(kind, name, project)
 
-        if harbor_id is not None:
+        if harbor_id is None:
+            wanted += self._suffixes.get(project, "")
+        else:
             for key in self._imported:
                 if (key.kind, key.project) == (kind, project) and is_free(key.name):  # It has the same id.
                     return key.name
@@ -151,7 +160,7 @@ class Draft:
 
         if harbor_id is not None:
             description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
-            spec = spec | {"description": f"{description} (Harbor id {harbor_id})".lstrip()}
+            spec = spec | {"description": description, ORIGIN_FIELD: self._origin(harbor_id)}
 
         owner = owner or self._owner
         fields = {"kind": kind, "name": name, "project": project, "owner": owner}
@@ -183,18 +192,14 @@ class Draft:
 
     def outdated(self, project: str) -> list[str]:
         """Return the resources, as KIND/NAME, that an earlier import has put into a project and this one has not."""
-        left_over = self._imported.keys() - self._taken
-        return sorted(f"{key.kind}/{key.name}" for key in left_over if key.project == project)
+        left_over = [key for key in self._imported.keys() - self._taken if key.project == project]
+        suffix = self._suffixes.get(project, "")
+        return sorted(f"{key.kind}/{key.name}" for key in left_over if suffix in key.name or key.kind == ROBOT.name)
 
 
 def _hashed_name(stem: str, wanted: str, number: int) -> str:
     suffix = hashlib.sha256(f"{number}:{wanted}".encode()).hexdigest()[:HASH_LENGTH]
     return f"{stem[:MAX_STEM_LENGTH]}-{suffix}"
-
-
-def _recorded_id(spec: dict[str, Any]) -> int | None:
-    note = _ID_NOTE.search(spec.get("description", ""))
-    return int(note[1]) if note else None
 
 
 def _key_of(document: ResourceDocument) -> _Key:

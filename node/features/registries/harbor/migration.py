@@ -14,7 +14,7 @@ import msgspec
 import yaml
 
 from consensus.model import globs
-from consensus.model.names import RepositoryName
+from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import is_within, project_of
 from consensus.model.rules import RETENTION_KIND, attachment_subject
 from node.client.api import ApiClient
@@ -90,7 +90,7 @@ class HarborImport:
         draft = Draft(self.existing, owner_for(source.api.spec.url))
         stored = await copier.call("target", target.repositories) or []
         targets = {project.name: self.renamed.get(project.name, project.name) for project in export.projects}
-        check = _OwnershipCheck(draft, target, copier)
+        check = _OwnershipCheck(draft, source, target, copier)
         merged = set()
         for project in export.projects:
             name = targets[project.name]
@@ -144,6 +144,7 @@ class _OwnershipCheck:
     """The check that a project's name does not belong to another team, whose images Harbor's rules would expose."""
 
     draft: Draft
+    source: HarborImages
     target: RegistryClient
     copier: ImageCopier
 
@@ -157,29 +158,54 @@ class _OwnershipCheck:
             if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
                 return f"already caches another registry under {name}/"
 
-        for repository in stored:
-            if is_within(repository.value, name) and await self._has_own_tags(project, repository):
+        repositories = [repository for repository in stored if is_within(repository.value, name)]
+        return await self._conflict_of_images(project, repositories)
+
+    async def _conflict_of_images(self, project: ProjectExport, repositories: list[RepositoryName]) -> str:
+        """Compare the images of a project that has no resource yet with Harbor's.
+
+        Harbor must have every repository, and every image that was pushed directly. It may have deleted images since an
+        earlier run, but if it has none of the imported ones, they are from another source.
+        """
+        names_in_harbor = {known.name for known in project.repositories or ()}
+        unconfirmed = []
+        is_confirmed = False
+        for repository in repositories:
+            counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
+            if counterpart not in names_in_harbor:
                 return f"already has other images in {repository}"
+
+            pushed, imported = await self._pushed_and_imported(repository)
+            if is_confirmed and not pushed:
+                continue
+            in_harbor = await self._digests_in_harbor(RepositoryName(counterpart))
+            if not pushed <= in_harbor:
+                return f"already has other images in {repository}"
+            if imported & in_harbor:
+                is_confirmed = True
+            elif imported:
+                unconfirmed.append(repository)
+
+        if unconfirmed and not is_confirmed:
+            return (
+                f"has imported images in {unconfirmed[0]} that this Harbor does not list (if an earlier run copied "
+                "them from it, apply the Project in that run's file first)"
+            )
         return ""
 
-    async def _has_own_tags(self, project: ProjectExport, repository: RepositoryName) -> bool:
-        """Return whether a repository is not Harbor's, or has a tag that was pushed only to Meridian."""
-        if project.repositories is None:
-            return True
-        in_harbor = f"{project.name}/{repository.value.partition('/')[2]}"
-        if not any(known.name == in_harbor for known in project.repositories):
-            return True
-
+    async def _pushed_and_imported(self, repository: RepositoryName) -> tuple[set[Digest], set[Digest]]:
+        """Return the digests of Meridian's tags that clients have pushed, and of those that an import has copied."""
         recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
-        pushed = {tag.age.name for tag in recorded if tag.age.source_ms is None and not tag.is_cached}
-        pushed = {name for name in pushed if not attachment_subject(name)}
-        if not pushed:
-            return False
+        tags = [tag.age for tag in recorded if not tag.is_cached and not attachment_subject(tag.age.name)]
+        pushed = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is None}
+        imported = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is not None}
+        return pushed, imported
+
+    async def _digests_in_harbor(self, repository: RepositoryName) -> set[Digest]:
         try:
-            tags = await self.copier.source_tags(RepositoryName(in_harbor))
+            return await self.copier.call("source", partial(self.source.artifact_digests, repository)) or set()
         except CopyError:
-            return True
-        return not pushed <= {tag.value for tag in tags}
+            return set()
 
 
 def _may_match_within(patterns: Sequence[str], project: str) -> bool:

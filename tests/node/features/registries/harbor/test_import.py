@@ -4,50 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import stat
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from chaos.harness.access import binding
-from node.features.registries.distribution import copy
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.harbor import client, model
+from node.features.registries.harbor.draft import owner_for
 from tests.support.distribution import servers
 from tests.support.distribution.imitation import imitation
 from tests.support.distribution.profiles import Profile
-from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor, member, robot, rule, webhook
+from tests.support.harbor.commands import command, omitted, written
+from tests.support.harbor.commands import harbor as harbor
+from tests.support.harbor.server import FakeHarbor, fake_harbor, member, robot, rule, webhook
 from tests.support.lifecycle.retention import Repo
-from tests.support.management import Json, document
+from tests.support.management import document
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
-
-
-@pytest.fixture
-async def harbor(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeHarbor]:
-    await terminal.log_in(await terminal.node.robot("importer", "admin"))
-    monkeypatch.setenv("MERIDIAN_SOURCE_PASSWORD", PASSWORD)
-    monkeypatch.setattr(copy, "MAX_BACKOFF_SECONDS", 0.001)
-    async with fake_harbor() as running:
-        yield running
-
-
-def command(harbor: FakeHarbor, options: str = "") -> str:
-    return f"import {harbor.url} --from harbor --source-username {USERNAME} {options}"
-
-
-def written(report: Json) -> dict[str, Any]:
-    """Return the specs in the file, by KIND/PROJECT/NAME or KIND/NAME."""
-    documents = yaml.safe_load_all(Path(report["harbor"]["resources_file"]).read_text())
-    return {
-        f"{one['kind']}/{one.get('project', '')}/{one['name']}".replace("//", "/"): one["spec"] for one in documents
-    }
-
-
-def omitted(report: Json) -> str:
-    return "\n".join(": ".join(omission.values()) for omission in report["harbor"]["not_converted"])
 
 
 def file_mode(name: str) -> int:
@@ -122,7 +97,7 @@ async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, 
     assert specs["RoleBinding/team/harbor-list-pull-push-delete"]["subjects"] == ["user:bob"]
     assert specs["RoleBinding/hub/harbor-reader"]["subjects"] == ["user:ann"]
     assert specs["Robot/team/ci"]["expires"] == "2033-05-18T03:33:20Z"
-    assert specs["Robot/scanner"] == {"description": f"(Harbor id {harbor.robots[0]['id']})", "disabled": True}
+    assert specs["Robot/scanner"] == {"origin": f"{owner_for(harbor.url)}/{harbor.robots[0]['id']}", "disabled": True}
     assert specs["ImmutabilityRule/team/harbor-rule-1"]["except_tags"] == ["latest", "dev-*"]
     assert specs["RetentionPolicy/team/harbor-rule-1"]["keep_tags"] == ["v0*", "v1*"]
     assert specs["RetentionPolicy/team/harbor-remove-the-rest"]["interval_seconds"] == 0
@@ -245,7 +220,8 @@ async def test_a_project_name_that_is_in_use_needs_a_decision(
     assert written(renamed)["RoleBinding/old/harbor-maintainer"]["repositories"] == ["old/**"]
     assert list(await Repo(admin, "old/app").tags()) == ["v1"]
     merged = await terminal.json(command(harbor, "--map-project team=team"))
-    assert written(merged).keys() - {"Project/team"} == {"User/ann", "RoleBinding/team/harbor-maintainer"}
+    without_suffixes = {name.partition(".")[0] for name in written(merged)}
+    assert without_suffixes - {"Project/team"} == {"User/ann", "RoleBinding/team/harbor-maintainer"}
     await terminal.run(f"apply -f {merged['harbor']['resources_file']}")
     assert not (await admin.get("/resources/Project/team"))["spec"].get("public")
     await terminal.run(command(harbor), code=1)
@@ -300,8 +276,7 @@ async def test_a_robot_keeps_its_name_whatever_other_robots_exist(
     async def names_for(*robots: str) -> dict[str, str]:
         project.robots = [robot(name, {}, description=name) for name in robots]
         specs = written(await terminal.json(command(harbor)))
-        descriptions = {name: spec["description"] for name, spec in specs.items() if name.startswith("Robot")}
-        return {description.partition(" (Harbor id")[0]: name for name, description in descriptions.items()}
+        return {spec["description"]: name for name, spec in specs.items() if name.startswith("Robot")}
 
     names = await names_for(first, second)
     assert await names_for(second, first) == names
@@ -332,7 +307,7 @@ async def test_a_recreated_robot_or_user_does_not_inherit_the_old_account(
     await terminal.run(command(harbor))
     await terminal.run("apply -f harbor.yaml")
 
-    project.robots = [robot("robot$team+ci", {"team": ["repository:push"]}, description=f"(Harbor id {old['id']})")]
+    project.robots = [robot("robot$team+ci", {"team": ["repository:push"]})]
     project.members = [member("ann", 1, entity_id=10**6)]
     report = await terminal.json(command(harbor))
     specs = written(report)

@@ -184,7 +184,7 @@ async def test_access_despite_names_that_meridian_already_uses(tmp_path: Path, s
     async with secured_node(tmp_path) as secured:
         node = secured.admin
         await node.apply(
-            document("Project", "team", owner=OWNER),
+            document("Project", "team", {"origin": f"{OWNER}/{PROJECTS.index('team')}"}, owner=OWNER),
             document("User", "taken"),
             document("Robot", "ci"),
             document("Robot", "ci", project="team"),
@@ -199,6 +199,7 @@ async def test_access_despite_names_that_meridian_already_uses(tmp_path: Path, s
             projects = [FakeProject(name, {"public": rng.choice(["true", "false", "false"])}) for name in PROJECTS]
             projects[-1].registry = {"url": "https://example.com"}
             for project in projects:
+                project.id = PROJECTS.index(project.name)  # Every round imports the same projects again.
                 project.members = [member(name, rng.randint(1, 6)) for name in rng.sample(USERS, 4)]
                 project.members.append(member("devs", 1, "g"))
                 names = [f"robot${project.name}+{name}" for name in ("ci", "ci-2")]
@@ -229,7 +230,7 @@ async def check_access(services: Services, draft: Draft, projects: list[FakeProj
             for one in project.members:
                 if name == f"user:{one['entity_name']}" and name != "user:taken":
                     expected |= semantics.ROLE_ACTIONS.get(one["role_id"], set())
-            original = robots.get(descriptions.get(name, "").partition(" (Harbor id")[0])
+            original = robots.get(descriptions.get(name, ""))
             if original:
                 expected |= semantics.robot_actions(original, project.name, now_ms // 1000)
             expected -= {"push"} if project.registry else set()

@@ -1,0 +1,90 @@
+"""Names that come into use between a conversion and the time at which its file is applied."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.harbor.commands import command, omitted, written
+from tests.support.harbor.commands import harbor as harbor
+from tests.support.harbor.server import FakeHarbor, fake_harbor, member, robot
+from tests.support.lifecycle.retention import Repo
+from tests.support.management import document
+from tests.support.terminal import Terminal
+from tests.support.terminal import terminal as terminal
+
+
+async def require_refusal(terminal: Terminal, file: str) -> None:
+    before = await terminal.run("export")
+    assert "import again" in await terminal.run(f"apply -f {file}", code=1)
+    assert await terminal.run("export") == before
+
+
+@pytest.mark.parametrize("shared", ["robot", "user", "project"])
+async def test_files_of_two_harbors_cannot_share_a_name(terminal: Terminal, harbor: FakeHarbor, shared: str) -> None:
+    async with fake_harbor() as other:
+        for server, unique in ((harbor, "one"), (other, "two")):
+            names = {"robot": unique, "user": unique, "project": unique} | {shared: "same"}
+            server.project(names["project"], members=[member(names["user"], 1)])
+            server.robots = [robot(f"robot${names['robot']}", {"*": ["repository:push"]})]
+            await terminal.run(command(server))
+
+        await terminal.run("apply -f harbor.yaml")
+        await require_refusal(terminal, "harbor-2.yaml")
+
+        await terminal.run(command(other, f"--map-project {names['project']}=renamed"))
+    for file in ("harbor-3.yaml", "harbor.yaml"):
+        await terminal.run(f"apply -f {file}")
+
+
+async def test_a_recreated_robot_does_not_get_the_keys_from_a_pending_file(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    project = harbor.project("team")
+    for permission in ("repository:pull", "repository:push"):
+        project.robots = [robot("robot$team+ci", {"team": [permission]})]
+        await terminal.run(command(harbor))
+
+    await terminal.run("apply -f harbor.yaml")
+    await require_refusal(terminal, "harbor-2.yaml")
+
+
+@pytest.mark.parametrize(("kind", "name"), [("Project", "team"), ("User", "ann"), ("Robot", "ci")])
+async def test_a_file_does_not_take_over_what_was_created_after_it(
+    terminal: Terminal, harbor: FakeHarbor, kind: str, name: str
+) -> None:
+    harbor.project("team", metadata={"public": "true"}, members=[member("ann", 1)])
+    harbor.robots = [robot("robot$ci", {"team": ["repository:push"]})]
+    await terminal.run(command(harbor))
+
+    await terminal.node.admin.apply(document(kind, name))
+    await require_refusal(terminal, "harbor.yaml")
+
+
+async def test_images_of_two_harbors_are_not_mixed_before_a_file_is_applied(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+
+    async with fake_harbor() as other:
+        other.project("team", metadata={"public": "true"})
+        other.push("team/app", "v1", image=other.images.image("", b"another team's layer"))
+        report = await terminal.json(command(other), code=1)
+    assert (written(report), report["manifests"]) == ({}, 0)
+
+    harbor.push("team/app", "v2")
+    await terminal.run(command(harbor))
+    assert sorted(await Repo(terminal.node.admin, "team/app").tags()) == ["v1", "v2"]
+
+
+async def test_projects_that_are_merged_into_one_keep_their_own_rules(terminal: Terminal, harbor: FakeHarbor) -> None:
+    await terminal.node.admin.apply(document("Project", "team"))
+    for name, severity in (("one", "high"), ("two", "critical")):
+        harbor.project(name, metadata={"prevent_vul": "true", "severity": severity})
+        harbor.push(f"{name}/{name}", "v1")
+        report = await terminal.json(command(harbor, f"--dry-run --repository '{name}/**' --map-project {name}=team"))
+        assert "Delete it" not in omitted(report)
+        await terminal.run(f"apply -f {report['harbor']['resources_file']}")
+
+    assert "deny_severity: high" in await terminal.run("export")

@@ -14,10 +14,12 @@ from typing import IO, NamedTuple
 
 import msgspec
 
+from node.features.security.inspection.packages import checksums
 from node.features.security.inspection.packages.archive import CHUNK_BYTES, LayerReader
 from node.features.security.inspection.packages.package import (
     CatalogedPackage,
     FileList,
+    ListedFile,
     module_stream,
     printable,
     rpm_source,
@@ -33,6 +35,7 @@ JAR_NAME = r".*\.(?i:jar|war|ear|hpi|jpi)"
 # RuntimeError covers recursion and encrypted zip members.
 PARSE_ERRORS = (ValueError, KeyError, RuntimeError, EOFError, struct.error, zlib.error, zipfile.BadZipFile)
 
+_DPKG_FILE = re.compile(r"^((?P<digest>[0-9a-f]{32}) +)?(\.?/)?(?P<path>.+)", re.M)
 _GO_MODULE = re.compile(r"^(mod|dep)\t(\S+)\t(\S*).*(?:\n=>\t(\S+)\t(\S*))?", re.M)
 _GO_HEADER = re.compile(rb"\xff Go buildinf:[\x04\x08](?P<flags>[\x00-\x03])")
 _GO_HEADER_BYTES = 32
@@ -45,6 +48,7 @@ _RPM_EPOCH = 1003
 _RPM_VENDOR = 1011
 _RPM_LICENSE = 1014
 _RPM_ARCH = 1022
+_RPM_FILE_DIGESTS = 1035
 _RPM_SOURCE = 1044
 _RPM_DIRECTORY_INDEXES = 1116
 _RPM_BASE_NAMES = 1117
@@ -97,8 +101,9 @@ def read_dpkg_files(content: IO[bytes], path: str) -> FileList:
     """Read the file NAME.list, NAME:ARCH.list or NAME.md5sums of a Debian package."""
     name = path.rpartition("/")[2].rpartition(".")[0].partition(":")[0]
     text = content.read(MAX_READ_BYTES).decode(errors="replace")
-    paths = re.sub(r"^([0-9a-f]{32} +)?(\.?/)?", "", text, flags=re.M)
-    return FileList("deb", name, "", paths)
+    lines = _DPKG_FILE.finditer(text)
+    files = (ListedFile(line["path"], checksums.from_digest(line["digest"] or "")) for line in lines)
+    return FileList.of("deb", name, "", files)
 
 
 def read_apk(file: Path) -> Iterator[CatalogedPackage | FileList]:
@@ -116,15 +121,17 @@ def read_apk(file: Path) -> Iterator[CatalogedPackage | FileList]:
 
 
 def _apk_files(file: Path) -> Iterator[FileList]:
-    """Read the files of each package in `installed`. The field F names a directory, and R a file in it."""
+    """Read the files of each package in `installed`. F is a directory, R a file in it, and Z that file's digest."""
     for paragraph in file.read_text(errors="replace").split("\n\n"):
         fields = {}
-        paths = []
-        for key, value in re.findall(r"^([PVFR]):(.{0,4096})$", paragraph, re.M):
+        files = []
+        for key, value in re.findall(r"^([PVFRZ]):(.{0,4096})$", paragraph, re.M):
             fields[key] = value
             if key == "R":
-                paths.append(f"{fields.get('F', '')}/{value}".lstrip("/"))
-        yield FileList("apk", fields.get("P", ""), fields.get("V", ""), "\n".join(paths))
+                files.append(ListedFile(f"{fields.get('F', '')}/{value}".lstrip("/")))
+            elif key == "Z" and files:
+                files[-1] = ListedFile(files[-1].path, checksums.from_digest(value))
+        yield FileList.of("apk", fields.get("P", ""), fields.get("V", ""), files)
 
 
 def read_rpm(file: Path) -> Iterator[CatalogedPackage | FileList]:
@@ -148,7 +155,7 @@ def read_rpm(file: Path) -> Iterator[CatalogedPackage | FileList]:
             packager=texts.get(_RPM_VENDOR, ""),
         )
         if _RPM_BASE_NAMES in values:
-            yield FileList("rpm", texts[_RPM_NAME], version, "\n".join(_rpm_paths(values)))
+            yield FileList.of("rpm", texts[_RPM_NAME], version, _rpm_files(values))
 
 
 class _RpmValue(NamedTuple):
@@ -171,12 +178,13 @@ def _rpm_texts(data: memoryview, count: int) -> list[str]:
     return [text.decode(errors="replace") for text in bytes(data).split(b"\0", count)[:count]]
 
 
-def _rpm_paths(values: dict[int, _RpmValue]) -> Iterator[str]:
+def _rpm_files(values: dict[int, _RpmValue]) -> Iterator[ListedFile]:
     names = _rpm_texts(*values[_RPM_BASE_NAMES])
     directories = dict(enumerate(_rpm_texts(*values[_RPM_DIRECTORY_NAMES])))
     indexes = struct.unpack_from(f">{len(names)}I", values[_RPM_DIRECTORY_INDEXES].data)
-    for index, name in zip(indexes, names, strict=True):
-        yield (directories[index] + name).lstrip("/")
+    digests = _rpm_texts(*values[_RPM_FILE_DIGESTS]) if _RPM_FILE_DIGESTS in values else [""] * len(names)
+    for index, name, digest in zip(indexes, names, digests, strict=True):
+        yield ListedFile((directories[index] + name).lstrip("/"), checksums.from_digest(digest))
 
 
 def read_python(file: Path) -> Iterator[CatalogedPackage]:

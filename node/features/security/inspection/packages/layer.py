@@ -14,7 +14,7 @@ import msgspec
 
 from consensus.state.scans.commands import MAX_BODY_BYTES
 from node.features.security.inspection.model import Cataloger, LayerRequest
-from node.features.security.inspection.packages import formats, links
+from node.features.security.inspection.packages import checksums, formats, links
 from node.features.security.inspection.packages.archive import LayerEntry, LayerReader
 from node.features.security.inspection.packages.filesystem import (
     OPAQUE_WHITEOUT,
@@ -24,7 +24,7 @@ from node.features.security.inspection.packages.filesystem import (
     PathEntry,
     normalize,
 )
-from node.features.security.inspection.packages.ownership import DPKG_FILE_LIST, FileListCollector
+from node.features.security.inspection.packages.ownership import DPKG_FILE_LIST, FileListCollector, both_spellings
 from node.features.security.inspection.packages.package import CatalogedPackage, FileList, Results, printable
 from node.features.security.inspection.packages.syft import Syft
 from node.features.security.inspection.sandbox import InspectionFailed
@@ -77,6 +77,7 @@ class LayerCatalog(msgspec.Struct):
             and to files that a link can turn into package files.
         omits_files: Whether regular files without results were left out of `entries` to fit the size limit.
         file_lists: The files of the OS packages that the layer lists, as far as they can have results.
+        checksums: Those of the files that can have results, by position.
     """
 
     files: dict[str, Results] = {}
@@ -87,6 +88,7 @@ class LayerCatalog(msgspec.Struct):
     readings: dict[int, dict[str, Results]] = {}
     omits_files: bool = False
     file_lists: list[FileList] = []
+    checksums: dict[int, bytes] = {}
 
 
 def kind_of(path: str) -> str:
@@ -108,16 +110,31 @@ def catalog_layer(request: LayerRequest, stream: IO[bytes]) -> bytes:
         cataloger.store_file_lists()
 
     cataloger.catalog.cataloger = request.cataloger
-    result = _encode(cataloger.catalog)
-    if len(result) >= MAX_BODY_BYTES:
-        result = _encode(_without_plain_files(cataloger.catalog))
-    if len(result) >= MAX_BODY_BYTES:
-        raise InspectionFailed(_TOO_MANY)
-    return result
+    for catalog in _with_reductions(cataloger.catalog):
+        result = _encode(catalog)
+        if len(result) < MAX_BODY_BYTES:
+            return result
+    raise InspectionFailed(_TOO_MANY)
+
+
+def _with_reductions(catalog: LayerCatalog) -> Iterator[LayerCatalog]:
+    """Yield the catalog, and then copies that omit more and more. An omission can add findings, but hides none."""
+    yield catalog
+    catalog = _without_unlisted_checksums(catalog)
+    yield catalog
+    yield _without_plain_files(catalog)
 
 
 def _encode(catalog: LayerCatalog) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(catalog), 9)
+
+
+def _without_unlisted_checksums(catalog: LayerCatalog) -> LayerCatalog:
+    """Leave out the checksums that only the file lists of a higher layer could need."""
+    entries = catalog.entries or []
+    listed = both_spellings(file.path for file_list in catalog.file_lists for file in file_list.files())
+    kept = {position: value for position, value in catalog.checksums.items() if entries[position].path in listed}
+    return msgspec.structs.replace(catalog, checksums=kept)
 
 
 def _without_plain_files(catalog: LayerCatalog) -> LayerCatalog:
@@ -192,6 +209,7 @@ class _Cataloger:
         for file_list in self._syft.catalog(self._results_of):
             self._file_lists.add(file_list)
         self.catalog.syft = self._syft.version
+        self.catalog.checksums |= self._syft.checksums
         if len(msgspec.msgpack.encode((self.catalog.files, self.catalog.readings))) > MAX_CATALOG_BYTES:
             raise InspectionFailed(_TOO_MANY)
 
@@ -250,12 +268,26 @@ class _Cataloger:
 
         magic = content.read(4)
         if magic.startswith(_EXECUTABLE_MAGIC):
-            return formats.read_go(content, path)
+            return self._read_program(path, magic, content)
         if linked_kind := _KINDS_BY_NAME.get(path.rpartition("/")[2]):
             self._read_as(linked_kind, len(self._entries) - 1, path, magic + content.read(formats.MAX_METADATA_BYTES))
         elif _PARSER_MAGIC.match(magic) and header.size_bytes <= formats.MAX_READ_BYTES:
             self._keep_copy(magic + content.read())
         return ()
+
+    def _read_program(self, path: str, magic: bytes, rest: IO[bytes]) -> Results:
+        """Few programs have results, and a copy costs less than the checksums."""
+        with self._file.open("w+b") as copy:
+            copy.write(magic)
+            shutil.copyfileobj(rest, copy)
+            copy.seek(len(magic))
+            results = list(formats.read_go(copy, path))
+        if results:
+            self._record_checksums(len(self._entries) - 1)
+        return results
+
+    def _record_checksums(self, position: int) -> None:
+        self.catalog.checksums[position] = checksums.of_file(self._file)
 
     def _keep_copy(self, content: bytes) -> None:
         """Keep the content of the latest entry for `read_linked_files`."""
@@ -269,6 +301,7 @@ class _Cataloger:
     def _parse(self, kind: str, path: str, content: IO[bytes] | None) -> Iterator[CatalogedPackage | str]:
         with self._file.open("wb") as copy:
             shutil.copyfileobj(content or io.BytesIO(), copy)
+        self._record_checksums(len(self._entries) - 1)
         with self._file.open("rb") as copy:  # A program is a program under any name, and can get another one by a link.
             if copy.read(4).startswith(_EXECUTABLE_MAGIC):
                 self._add_reading(len(self._entries) - 1, "", self._counted(formats.read_go(copy, path)))
@@ -298,6 +331,7 @@ class _Cataloger:
     def _read_as(self, kind: str, position: int, path: str, content: bytes) -> None:
         """Parse an entry that is a package file only where a link gives it another path."""
         self._file.write_bytes(content)
+        self._record_checksums(position)
         self._add_reading(position, kind, self._counted(self._run_parser(kind, path)))
 
     def _add_reading(self, position: int, kind: str, results: Results) -> None:

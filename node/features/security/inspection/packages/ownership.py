@@ -5,10 +5,12 @@ advisories can judge such a package. Trivy's system file filter and Grype's excl
 """
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from node.features.security.inspection.packages import checksums
 from node.features.security.inspection.packages.package import CatalogedPackage, FileList, PackageFile, Results
 
 MAX_LISTED_CHARACTERS = 64 * 1024**2  # Of all file lists in a layer. Further lists are ignored.
@@ -22,11 +24,14 @@ _RPM_DATABASE = re.compile(r"(var/lib|usr/share|usr/lib/sysimage)/rpm/.*")  # Th
 _MERGED_DIRECTORY = re.compile(r"(usr/)?((s?bin|lib(32|64|x32)?)/.*)")
 
 _RPM_DISTRIBUTOR = re.compile(r"AlmaLinux|Amazon|CentOS|CloudLinux|Oracle America|Red Hat|Rocky|(open)?SUSE|VMware")
-_OTHER_DEB_MAINTAINER = re.compile(
-    r"[@.](cloudflare|datadoghq|docker|f5|gitlab|grafana|hashicorp|influxdb|konghq|microsoft|mongodb|nginx|nodesource"
-    r"|nvidia|sap|tailscale)\.com\b|[@.](couchdb\.apache|mariadb|openrobotics|osrfoundation)\.org\b|@elastic\.co\b"
-    r"|^(GitHub|HashiCorp|Google Cloud CLI Authors)\b"
+_DEB_VENDORS = (
+    "adoptium|amazon|azul|chromium|cloudflare|containerd|couchdb|datadog|docker|elastic|f5|github|gitlab|google|grafana"
+    "|hashicorp|influxdb|kong|mariadb|microsoft|mongodb|nginx|nodesource|nvidia|openrobotics|oracle|osrfoundation|sap"
+    "|tailscale"
 )
+_VENDOR_ADDRESS = re.compile(rf"[@.]({_DEB_VENDORS})(hq|\.apache)?\.(com?|io|net|org)\b|^(GitHub|HashiCorp|Google)\b")
+_TEAM = re.compile(rf"^({_DEB_VENDORS})\b|\b(cudatools|engineering|info|packag(e|es|ing)|support|team)\b", re.I)
+_DEBIAN_VERSION = re.compile(r"[^-]*|.*-(\d|[.+~]|bpo|deb|nmu|exp|b|u)+")  # Such as 1.2-3+deb12u1, unlike 1.2-1~buster.
 _DEB_DISTRIBUTOR = re.compile(r"[@.](debian\.org|alioth-lists\.debian\.net|ubuntu\.com|canonical\.com)\b")
 _DEB_UPDATE = re.compile(r"[+~]deb\d+u\d")  # Ubuntu needs none, because it replaces the maintainer of all its packages.
 
@@ -40,60 +45,83 @@ class FileListCollector:
 
     def add(self, file_list: FileList) -> None:
         """Keep a list, unless the limit has been reached."""
-        self._characters += len(file_list.paths) + len(file_list.name) + 256
+        self._characters += len(file_list.lines) + len(file_list.name) + 256
         if self._characters <= MAX_LISTED_CHARACTERS:
             self._lists.append(file_list)
 
     def relevant(self, cataloged: set[str]) -> list[FileList]:
         """Return the lists with only the paths that are `cataloged` in this layer, or may be in a lower one."""
-        cataloged = cataloged | {_other_spelling(path) for path in cataloged}
+        cataloged = both_spellings(cataloged)
 
         relevant = []
         lower_characters = 0
         for file_list in self._lists:
-            paths = []
-            for path in file_list.paths.split("\n"):
-                if path in cataloged:
-                    paths.append(path)
-                elif lower_characters < MAX_LOWER_CHARACTERS and _PACKAGE_FILE.fullmatch(path):
-                    lower_characters += len(path)
-                    paths.append(path)
-            if paths:
-                relevant.append(replace(file_list, paths="\n".join(paths)))
+            files = []
+            for file in file_list.files():
+                if file.path in cataloged:
+                    files.append(file)
+                elif lower_characters < MAX_LOWER_CHARACTERS and _PACKAGE_FILE.fullmatch(file.path):
+                    lower_characters += len(file.path)
+                    files.append(file)
+            if files or file_list.has_checksums:
+                relevant.append(replace(file_list, lines="\n".join(map(str, files))))
         return relevant
+
+
+class _Listing(NamedTuple):
+    """The occurrence of a path in one of a layer's file lists."""
+
+    layer: int
+    file_list: FileList
+    checksum: str
 
 
 class _Installations:
     """The OS package that installed each file, from the file lists of each layer."""
 
     def __init__(self, layers: Sequence[list[FileList]]) -> None:
-        self._installed: dict[tuple[str, int], FileList] = {}  # By path and layer.
-        self._first_listed: dict[str, tuple[int, FileList]] = {}
+        self._installed: dict[tuple[str, int], _Listing] = {}  # By path and layer.
+        self._first_listed: dict[str, _Listing] = {}
 
+        # dpkg's NAME.list has no checksums, so it counts only for a package without NAME.md5sums.
+        with_checksums = {file_list.name for lists in layers for file_list in lists if file_list.has_checksums}
         earlier_versions: set[tuple[str, str]] = set()
         for number, file_lists in enumerate(layers):
-            for path, file_list in _by_path(file_lists):
-                self._first_listed.setdefault(path, (number, file_list))
-                if (file_list.name, file_list.version) not in earlier_versions:
-                    self._installed[path, number] = file_list
+            for file_list in file_lists:
+                if file_list.has_checksums or file_list.name not in with_checksums:
+                    self._add(number, file_list, is_new=(file_list.name, file_list.version) not in earlier_versions)
 
             versions = {(file_list.name, file_list.version) for file_list in file_lists if file_list.version}
             earlier_versions = versions or earlier_versions
 
-    def find(self, path: str, layer: int) -> FileList | None:
+    def _add(self, layer: int, file_list: FileList, *, is_new: bool) -> None:
+        for path, checksum in file_list.files():
+            if _RPM_DATABASE.fullmatch(path):
+                continue
+            listing = _Listing(layer, file_list, checksum)
+            self._first_listed.setdefault(path, listing)
+            if is_new:
+                self._installed[path, layer] = listing
+
+    def find(self, path: str, file: PackageFile) -> FileList | None:
         """Return the list of the package that a layer installed with this file, or that a higher layer first names.
 
-        A file that replaces that of a package has none, even if its layer also rewrites the package database.
+        A file that replaces that of a package has none, even if its layer also rewrites the package database. Within
+        one layer, as in a squashed image, only the checksum shows the replacement.
         """
-        listed_in, first_list = self._first_listed.get(path, (-1, None))
-        return first_list if listed_in > layer else self._installed.get((path, layer))
+        listing = self._first_listed.get(path)
+        if listing and listing.layer <= file.layer:
+            listing = self._installed.get((path, file.layer))
+        if listing is None:
+            return None
+
+        is_replaced = listing.file_list.has_checksums and not checksums.matches(listing.checksum, file.checksums)
+        return None if is_replaced else listing.file_list
 
 
-def _by_path(file_lists: list[FileList]) -> Iterator[tuple[str, FileList]]:
-    for file_list in file_lists:
-        for path in file_list.paths.split("\n"):
-            if not _RPM_DATABASE.fullmatch(path):
-                yield path, file_list
+def both_spellings(paths: Iterable[str]) -> set[str]:
+    """Return the paths, together with those that name the same files on a system with a merged /usr."""
+    return {spelling for path in paths for spelling in (path, _other_spelling(path))}
 
 
 def _other_spelling(path: str) -> str:
@@ -121,9 +149,9 @@ def with_origins(files: list[PackageFile], file_lists: Sequence[list[FileList]],
     installations = _Installations(file_lists)
     entry_paths = {file.entry_path for file in files}
     for file in files:
-        file_list = installations.find(file.entry_path, file.layer)
+        file_list = installations.find(file.entry_path, file)
         if file_list is None and _other_spelling(file.entry_path) not in entry_paths:
-            file_list = installations.find(_other_spelling(file.entry_path), file.layer)
+            file_list = installations.find(_other_spelling(file.entry_path), file)
         owner = by_name.get((file_list.type, file_list.name)) if file_list else None
 
         results = [result if isinstance(result, str) else system.get(result, result) for result in file.results]
@@ -149,12 +177,20 @@ def _owned_by(owner: CatalogedPackage, results: Results) -> Results:
 def _is_foreign(package: CatalogedPackage, distro: str, has_vendors: bool) -> bool:
     """Return whether the metadata shows that an OS package does not come from the distribution."""
     if package.type == "deb":
-        return "pgdg" in package.version or bool(_OTHER_DEB_MAINTAINER.search(package.packager))
+        return "pgdg" in package.version or _is_deb_of_vendor(package)
     if package.type != "rpm" or not distro:
         return False
     if not package.packager:  # Amazon omits the vendor from some of its packages.
         return has_vendors and ".amzn" not in package.version
     return not _names_distributor(package, distro)
+
+
+def _is_deb_of_vendor(package: CatalogedPackage) -> bool:
+    """Vendors' employees maintain packages in Debian too, so a person's address counts only with a foreign version."""
+    if not _VENDOR_ADDRESS.search(package.packager):
+        return False
+    maintainer = package.packager.partition("@")[0]
+    return bool(_TEAM.search(maintainer)) or not _DEBIAN_VERSION.fullmatch(package.version)
 
 
 def _names_distributor(package: CatalogedPackage, distro: str) -> bool:

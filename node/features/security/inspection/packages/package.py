@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
@@ -93,6 +93,7 @@ class PackageFile(NamedTuple):
     layer: int
     results: Results
     entry_path: str = ""
+    checksums: bytes = b""
 
     @property
     def packages(self) -> list[CatalogedPackage]:
@@ -100,8 +101,18 @@ class PackageFile(NamedTuple):
         return [result for result in self.results if not isinstance(result, str)]
 
 
+class ListedFile(NamedTuple):
+    """A path relative to the root, and its checksum (see checksums.py), which is "" for a link or if it is unknown."""
+
+    path: str
+    checksum: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.path}\0{self.checksum}" if self.checksum else self.path
+
+
 class FileList(msgspec.Struct, frozen=True, array_like=True):
-    """The files of an OS package. `paths` has one path per line, relative to the root.
+    """The files of an OS package. `lines` has one ListedFile per line, which needs far less memory than a list.
 
     `version` is "" for dpkg, which writes a package's list only when it installs that package.
     """
@@ -109,7 +120,20 @@ class FileList(msgspec.Struct, frozen=True, array_like=True):
     type: str
     name: str
     version: str
-    paths: str
+    lines: str
+    has_checksums: bool = False
+
+    @classmethod
+    def of(cls, package_type: str, name: str, version: str, files: Iterable[ListedFile]) -> "FileList":
+        """Return the list of these files."""
+        lines = "\n".join(map(str, files))
+        return cls(package_type, name, version, lines, has_checksums="\0" in lines)
+
+    def files(self) -> Iterator[ListedFile]:
+        """Yield the files."""
+        for line in filter(None, self.lines.split("\n")):
+            path, _, checksum = line.partition("\0")
+            yield ListedFile(path, checksum)
 
 
 def standard_url(url: str) -> str:

@@ -28,6 +28,7 @@ class LayerStack:
         self.syft = ""  # Its version, if it ran.
         self.file_lists: list[list[FileList]] = []  # By layer.
         self._readings: dict[tuple[int, int], dict[str, Results]] = {}  # By layer and position, and then by kind.
+        self._checksums: list[dict[int, bytes]] = []  # By layer, and then by position.
         self._layers_that_omit_files = []
 
         for number, encoded in enumerate(encoded_layers):
@@ -37,6 +38,7 @@ class LayerStack:
             self.copied.apply(entries)
             self._readings |= {(number, position): found for position, found in _readings(layer, entries).items()}
             self.file_lists.append(layer.file_lists)
+            self._checksums.append(layer.checksums)
             self.syft = layer.syft or self.syft
             if layer.omits_files:
                 self._layers_that_omit_files.append(number)
@@ -78,17 +80,21 @@ class LayerStack:
             if readings:
                 kind = kind_of(path)
                 listed.add((node, kind))
-                files[path] = PackageFile(path, node.layer, _results(readings, kind), node.entry_path)
+                files[path] = self._file(path, node, _results(readings, kind))
 
         for path, kind, node in sorted(links.linked_files(view, kind_of), key=lambda file: file.path):
             readings = self._readings.get((node.layer, node.position), {})
             if kind not in readings:
                 sentence = f"The file /{printable(path)} is a link to a file that was not cataloged."
-                files[path] = PackageFile(path, node.layer, [sentence, *_results(readings, kind)], node.entry_path)
+                files[path] = self._file(path, node, [sentence, *_results(readings, kind)])
             elif (node, kind) not in listed:
                 listed.add((node, kind))
-                files[path] = PackageFile(path, node.layer, _results(readings, kind), node.entry_path)
+                files[path] = self._file(path, node, _results(readings, kind))
         return files
+
+    def _file(self, path: str, node: Node, results: Results) -> PackageFile:
+        checksums = self._checksums[node.layer].get(node.position, b"")
+        return PackageFile(path, node.layer, results, node.entry_path, checksums)
 
 
 def _readings(layer: LayerCatalog, entries: list[PathEntry]) -> dict[int, dict[str, Results]]:

@@ -19,11 +19,12 @@ from typing import IO, Any
 import msgspec
 from msgspec.structs import replace
 
-from node.features.security.inspection.packages import formats
+from node.features.security.inspection.packages import checksums, formats
 from node.features.security.inspection.packages.filesystem import EntryType, PathEntry, normalize
 from node.features.security.inspection.packages.package import (
     CatalogedPackage,
     FileList,
+    ListedFile,
     PackageFile,
     Results,
     module_stream,
@@ -105,6 +106,7 @@ class Syft:
             raise InspectionFailed("syft is enabled, but it is not on the PATH of the member")
 
         self.version = ""
+        self.checksums: dict[int, bytes] = {}  # Of the files in which syft found packages, by position.
         self._program = program
         self._directory = directory
         self._root = directory / "root"
@@ -189,6 +191,8 @@ class Syft:
                 continue
             path = _SEPARATE_DIRECTORY.sub("", place)
             results = results_of(self._positions[place], path)
+            if place in self._sizes:  # A Nix package is a directory.
+                self.checksums[self._positions[place]] = checksums.of_file(self._root / place)
 
             if artifacts[0].metadata_type in _DATABASE_TYPES:
                 file_lists += _put_database(results, path, artifacts)
@@ -329,8 +333,16 @@ def _os_package(artifact: _Artifact) -> tuple[CatalogedPackage, FileList]:
         rpmmod=module_stream(fields.get("modularityLabel") or ""),
         packager=fields.get("vendor", ""),
     )
-    paths = "\n".join(file["path"].lstrip("/") for file in fields.get("files") or () if "path" in file)
-    return package, FileList(kind, package.name, package.version, paths)
+    files = (_listed_file(file) for file in fields.get("files") or () if "path" in file)
+    return package, FileList.of(kind, package.name, package.version, files)
+
+
+def _listed_file(file: dict[str, Any]) -> ListedFile:
+    path = file["path"].lstrip("/")
+    match file.get("digest"):
+        case {"value": str(digest)} | [{"value": str(digest)}, *_]:  # RPM has one digest, and Pacman has several.
+            return ListedFile(path, checksums.from_digest(digest))
+    return ListedFile(path)
 
 
 def _is_jar(artifact: _Artifact) -> bool:

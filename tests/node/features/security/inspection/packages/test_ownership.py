@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import io
 import json
 
@@ -14,7 +16,12 @@ from tests.support.security.catalog import catalog
 from tests.support.security.layers import Files, jar, layer, link, rpm_database
 
 PATH = "usr/lib/python3/dist-packages/urllib3-1.26.12.egg-info/PKG-INFO"
-URLLIB3: Files = {PATH: "Name: urllib3\nVersion: 1.26.12\n"}
+METADATA = b"Name: urllib3\nVersion: 1.26.12\n"
+MD5 = hashlib.md5(METADATA, usedforsecurity=False).hexdigest()
+SHA1 = base64.b64encode(hashlib.sha1(METADATA, usedforsecurity=False).digest()).decode()
+SHA256 = hashlib.sha256(METADATA).hexdigest()
+URLLIB3: Files = {PATH: METADATA}
+MD5SUMS_PATH = "var/lib/dpkg/info/python3-urllib3.md5sums"
 URL = "pkg:pypi/urllib3@1.26.12"
 OWNED_URL = f"{URL}?distro=debian-12&owner=deb%2Fpython3-urllib3"
 DEBIAN: Files = {"etc/os-release": "ID=debian\nVERSION_ID=12"}
@@ -29,7 +36,7 @@ def status(maintainer: str = TEAM, version: str = "1.26.12-1", state: str = "ins
 
 def apk(version: str = "1-r0", others: str = "") -> Files:
     directory, _, name = PATH.rpartition("/")
-    installed = f"P:py3-urllib3\nV:{version}\nF:usr\nR:a\nF:{directory}\nR:{name}\n\n{others}"
+    installed = f"P:py3-urllib3\nV:{version}\nF:usr\nR:a\nF:{directory}\nR:{name}\nZ:Q1{SHA1}\n\n{others}"
     return {"etc/os-release": "ID=alpine\nVERSION_ID=3.18.4", "lib/apk/db/installed": installed}
 
 
@@ -37,6 +44,7 @@ def rpm(vendor: str, label: str = "") -> Files:
     directory, _, name = f"/{PATH}".encode().rpartition(b"/")
     package: dict[int, bytes | list[bytes]] = {1000: b"python3-urllib3", 1001: b"1", 1002: b"1", 1011: vendor.encode()}
     package |= {1116: b"\0\0\0\0\0\0\0\1", 1117: [b"a", name], 1118: [b"/usr/", directory + b"/"], 5096: label.encode()}
+    package[1035] = [b"", SHA256.encode()]
     database = rpm_database(package, {1000: b"bash", 1001: b"5", 1002: b"1", 1011: b"Red Hat, Inc."})
     return {"etc/os-release": "ID=rhel\nVERSION_ID=9.3", "var/lib/rpm/rpmdb.sqlite": database}
 
@@ -57,7 +65,7 @@ INSTALLED = DEBIAN | status() | LIST | URLLIB3
         [INSTALLED, LIST | URLLIB3],
         [INSTALLED, {"var/lib/dpkg/.wh.info": ""}],
         [DEBIAN | status() | URLLIB3 | {"var/lib/dpkg/info/python3-urllib3:amd64.list": f"/{PATH}"}],
-        [DEBIAN | status() | URLLIB3 | {"var/lib/dpkg/status.d/python3-urllib3.md5sums": f"{'0' * 32}  {PATH}\n"}],
+        [DEBIAN | status() | URLLIB3 | {"var/lib/dpkg/status.d/python3-urllib3.md5sums": f"{MD5}  {PATH}\n"}],
         [DEBIAN | status() | URLLIB3 | {"var/lib/dpkg/info/python3-urllib3.list": PATH.removeprefix("usr")}],
         [INSTALLED | status("A Person <a@example.com>", "1.26.12-1+deb12u1")],
     ],
@@ -85,6 +93,31 @@ def test_debian_owns_its_python_package(layers: list[Files]) -> None:
 )
 def test_file_has_no_owner(layers: list[Files]) -> None:
     assert python_urls(*layers) == [URL]
+
+
+@pytest.mark.parametrize(
+    "database",
+    [DEBIAN | status() | {MD5SUMS_PATH: f"{MD5}  {PATH}\n"} | LIST, apk(), rpm("Red Hat, Inc.")],
+    ids=["dpkg", "apk", "rpm"],
+)
+def test_a_file_with_another_checksum_has_no_owner(database: Files) -> None:
+    assert "owner=" in python_urls(database | URLLIB3)[0]
+    assert "owner=" in python_urls(URLLIB3, database)[0]
+
+    older: Files = {PATH: "Name: urllib3\nVersion: 1.20\n"}
+    assert python_urls(database | older) == ["pkg:pypi/urllib3@1.20"]
+    assert python_urls(older, database) == ["pkg:pypi/urllib3@1.20"]
+    assert python_urls(database | URLLIB3, LIST | older) == ["pkg:pypi/urllib3@1.20"]
+
+
+def test_a_file_in_the_place_of_a_link_of_the_package_has_no_owner() -> None:
+    assert python_urls(INSTALLED | {MD5SUMS_PATH: f"{MD5}  usr/share/doc/copyright\n"}) == [URL]
+
+
+def test_a_layer_at_its_size_limit_keeps_the_checksums_of_listed_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.features.security.inspection.packages.layer.MAX_BODY_BYTES", 4000)
+    others: Files = {f"{number}/package.json": f'{{"number": {number}}}' for number in range(400)}
+    assert python_urls(INSTALLED | others | {MD5SUMS_PATH: f"{MD5}  {PATH}\n"}) == [OWNED_URL]
 
 
 def test_another_copy_of_an_owned_package_is_listed_too() -> None:
@@ -125,6 +158,12 @@ def test_a_jar_of_the_distribution_needs_no_pom() -> None:
         (rpm("Fedora Project") | {"etc/os-release": "ID=fedora\nVERSION_ID=40"}, False),
         (rpm(""), True),
         (DEBIAN | status("A Person <a@example.com>"), False),
+        (DEBIAN | status("A Person <person@nvidia.com>", "3.0.0-1"), False),
+        (DEBIAN | status("A Person <person@osrfoundation.org>", "5.1.0+ds1-4.1+deb12u1"), False),
+        (DEBIAN | status("A Person <person@nginx.com>", "1.21.0-1~buster"), True),
+        (DEBIAN | status("A Person <person@nodesource.com>", "20.11.0-1nodesource1"), True),
+        (DEBIAN | status("cudatools <cudatools@nvidia.com>"), True),
+        (DEBIAN | status("MySQL Release Engineering <mysql-build@oss.oracle.com>"), True),
         (DEBIAN | status("NGINX Packaging <nginx-packaging@f5.com>"), True),
         (DEBIAN | status(version="16.1-1.pgdg120+1"), True),
     ],

@@ -13,6 +13,7 @@ from consensus.model.spec import ResourceSpec, since
 from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.resources.kinds import ResourceKind, Review
@@ -41,12 +42,22 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
     grace_period_seconds: Annotated[
         int, Meta(ge=0, le=10**9, description="How long to ignore a finding that became known after the image's push.")
     ] = 0
+    third_party: Annotated[
+        _Choice,
+        Meta(description="What to do with programs without a package manager, and with OS packages of other vendors."),
+    ] = "allow"
 
     def denies(self, severity: Severity) -> bool:
         """Return whether a finding of this severity can block an image."""
         if severity == "unknown":
             return self.unknown_severity == "deny"
         return SEVERITIES.index(severity) >= SEVERITIES.index(self.deny_severity)
+
+    def denies_gap(self, reason: GapReason) -> bool:
+        """Return whether content that the scan does not cover for this reason blocks an image."""
+        if reason == "third_party":
+            return self.third_party == "deny"
+        return reason in NOT_COVERED_REASONS and self.not_covered == "deny"
 
 
 class AdmissionPolicy(ScopedSpec, frozen=True):
@@ -89,6 +100,11 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
             self.require_provenance.check("require_provenance")
         if self.expression:
             compile_expression(self.expression)
+
+    def needed_version(self) -> int:
+        """Release 0.10 cannot decode `vulnerabilities.third_party`."""
+        denies_third_party = self.vulnerabilities and self.vulnerabilities.third_party == "deny"
+        return PROJECTS_VERSION if denies_third_party else super().needed_version()
 
     @property
     def signer_groups(self) -> list[Signers]:

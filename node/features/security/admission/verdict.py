@@ -322,9 +322,10 @@ class _Facts:
             more = f" and {len(blocking) - MAX_NAMED} more" if len(blocking) > MAX_NAMED else ""
             yield f"it has vulnerabilities that the policy does not allow: {named}{more}"
 
-        denies_gaps = report.not_covered and rule.not_covered == "deny"
-        if denies_gaps and not self._is_in_grace_period(rule, self._builder.not_covered_ms):
-            yield f"the scan does not cover all of it: {report.not_covered[0]}"
+        denied = [gap for gap in report.gaps if rule.denies_gap(gap.reason)]
+        since_ms = min((self._builder.gaps_since_ms[gap.reason] for gap in denied), default=None)
+        if denied and not self._is_in_grace_period(rule, since_ms):
+            yield f"the scan does not cover all of it: {min(gap.detail for gap in denied)}"
 
     def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
         if not rule.denies(finding.severity):

@@ -31,6 +31,7 @@ _NOT_ECOSYSTEMS = frozenset({"EPSS", "KEV", "withdrawn"})  # The other labels of
 GapReason = Literal[
     "no_feed", "stale_feed", "not_scanned", "scan_failed", "not_matched", "unknown_content", "third_party", "unknown_id"
 ]
+NOT_COVERED_REASONS = ("no_feed", "unknown_content")  # The gaps to which `not_covered` refers in reports and policies.
 
 
 class CoverageGap(Schema, frozen=True):

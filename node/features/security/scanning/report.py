@@ -18,6 +18,7 @@ from node.features.security.inspection.model import SEVERITIES, Advisory, Packag
 from node.features.security.inspection.packages.package import standard_url
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.coverage import (
+    NOT_COVERED_REASONS,
     NOT_MATCHED,
     CoverageGap,
     GapReason,
@@ -46,7 +47,6 @@ ATTACHED_SBOM = "sbom"
 MAX_REPORT_ROWS = 300_000  # Packages and findings, over all platforms.
 MAX_NOT_COVERED = 50
 MAX_NAMED_PACKAGES = 3  # In one sentence of `not_covered`.
-_REFUSABLE_GAPS = ("no_feed", "unknown_content")
 
 R = TypeVar("R")
 ScanStatus = Literal["completed", "pending", "failed"]
@@ -151,7 +151,7 @@ class ReportBuilder:
         packages: The package URLs. `scanned_packages` omits those that only an attached SBOM lists.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
-        not_covered_ms: The time since which the report's `not_covered` has had entries, 0 if since the push, or None.
+        gaps_since_ms: For each reason, the time since which the report has had such a gap, or 0 if since the push.
     """
 
     def __init__(
@@ -170,7 +170,7 @@ class ReportBuilder:
         self._scanned_urls: dict[tuple[Digest, str], set[str]] = {}  # By image, and by the URL without qualifiers.
         self.expires_ms: int | None = None
         self.awaits_statements = False
-        self.not_covered_ms: int | None = None
+        self.gaps_since_ms: dict[GapReason, int] = {}
 
         self._findings: dict[_FindingKey, ScanFinding] = {}
         self._gaps: dict[CoverageGap, set[str]] = {}  # Each with the packages or manifests to which it applies.
@@ -201,7 +201,7 @@ class ReportBuilder:
         findings = tuple(finding for finding in ranked if not finding.suppressed_by)
         counts = Counter(finding.severity for finding in findings)
         gaps = self.gaps()
-        not_covered = sorted({gap.detail for gap in gaps if gap.reason in _REFUSABLE_GAPS})
+        not_covered = sorted({gap.detail for gap in gaps if gap.reason in NOT_COVERED_REASONS})
         systems = {scan.result.os for scan in self._scans if scan.result.os}
 
         return ScanReport(
@@ -259,9 +259,7 @@ class ReportBuilder:
 
     def _record_gap(self, gap: CoverageGap, names: list[str], added_ms: int = 0) -> None:
         self._gaps.setdefault(gap, set()).update(names)
-        is_earliest = self.not_covered_ms is None or added_ms < self.not_covered_ms
-        if gap.reason in _REFUSABLE_GAPS and is_earliest:
-            self.not_covered_ms = added_ms
+        self.gaps_since_ms[gap.reason] = min(added_ms, self.gaps_since_ms.get(gap.reason, added_ms))
 
     def _added_ms(self, scan: ScanResult, text: str, image: ManifestInfo) -> int:
         """Return when a rescan added a package or a sentence, if that was after the push. A promotion is a new push."""

@@ -83,7 +83,7 @@ async def test_an_empty_search_is_clean_only_without_gaps(terminal: Terminal, no
     assert "findings:   none" in await terminal.run("scan team/app:v1 --require-coverage")
 
 
-async def test_third_party_software_is_a_gap_that_refuses_no_image(terminal: Terminal, node: ScanningNode) -> None:
+async def test_third_party_software_is_refused_only_on_request(terminal: Terminal, node: ScanningNode) -> None:
     nginx = "pkg:deb/debian/nginx@1.27.0-1?distro=debian-12&vendor=other"
     await import_records(node.api, record("CVE-2024-1"), record("CVE-2024-2", "Debian:12"))
     await push_scanned(node, "team/app", DJANGO, "pkg:generic/python@3.12.1", nginx)
@@ -97,6 +97,11 @@ async def test_third_party_software_is_a_gap_that_refuses_no_image(terminal: Ter
     await terminal.run("scan team/app:v1 --require-coverage", code=1)
     assert "third-party software" in await terminal.run("scan team/app:v1 --sarif -")
     assert "--fail-on ignores the content" in await terminal.run("scan team/app:v1 --json --fail-on critical")
+
+    policy["vulnerabilities"] = {"third_party": "deny", "not_covered": "allow"}
+    await node.api.apply(document("AdmissionPolicy", "default", policy))
+    assert "third-party software" in await terminal.run("admission check team/app:v1", code=1)
+    assert (await node.api.node.client.get("/v2/team/app/manifests/v1")).status_code == 403
 
 
 async def test_packages_are_found_without_findings(

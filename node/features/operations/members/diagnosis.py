@@ -306,6 +306,12 @@ def check_cluster_settings(report: SettingsReport) -> Iterator[Finding]:
 
 def check_catalogers(choice: CatalogerChoice) -> Iterator[Finding]:
     """Report members that differ in what lists the packages of images, and what the cluster therefore uses."""
+    fix = "Install the same release and the same syft on every member, or set use_syft to false in the ScanPolicy."
+    unfit = [member for member, cataloger in choice.members.items() if not cataloger.can_act_as(choice.cataloger)]
+    if unfit and len(unfit) == len(choice.members):
+        yield Finding("error", "scanning", f"no member has the cataloger {choice.cataloger}, so scans wait", fix)
+        return
+
     members_by_cataloger = defaultdict(list)
     for member, cataloger in choice.members.items():
         members_by_cataloger[cataloger].append(member)
@@ -314,10 +320,8 @@ def check_catalogers(choice: CatalogerChoice) -> Iterator[Finding]:
 
     groups = [f"{', '.join(members)}: {cataloger}" for cataloger, members in members_by_cataloger.items()]
     problem = f"the members have different catalogers ({'; '.join(groups)}), so scans use {choice.cataloger}"
-    unfit = [member for member, cataloger in choice.members.items() if not cataloger.can_act_as(choice.cataloger)]
     if unfit:
         problem += f" and do not run on {', '.join(unfit)}"
-    fix = "Install the same release and the same syft on every member, or set use_syft to false in the ScanPolicy."
     yield Finding("warning", "scanning", problem, fix)
 
 

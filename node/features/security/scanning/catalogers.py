@@ -8,6 +8,7 @@ import subprocess
 import zlib
 from collections.abc import Container, Mapping
 from functools import cache
+from operator import attrgetter
 from pathlib import Path
 
 import msgspec
@@ -103,7 +104,8 @@ def choose(previous: CatalogerChoice | None, reports: Reports) -> CatalogerChoic
     """Return the choice after the members' reports, of which at least one is not None.
 
     Every change causes all images to be scanned again. The cataloger therefore stays until all members have the same
-    other one, or until a majority responds and none of those has it.
+    other one, or until a majority responds and none of those has it. The cluster never gives up syft by itself,
+    because the rescans would remove findings and admit images that are refused.
     """
     responding = {member: cataloger for member, cataloger in reports.items() if cataloger is not None}
     installed = set(responding.values())
@@ -117,6 +119,11 @@ def choose(previous: CatalogerChoice | None, reports: Reports) -> CatalogerChoic
         (chosen,) = installed
     else:
         chosen = Cataloger(max(cataloger.revision for cataloger in installed))
+
+    if previous and previous.cataloger.syft and not chosen.syft:
+        with_syft = [cataloger for cataloger in installed if cataloger.syft]
+        missing = replace(chosen, syft=previous.cataloger.syft)  # Scans then wait.
+        chosen = max(with_syft, key=attrgetter("revision", "syft"), default=missing)
 
     earlier = {member: previous.members[member] for member in previous.members if member in reports} if previous else {}
     return CatalogerChoice(chosen, dict(sorted((earlier | responding).items())))
@@ -134,10 +141,16 @@ def _decode_choice(rows: ResourceRows) -> CatalogerChoice | None:
 async def update_choice(context: ControllerContext, unfit: Container[str]) -> None:
     """Ask the members, and record the choice if it has changed. `unfit` has the other members that cannot run jobs."""
     previous, version = await context.read(lambda txn: (recorded_choice(txn), txn.kind_mod_index(CHOICE_KIND)))
-    choice = choose(previous, await ask_members(context.cluster, unfit))
+    in_use = await context.read(_choice_in_use)
+    choice = choose(in_use, await ask_members(context.cluster, unfit))
     if choice != previous:
         write = ResourceWrite(CHOICE_KIND, SINGLETON_NAME, msgspec.json.encode(choice))
         await context.proposer.propose(WriteResources((write,), unchanged={CHOICE_KIND: version}))
+
+
+def _choice_in_use(txn: ReadTxn) -> CatalogerChoice | None:
+    choice = recorded_choice(txn)
+    return replace(choice, cataloger=_under_policy(txn, choice.cataloger)) if choice else None
 
 
 def _under_policy(txn: ReadTxn, cataloger: Cataloger) -> Cataloger:
@@ -146,8 +159,8 @@ def _under_policy(txn: ReadTxn, cataloger: Cataloger) -> Cataloger:
 
 def cluster_cataloger(txn: ReadTxn) -> Cataloger | None:
     """Return the cataloger that scans must use, or None if none has been chosen."""
-    choice = recorded_choice(txn)
-    return _under_policy(txn, choice.cataloger) if choice else None
+    choice = _choice_in_use(txn)
+    return choice.cataloger if choice else None
 
 
 def is_outdated(txn: ReadTxn, used: Cataloger) -> bool:
@@ -201,7 +214,7 @@ async def get_catalogers(services: Services, _: ApiRequest) -> CatalogerChoice:
     reports = await ask_members(services.cluster)
 
     def describe(txn: ReadTxn) -> CatalogerChoice:
-        choice = choose(recorded_choice(txn), reports)
+        choice = choose(_choice_in_use(txn), reports)
         members = {member: _under_policy(txn, cataloger) for member, cataloger in choice.members.items()}
         return CatalogerChoice(_under_policy(txn, choice.cataloger), members)
 

@@ -46,7 +46,8 @@ IMAGE = python_image(flask="1.0")
         pytest.param(SYFT, [NEXT_RELEASE] * 3, NEXT_RELEASE, id="finished upgrade"),
         pytest.param(SYFT, [NEXT_RELEASE, NEXT_RELEASE, None], NEXT_RELEASE, id="its last member is down"),
         pytest.param(SYFT, [BUILT_IN, None, None], SYFT, id="most members are starting"),
-        pytest.param(SYFT, [NEWER_SYFT, BUILT_IN, BUILT_IN], BUILT_IN, id="no member has it"),
+        pytest.param(SYFT, [NEWER_SYFT, BUILT_IN, BUILT_IN], NEWER_SYFT, id="no member has it"),
+        pytest.param(SYFT, [BUILT_IN] * 3, SYFT, id="all lose syft"),
         pytest.param(BUILT_IN, [SYFT, SYFT, None], BUILT_IN, id="the member without syft restarts"),
         pytest.param(BUILT_IN, [SYFT] * 3, SYFT, id="all get syft"),
     ],
@@ -162,6 +163,25 @@ async def test_new_cataloger_reads_the_layers_again_while_the_old_result_counts(
     await scanner.until_scanned_with(BUILT_IN)
     assert scanner.used_syft == [False, True, False]
     assert (await scanner.node.api.get("/cluster/catalogers"))["cataloger"] == {"revision": CATALOG_REVISION}
+
+
+async def test_loss_of_syft_keeps_the_results_until_it_is_turned_off(scanner: Scanner) -> None:
+    def recorded() -> Any:
+        return scanner.node.api.services.state.read(catalogers.recorded_choice)
+
+    await scanner.install(SYFT)
+    await scanner.until_scanned_with(SYFT)
+    await scanner.install(BUILT_IN)
+    await until(lambda: BUILT_IN in recorded().members.values())
+
+    report = await scanner.report()
+    assert (report["catalogers"], report["needs_request"]) == ([str(SYFT)], False)
+    (finding,) = check_catalogers(recorded())
+    assert finding.problem.endswith("so scans wait")
+
+    await scanner.node.api.apply(document("ScanPolicy", "default", {"use_syft": False}))
+    await scanner.until_scanned_with(BUILT_IN)
+    await until(lambda: recorded().cataloger == BUILT_IN)
 
 
 async def test_scan_starts_over_if_the_cataloger_changes_meanwhile(scanner: Scanner) -> None:

@@ -171,11 +171,11 @@ def successful_scan(job: Job, txn: ReadTxn) -> EarlierScan | None:
 def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) -> dict[bytes, int]:
     """Return `ScanResult.added_ms` for a rescan.
 
-    A package is not new if it only has other qualifiers than one with findings. Its grace period would otherwise admit
-    an image that was refused.
+    A package is not new if it only has other qualifiers than one with findings or a gap. Its grace period would
+    otherwise admit an image that was refused.
     """
     urls = set(inventory.packages)
-    replaced = [row for row in earlier.packages if row.url not in urls and _may_have_findings(row)]
+    replaced = [row for row in earlier.packages if row.url not in urls and _may_block(row)]
     replaced_by_base = {_without_qualifiers(row.url): row.url for row in replaced}
     known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
 
@@ -188,8 +188,11 @@ def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) ->
     return times_ms
 
 
-def _may_have_findings(row: PackageRow) -> bool:
-    return row.matches is None or bool(msgspec.msgpack.decode(row.matches, type=PackageMatches).advisories)
+def _may_block(row: PackageRow) -> bool:
+    if row.matches is None:
+        return True
+    matches = msgspec.msgpack.decode(row.matches, type=PackageMatches)
+    return bool(matches.advisories or matches.not_covered)
 
 
 def _without_qualifiers(url: str) -> str:

@@ -249,6 +249,17 @@ async def test_other_qualifiers_give_a_known_finding_no_grace_period(scanner: Sc
     assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period_seconds=3600)
 
 
+async def test_other_qualifiers_give_a_known_gap_no_grace_period(scanner: Scanner) -> None:
+    scanner.packages = ("pkg:golang/stdlib@1.22.1",)
+    await scanner.node.push("team/app", python_image(flask="2.0"), "v1")
+    await scanner.until_scanned_with(BUILT_IN)
+
+    scanner.packages = ("pkg:golang/stdlib@1.22.1?distro=debian-12&owner=deb%2Frunc",)
+    await scanner.install(SYFT)
+    await scanner.until_scanned_with(SYFT)
+    assert "does not cover" in await scanner.enforce(grace_period_seconds=3600)
+
+
 async def test_image_is_not_pending_until_additions_are_matched(
     scanner: Scanner, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -315,6 +315,8 @@ class _Facts:
             yield f"its scan failed: {report.reason}"
         elif report.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
+        elif rule.third_party == "deny" and rule.unscanned == "deny" and not self._builder.knows_vendors:
+            yield "it has not been scanned for third-party software yet"
 
         blocking = [finding for finding in report.findings if self._blocks(rule, finding)]
         if blocking:
@@ -325,7 +327,9 @@ class _Facts:
         denied = [gap for gap in report.gaps if rule.denies_gap(gap.reason)]
         since_ms = min((self._builder.gaps_since_ms[gap.reason] for gap in denied), default=None)
         if denied and not self._is_in_grace_period(rule, since_ms):
-            yield f"the scan does not cover all of it: {min(gap.detail for gap in denied)}"
+            first = min(denied, key=lambda gap: gap.detail)
+            setting = ", and the policy has third_party: deny" if first.reason == "third_party" else ""
+            yield f"the scan does not cover all of it: {first.detail}{setting}"
 
     def _blocks(self, rule: VulnerabilityRule, finding: ScanFinding) -> bool:
         if not rule.denies(finding.severity):

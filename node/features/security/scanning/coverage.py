@@ -18,7 +18,7 @@ from consensus.state.scans.queries import MatchedFeeds, matched_feeds
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
-from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of
+from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of, is_third_party
 from node.features.security.inspection.model import MATCH_REVISION
 from node.features.security.scanning.settings import scan_policy
 from node.schemas.base import Schema
@@ -177,6 +177,14 @@ def package_gap(package_url: str, not_covered: str) -> CoverageGap:
     if not_covered.startswith(THIRD_PARTY):
         return CoverageGap("third_party", not_covered)
     return CoverageGap("unknown_content", not_covered)
+
+
+def package_gaps(package_url: str, not_covered: str) -> Iterator[CoverageGap]:
+    """Yield `package_gap`, and the gap of third-party software if that one has another reason."""
+    gap = package_gap(package_url, not_covered)
+    yield gap
+    if gap.reason != "third_party" and is_third_party(package_url):
+        yield CoverageGap("third_party", THIRD_PARTY)
 
 
 def limit_gaps(gaps: Iterable[CoverageGap]) -> tuple[CoverageGap, ...]:

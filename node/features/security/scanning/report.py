@@ -24,7 +24,7 @@ from node.features.security.scanning.coverage import (
     GapReason,
     feed_gaps,
     limit_gaps,
-    package_gap,
+    package_gaps,
 )
 from node.features.security.scanning.results import (
     ExternalReport,
@@ -226,6 +226,11 @@ class ReportBuilder:
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
 
+    @property
+    def knows_vendors(self) -> bool:
+        """Whether the report shows third-party software, which the scans of release 0.10 did not record."""
+        return all(scan.result.cataloger.revision for scan in self._scans)
+
     def jobs_to_request(self) -> list[Job]:
         """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
         jobs = []
@@ -406,7 +411,8 @@ class ReportBuilder:
             parsed = parse_package(row.url)
             package = _Package(parsed.name, parsed.version, standard_url(row.url))
             if matches.not_covered and is_own_scan:
-                self._record_gap(package_gap(row.url, matches.not_covered), [package.name], added_ms)
+                for gap in package_gaps(row.url, matches.not_covered):
+                    self._record_gap(gap, [package.name], added_ms)
             for advisory in matches.advisories:
                 dated = replace(advisory, found_ms=added_ms) if added_ms > advisory.found_ms else advisory
                 yield self._finding(package, dated, image, scanner)

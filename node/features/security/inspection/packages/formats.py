@@ -116,6 +116,7 @@ def read_apk(file: Path) -> Iterator[CatalogedPackage | FileList]:
             license=fields.get("L", ""),
             arch=fields.get("A", ""),
             upstream=fields.get("o", ""),
+            packager=fields.get("m", "")[:200],
         )
     yield from _apk_files(file)
 

@@ -262,7 +262,7 @@ class _Cataloger:
             return self._parse(kind, path, content)
         if not content:
             return ()
-        if DPKG_FILE_LIST.fullmatch(path):
+        if DPKG_FILE_LIST.fullmatch(path) and not self._file_lists.is_full:
             self._file_lists.add(formats.read_dpkg_files(content, path))
             return ()
 

@@ -14,6 +14,7 @@ from node.features.security.inspection.packages import checksums
 from node.features.security.inspection.packages.package import CatalogedPackage, FileList, PackageFile, Results
 
 MAX_LISTED_CHARACTERS = 64 * 1024**2  # Of all file lists in a layer. Further lists are ignored.
+MAX_LISTED_FILES = 2_000_000  # The same for their lines.
 MAX_LOWER_CHARACTERS = 400_000  # Of the paths that a layer's result keeps in case a lower layer has their files.
 DPKG_FILE_LIST = re.compile(r"var/lib/dpkg/(info|status\.d)/[^/]+\.(list|md5sums)")
 
@@ -30,10 +31,16 @@ _DEB_VENDORS = (
     "|tailscale"
 )
 _VENDOR_ADDRESS = re.compile(rf"[@.]({_DEB_VENDORS})(hq|\.apache)?\.(com?|io|net|org)\b|^(GitHub|HashiCorp|Google)\b")
-_TEAM = re.compile(rf"^({_DEB_VENDORS})\b|\b(cudatools|engineering|info|packag(e|es|ing)|support|team)\b", re.I)
+_VENDOR_NAME = re.compile(rf"({_DEB_VENDORS}|cudatools)\b", re.I)
+_ORGANIZATION = re.compile(
+    r"^[^<]*\b(corp|corporation|engineering|gmbh|inc|llc|ltd|packaging|support|team)\b"
+    r"|(^|<)(builds?|ci|devops|noreply|ops|releases?|support)@|^(contact|info|package\w*)@",
+    re.I,
+)
 _DEBIAN_VERSION = re.compile(r"[^-]*|.*-(\d|[.+~]|bpo|deb|nmu|exp|b|u)+")  # Such as 1.2-3+deb12u1, unlike 1.2-1~buster.
 _DEB_DISTRIBUTOR = re.compile(r"[@.](debian\.org|alioth-lists\.debian\.net|ubuntu\.com|canonical\.com)\b")
-_DEB_UPDATE = re.compile(r"[+~]deb\d+u\d")  # Ubuntu needs none, because it replaces the maintainer of all its packages.
+# An update, a rebuild or a repacked source. Ubuntu needs none, because it replaces the maintainer of all its packages.
+_DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
 
 
 class FileListCollector:
@@ -42,11 +49,18 @@ class FileListCollector:
     def __init__(self) -> None:
         self._lists: list[FileList] = []
         self._characters = 0
+        self._files = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether further lists are ignored."""
+        return self._characters > MAX_LISTED_CHARACTERS or self._files > MAX_LISTED_FILES
 
     def add(self, file_list: FileList) -> None:
         """Keep a list, unless the limit has been reached."""
         self._characters += len(file_list.lines) + len(file_list.name) + 256
-        if self._characters <= MAX_LISTED_CHARACTERS:
+        self._files += file_list.lines.count("\n")
+        if not self.is_full:
             self._lists.append(file_list)
 
     def relevant(self, cataloged: set[str]) -> list[FileList]:
@@ -56,6 +70,8 @@ class FileListCollector:
         relevant = []
         lower_characters = 0
         for file_list in self._lists:
+            if self.is_full and not file_list.has_checksums:  # Its checksums may be in a list that was ignored.
+                continue
             files = []
             for file in file_list.files():
                 if file.path in cataloged:
@@ -82,6 +98,8 @@ class _Installations:
     def __init__(self, layers: Sequence[list[FileList]]) -> None:
         self._installed: dict[tuple[str, int], _Listing] = {}  # By path and layer.
         self._first_listed: dict[str, _Listing] = {}
+        self._last_installed: dict[str, _Listing] = {}
+        self._last_layers: dict[str, int] = {}  # The layer that last installed each package.
 
         # dpkg's NAME.list has no checksums, so it counts only for a package without NAME.md5sums.
         with_checksums = {file_list.name for lists in layers for file_list in lists if file_list.has_checksums}
@@ -95,6 +113,9 @@ class _Installations:
             earlier_versions = versions or earlier_versions
 
     def _add(self, layer: int, file_list: FileList, *, is_new: bool) -> None:
+        if is_new:
+            self._last_layers[file_list.name] = layer
+
         for path, checksum in file_list.files():
             if _RPM_DATABASE.fullmatch(path):
                 continue
@@ -102,21 +123,23 @@ class _Installations:
             self._first_listed.setdefault(path, listing)
             if is_new:
                 self._installed[path, layer] = listing
+                self._last_installed[path] = listing
 
     def find(self, path: str, file: PackageFile) -> FileList | None:
-        """Return the list of the package that a layer installed with this file, or that a higher layer first names.
+        """Return the list of the package that installed a file, or None if another file has taken its place.
 
-        A file that replaces that of a package has none, even if its layer also rewrites the package database. Within
-        one layer, as in a squashed image, only the checksum shows the replacement.
+        The checksum decides. Without one, the file must be from the layer that installed the package, or from below
+        the layer that first lists it.
         """
+        listing = self._last_installed.get(path)
+        if listing and listing.file_list.has_checksums:
+            is_current = listing.layer in (file.layer, self._last_layers[listing.file_list.name])
+            return listing.file_list if is_current and checksums.matches(listing.checksum, file.checksums) else None
+
         listing = self._first_listed.get(path)
         if listing and listing.layer <= file.layer:
             listing = self._installed.get((path, file.layer))
-        if listing is None:
-            return None
-
-        is_replaced = listing.file_list.has_checksums and not checksums.matches(listing.checksum, file.checksums)
-        return None if is_replaced else listing.file_list
+        return listing.file_list if listing and not listing.file_list.has_checksums else None
 
 
 def both_spellings(paths: Iterable[str]) -> set[str]:
@@ -135,14 +158,13 @@ def _other_spelling(path: str) -> str:
 def with_origins(files: list[PackageFile], file_lists: Sequence[list[FileList]], distro: str) -> Iterator[PackageFile]:
     """Yield an image's files with `distro`, `vendor` and `owner` set. `file_lists` has an element for each layer.
 
-    A program that an installed package owns is left out, as in syft, because that package stands for it. So is a
-    `not_covered` sentence about a file of the distribution.
+    A program is left out, as in syft, if the package that owns it stands for it. So is a `not_covered` sentence
+    about a file of the distribution.
     """
     packages = [package for file in files for package in file.packages if package.is_in_os_database]
     has_vendors = any(package.type == "rpm" and _names_distributor(package, distro) for package in packages)
     system = {
-        package: replace(package, distro=distro, vendor="other" if _is_foreign(package, distro, has_vendors) else "")
-        for package in packages
+        package: replace(package, distro=distro, vendor=_vendor(package, distro, has_vendors)) for package in packages
     }
     by_name = {(package.type, package.name): package for package in system.values()}
 
@@ -159,7 +181,7 @@ def with_origins(files: list[PackageFile], file_lists: Sequence[list[FileList]],
 
 
 def _owned_by(owner: CatalogedPackage, results: Results) -> Results:
-    results = [result for result in results if isinstance(result, str) or not result.is_program]
+    results = [result for result in results if isinstance(result, str) or not _stands_for(owner, result)]
     if not _is_of_distribution(owner):
         return results
 
@@ -172,6 +194,24 @@ def _owned_by(owner: CatalogedPackage, results: Results) -> Results:
     }
     packages = [result for result in results if not isinstance(result, str)]
     return [package if package.is_in_os_database else replace(package, **origin) for package in packages]
+
+
+def _stands_for(owner: CatalogedPackage, package: CatalogedPackage) -> bool:
+    """Return whether a package is a program for which its owner's advisories, or its owner's gap, are enough."""
+    has_its_name = owner.name.startswith(package.name) or owner.upstream.startswith(package.name)
+    return package.is_program and (_is_of_distribution(owner) or bool(owner.vendor) or has_its_name)
+
+
+def _vendor(package: CatalogedPackage, distro: str, has_vendors: bool) -> str:
+    """Return `CatalogedPackage.vendor`. A package of an unknown vendor may be a rebuild of the distribution's."""
+    if _is_foreign(package, distro, has_vendors):
+        return "other"
+
+    if package.type == "apk" and _VENDOR_NAME.match(package.packager):
+        return "unknown"
+    if package.type == "deb" and not _has_signs_of_debian(package) and _is_unlike_debian(package):
+        return "unknown"
+    return ""
 
 
 def _is_foreign(package: CatalogedPackage, distro: str, has_vendors: bool) -> bool:
@@ -189,8 +229,12 @@ def _is_deb_of_vendor(package: CatalogedPackage) -> bool:
     """Vendors' employees maintain packages in Debian too, so a person's address counts only with a foreign version."""
     if not _VENDOR_ADDRESS.search(package.packager):
         return False
-    maintainer = package.packager.partition("@")[0]
-    return bool(_TEAM.search(maintainer)) or not _DEBIAN_VERSION.fullmatch(package.version)
+    return bool(_VENDOR_NAME.match(package.packager)) or _is_unlike_debian(package)
+
+
+def _is_unlike_debian(package: CatalogedPackage) -> bool:
+    """In Debian, a maintainer with an outside address is nearly always a person, and revisions have a fixed form."""
+    return bool(_ORGANIZATION.search(package.packager)) or not _DEBIAN_VERSION.fullmatch(package.version)
 
 
 def _names_distributor(package: CatalogedPackage, distro: str) -> bool:
@@ -205,6 +249,10 @@ def _is_of_distribution(package: CatalogedPackage) -> bool:
     """A Debian package needs a sign of its origin, because the files of a private one would not be matched at all."""
     if package.vendor or not package.distro:
         return False
-    if package.type != "deb" or not package.packager:
+    return package.type != "deb" or _has_signs_of_debian(package)
+
+
+def _has_signs_of_debian(package: CatalogedPackage) -> bool:
+    if not package.packager:
         return True
-    return bool(_DEB_DISTRIBUTOR.search(package.packager) or _DEB_UPDATE.search(package.version))
+    return bool(_DEB_DISTRIBUTOR.search(package.packager) or _DEBIAN_BUILD.search(package.version))

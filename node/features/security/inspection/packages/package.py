@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
@@ -15,6 +16,7 @@ MAX_URL_LENGTH = 504
 MAX_TOTAL_URL_BYTES = 850_000
 MAX_URLS_PER_SOURCE = 250  # Each one is stored with all advisories of its source package, which can be thousands.
 MAX_SENTENCES = 20
+MAX_FILES_PER_PACKAGE = 200_000
 OS_TYPES = frozenset({"deb", "apk", "rpm", "alpm"})
 _URL = re.compile(
     r"pkg:/*(?P<type>[A-Za-z][A-Za-z0-9.+-]*)/(?P<name>[^?#]+?)(?:@(?P<version>[^@/?#]*))?"
@@ -27,9 +29,9 @@ class CatalogedPackage(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         rpmmod: The module of an RPM package, as NAME:STREAM.
-        packager: The vendor of an RPM package, or the maintainer of a Debian package.
+        packager: The vendor of an RPM package, or the maintainer of a Debian or Alpine package.
         is_program: Whether syft recognized a program, and did not read a package manager's metadata.
-        vendor: "other" for an OS package that does not come from the distribution.
+        vendor: "other" for an OS package that does not come from the distribution, or "unknown" if it may not.
         owner: The package of the distribution that installed a language package, as TYPE/NAME. `distro`,
             `upstream` and `rpmmod` are then those of that package.
         is_main: Whether it is the main module of a Go program.
@@ -125,8 +127,8 @@ class FileList(msgspec.Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, package_type: str, name: str, version: str, files: Iterable[ListedFile]) -> "FileList":
-        """Return the list of these files."""
-        lines = "\n".join(map(str, files))
+        """Return the list of these files. Those beyond the limit have no owner."""
+        lines = "\n".join(map(str, islice(files, MAX_FILES_PER_PACKAGE)))
         return cls(package_type, name, version, lines, has_checksums="\0" in lines)
 
     def files(self) -> Iterator[ListedFile]:

@@ -104,6 +104,29 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
     assert (await node.api.node.client.get("/v2/team/app/manifests/v1")).status_code == 403
 
 
+@pytest.mark.parametrize(
+    ("qualifiers", "revision"),
+    [
+        ("distro=debian-12&vendor=unknown", 1),
+        ("distro=debian-11&vendor=unknown", 1),
+        ("distro=debian&vendor=other", 1),
+        ("distro=debian-12", 0),
+    ],
+    ids=["unknown vendor", "no feed", "unsupported release", "scan of 0.10"],
+)
+async def test_no_other_gap_hides_third_party_software(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, qualifiers: str, revision: int
+) -> None:
+    monkeypatch.setattr("tests.support.security.feeds.CATALOG_REVISION", revision)
+    await import_records(node.api, record("CVE-2024-2", "Debian:12"))
+    await push_scanned(node, "team/app", f"pkg:deb/debian/nginx@1.27.0-1?{qualifiers}")
+    await match_all(node.api)
+
+    rule = {"third_party": "deny", "not_covered": "allow"}
+    await node.api.apply(document("AdmissionPolicy", "default", {"repositories": ["team/**"], "vulnerabilities": rule}))
+    assert "third-party software" in await node.refusal("team/app", "v1")
+
+
 async def test_packages_are_found_without_findings(
     terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

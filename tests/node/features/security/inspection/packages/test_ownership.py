@@ -86,7 +86,7 @@ def test_debian_owns_its_python_package(layers: list[Files]) -> None:
         [INSTALLED | status("Acme <build@acme.example>")],
         [INSTALLED | status("Docker <support@docker.com>", "1-1~deb12u1")],
         [INSTALLED | status("MySQL Release Engineering <mysql-build@oss.oracle.com>", "8.0.35-1ubuntu22.04")],
-        [apk() | URLLIB3, apk(others="P:curl\nV:1\n") | URLLIB3],
+        [apk() | URLLIB3, apk(others="P:curl\nV:1\n") | {PATH: METADATA + b"Summary: another build\n"}],
         [rpm("Acme") | URLLIB3],
     ],
     ids=["replaced", "with status", "lists copied", "removed", "no system", "private", "vendor", "mysql", "apk", "rpm"],
@@ -103,6 +103,7 @@ def test_file_has_no_owner(layers: list[Files]) -> None:
 def test_a_file_with_another_checksum_has_no_owner(database: Files) -> None:
     assert "owner=" in python_urls(database | URLLIB3)[0]
     assert "owner=" in python_urls(URLLIB3, database)[0]
+    assert "owner=" in python_urls(database | URLLIB3, URLLIB3)[0]  # `chown -R` writes such a layer.
 
     older: Files = {PATH: "Name: urllib3\nVersion: 1.20\n"}
     assert python_urls(database | older) == ["pkg:pypi/urllib3@1.20"]
@@ -162,6 +163,7 @@ def test_a_jar_of_the_distribution_needs_no_pom() -> None:
         (DEBIAN | status("A Person <person@osrfoundation.org>", "5.1.0+ds1-4.1+deb12u1"), False),
         (DEBIAN | status("A Person <person@nginx.com>", "1.21.0-1~buster"), True),
         (DEBIAN | status("A Person <person@nodesource.com>", "20.11.0-1nodesource1"), True),
+        (DEBIAN | status("contact@grafana.com", "8.5.5"), True),
         (DEBIAN | status("cudatools <cudatools@nvidia.com>"), True),
         (DEBIAN | status("MySQL Release Engineering <mysql-build@oss.oracle.com>"), True),
         (DEBIAN | status("NGINX Packaging <nginx-packaging@f5.com>"), True),
@@ -170,6 +172,29 @@ def test_a_jar_of_the_distribution_needs_no_pom() -> None:
 )
 def test_vendor(files: Files, *, is_other: bool) -> None:
     assert catalog(layer(files)).packages[-1].endswith("&vendor=other") == is_other
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        DEBIAN | status("Acme Corp <hello@acme.example>"),
+        DEBIAN | status("Acme <support@acme.example>"),
+        DEBIAN | status("A Person <a@example.com>", "1.26.12-1acme2"),
+        apk("1-r0\nm:NGINX Packaging <nginx-packaging@f5.com>"),
+    ],
+)
+def test_unknown_vendor(files: Files) -> None:
+    assert catalog(layer(files)).packages[-1].endswith("&vendor=unknown")
+
+
+def test_a_file_that_is_restored_after_an_upgrade_has_no_owner() -> None:
+    upgrade = status(version="2.0-1") | {MD5SUMS_PATH: f"{MD5}  usr/share/doc/copyright\n"}
+    assert python_urls(INSTALLED | {MD5SUMS_PATH: f"{MD5}  {PATH}\n"}, upgrade, URLLIB3) == [URL]
+
+
+def test_a_list_without_checksums_does_not_count_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ownership, "MAX_LISTED_FILES", 10)
+    assert python_urls(INSTALLED | {"var/lib/dpkg/info/z.list": "a\n" * 20}) == [URL]
 
 
 def test_the_sbom_has_only_standard_qualifiers() -> None:

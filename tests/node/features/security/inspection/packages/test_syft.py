@@ -106,6 +106,14 @@ def test_a_program_is_listed_unless_a_package_owns_it(install: Install, upper: F
     assert ("pkg:generic/bash@5.2.15" in inventory.packages) == is_listed
 
 
+@pytest.mark.parametrize(("owner", "is_listed"), [("xz-utils", False), ("agent", True)])
+def test_a_program_in_a_package_of_uncertain_origin(install: Install, owner: str, *, is_listed: bool) -> None:
+    install(artifact("usr/bin/xz", "pkg:generic/xz@5.4.1", "binary"))
+    files = debian_system(12, {}) | {f"var/lib/dpkg/info/{owner}.list": "/usr/bin/xz", "usr/bin/xz": "a"}
+    files["var/lib/dpkg/status"] = f"Package: {owner}\nVersion: 5.4.1-1\nMaintainer: A Person <a@example.com>\n"
+    assert ("pkg:generic/xz@5.4.1" in catalog(layer(files), use_syft=True).packages) == is_listed
+
+
 def test_a_berkeley_database_gives_all_qualifiers(install: Install) -> None:
     path = "usr/lib/node_modules/npm/package.json"
     metadata = {"epoch": 1, "architecture": "x86_64", "sourceRpm": "nodejs-20.1-1.el8.src.rpm"}

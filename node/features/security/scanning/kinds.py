@@ -27,6 +27,7 @@ from node.resources.kinds import ResourceKind, Review, Secret
 
 GIB = 1024**3
 _EXCEPTION_KIND = "VulnerabilityException"
+_URL_OR_VERSION = re.compile(r"^pkg:|.@|[<>=]")
 
 DigestText = Annotated[
     str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=["sha256:" + "0" * 64])
@@ -177,6 +178,8 @@ async def _review_exceptions(review: Review) -> None:
         exception = msgspec.json.decode(spec, type=VulnerabilityException)
         if 1000 * exception.expires.timestamp() <= clock.cluster_ms():
             review.warnings.append(f"{kind} {name} has already expired, so it has no effect")
+        for package in filter(_URL_OR_VERSION.search, exception.packages):
+            review.warnings.append(f"{package} in {kind} {name} matches nothing; give a name without a version")
 
 
 SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True)

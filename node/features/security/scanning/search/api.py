@@ -28,7 +28,7 @@ from node.features.security.scanning.search.coverage import ImageCounts, SearchC
 from node.features.security.scanning.search.ids import check_id
 from node.features.security.scanning.search.packages import PackageFilter
 from node.features.security.scanning.search.queries import ManifestPlace
-from node.features.security.scanning.vulnerability_exceptions import parse_package
+from node.features.security.scanning.vulnerability_exceptions import parse_package, source_package
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -89,6 +89,7 @@ class ContentResults(Schema, frozen=True):
         gaps: What the search does not cover. No image is affected only if this and `items` are both empty.
         images: The numbers of images that the caller may pull, and of those with gaps.
         similar_packages: Up to 10 other packages in those images whose names contain the one in the search.
+            Those with another version than it asks for are given as NAME@VERSION.
     """
 
     items: tuple[MatchingImage, ...]
@@ -240,7 +241,9 @@ class _Matcher:
 
     def _package_matches(self, row: PackageRow) -> list[ContentMatch]:
         package = parse_package(row.url)
-        if not self._package.accepts_name(package.name):
+        source = None if "owner=" in row.url else source_package(row.url)
+        named = next((known for known in (package, source) if known and self._package.accepts_name(known.name)), None)
+        if named is None:
             if self._package.is_part_of(package.name):
                 self.similar_names.add(package.name)
             return []
@@ -255,8 +258,11 @@ class _Matcher:
             ]
 
         epoch = re.search("[?&]epoch=([0-9]+)", row.url)
-        version = f"{epoch[1]}:{package.version}" if epoch else package.version
-        return self._filter_by_version(matches, package.type, version)
+        version = f"{epoch[1]}:{named.version}" if epoch else named.version
+        accepted = self._filter_by_version(matches, package.type, version)
+        if matches and not accepted:
+            self.similar_names.add(f"{named.name}@{version}")
+        return accepted
 
     def _external_matches(self, report: ExternalReport) -> list[ContentMatch]:
         """An external scanner does not report the types of packages, so their versions have no scheme."""

@@ -19,6 +19,7 @@ _SCHEMES = {ecosystem.purl_type: ecosystem.scheme for ecosystem in ECOSYSTEMS.va
 _OS_TYPES = {ecosystem.purl_type for ecosystem in ECOSYSTEMS.values() if ecosystem.distro}
 _NAME = re.compile(r"@?[\w.:/+*?~ -]+")  # A leading @ belongs to an npm scope.
 _COMPARISON = re.compile(r"\s*(<=|>=|==|!=|<|>|=|)\s*(\w[\w.:+~^!-]*)\s*")
+_REPACKED = re.compile(r"[+~.](dfsg|ds|repack)[\d.]*$")  # Debian's suffix for a release from which it removed files.
 # The results of `_order` that each operator accepts.
 _ACCEPTED_ORDERS = {"<": {-1}, "<=": {-1, 0}, "==": {0}, "!=": {-1, 1}, ">=": {0, 1}, ">": {1}}
 _EXAMPLES = "Write it like log4j-core, log4j*, django@3.2, django<3.2.20 or log4j-core>=2.0,<2.15."
@@ -41,6 +42,9 @@ class PackageFilter(NamedTuple):
         text = text.strip()
         if not text:
             return cls()
+
+        if text.lower().startswith("pkg:"):
+            raise _invalid("give the package's name, and not its URL")
 
         match = _NAME.match(text)
         if match is None:
@@ -127,6 +131,8 @@ def _as_precise_as(version: str, bound: str) -> str:
         version = version.split(":", 1)[-1]
     if "-" not in bound:
         version = version.rsplit("-", 1)[0]
+        if not _REPACKED.search(bound):
+            version = _REPACKED.sub("", version)
     return version
 
 

@@ -284,3 +284,21 @@ async def test_an_sbom_does_not_bring_back_an_owned_package(node: ScanningNode, 
     found = (await node.api.get("/search/contents", vulnerability="CVE-2024-1"))["items"]
     events = [event for event in (await node.api.get("/events"))["items"] if event["type"] == "vulnerability.found"]
     assert len(findings) == len(found) == len(events) == is_also_installed
+
+
+async def test_a_package_is_not_missed_for_the_way_in_which_it_is_named(terminal: Terminal, node: ScanningNode) -> None:
+    zlib = "pkg:deb/debian/zlib1g@1%3A1.2.13.dfsg-1?distro=debian-12&upstream=zlib"
+    libgcc = "pkg:deb/debian/libgcc1@1%3A8.0-1?distro=debian-12&upstream=gcc-12%4012.2.0-14"
+    await push_scanned(node, "team/app", zlib, libgcc)
+    for package in ("zlib", "zlib<1.3", "zlib1g<=1.2.13", "zlib1g@1.2.13", "zlib1g@1.2.13.dfsg", "gcc-12@12.2.0"):
+        assert len((await node.api.get("/search/contents", package=package))["items"]) == 1, package
+
+    assert "zlib@1:1.2.13.dfsg-1" in await terminal.run("image search --package zlib@1.2")
+    assert "not its URL" in await terminal.run("image search --package pkg:deb/debian/zlib1g", code=2)
+
+
+async def test_an_exception_for_a_version_gets_a_warning(node: ScanningNode) -> None:
+    spec = {"repositories": ["**"], "owner": "team", "reason": "unused", "expires": "2999-01-01T00:00:00Z"}
+    packages = ["@scope/name", "urllib3@1.24.1", "urllib3<2", "pkg:pypi/urllib3"]
+    result = await node.api.apply(document("VulnerabilityException", "old", spec | {"packages": packages}))
+    assert [warning.split()[0] for warning in result["warnings"]] == packages[1:]

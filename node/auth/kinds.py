@@ -57,7 +57,7 @@ Origin = Annotated[
     Meta(
         max_length=200,
         description="The object in another system from which it was imported. A document with an origin can replace "
-        "only a resource that has the same one.",
+        "only a resource that has the same one. A document without one keeps it.",
     ),
     since(PROJECTS_VERSION),
 ]

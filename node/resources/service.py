@@ -22,7 +22,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
-from node.resources import glob_limits
+from node.resources import glob_limits, origins
 from node.resources.deletions import AccompanyingWrites
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, ResourceKind, Review
@@ -197,6 +197,9 @@ class ResourceService:
             stored = plan.current.get(key)
             self._authorize(caller, key, entry, stored)
             _check_preconditions(entry, stored)
+            origins.check_origin(entry, stored, caller)
+            if stored is None and entry.document.expected_repositories is not None:
+                await self._read(partial(origins.check_repositories, entry))
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
             stored_owner = stored.owner if stored else ""
             self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
@@ -403,8 +406,7 @@ class ResourceService:
         if moved and omitted:
             raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{omitted[0]}"))
 
-        if HIDDEN_FIELD in old:
-            sealed[HIDDEN_FIELD] = old[HIDDEN_FIELD]
+        sealed |= {name: old[name] for name in (ORIGIN_FIELD, HIDDEN_FIELD) if name in old}
         changed_secrets = tuple(name for name in kind.secret_fields if sealed.get(name) != old.get(name))
         return msgspec.json.encode(sealed), changed_secrets
 
@@ -513,11 +515,6 @@ def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:
     if document.version not in (None, stored_version):
         state = f"has version {stored_version}" if stored else "does not exist"
         raise Conflict(entry.problem(f"expected version {document.version}, but the resource {state}", "version"))
-
-    origin = entry.spec.get(ORIGIN_FIELD) if entry.spec else None
-    if origin and stored and msgspec.json.decode(stored.spec).get(ORIGIN_FIELD) != origin:
-        reason = f"the name is taken by a resource that does not come from {origin}; import again to get a new file"
-        raise Conflict(entry.problem(reason, f"spec.{ORIGIN_FIELD}"))
 
 
 def _review_problem(message: str, entries: list[Wanted]) -> Problem:

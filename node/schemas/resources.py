@@ -38,6 +38,7 @@ class ResourceDocument(ApiRequest, frozen=True):
         updated_by: The actor of the last change. It is ignored in a request.
         project: The project to which the resource belongs. Without one, the resource is cluster-wide.
         read_only: Whether this is the part of a cluster-wide rule that concerns some projects. It cannot be applied.
+        expected_repositories: A condition in a request that creates a project: no other repository may exist in it.
     """
 
     kind: KindName
@@ -49,6 +50,7 @@ class ResourceDocument(ApiRequest, frozen=True):
     updated_by: str = ""
     project: OptionalProject = ""
     read_only: bool = False
+    expected_repositories: tuple[str, ...] | None = None
 
     @property
     def qualified_name(self) -> str:

@@ -155,10 +155,12 @@ class HarborImages(RegistryClient):
         self._contents[repository] = contents
         return [*listed, *self._valid_names(Tag, list(contents.tags), f"{repository}:")]
 
-    async def artifact_digests(self, repository: RepositoryName) -> set[Digest]:
-        """Return the digests of a repository's artifacts, with or without tags, even if its project is not accepted."""
-        contents = await self._read_contents(repository)
-        return set(contents.accessories)
+    async def has_manifest(self, repository: RepositoryName, digest: Digest) -> bool:
+        """Return whether a repository has a manifest, even if its project is not accepted."""
+        if repository not in self._contents:
+            self._contents[repository] = await self._read_contents(repository)
+        is_artifact = digest in self._contents[repository].accessories
+        return is_artifact or await self.resolve(repository, digest) is not None  # It may be part of an index.
 
     async def _read_contents(self, repository: RepositoryName) -> _Contents:
         project, _, name = repository.value.partition("/")

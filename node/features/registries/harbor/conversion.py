@@ -77,8 +77,12 @@ def _convert_project(draft: Draft, export: ProjectExport, target: str, *, is_mer
         if not is_merged:
             description = "" if target == export.name else _RENAMED + export.name
             spec = {"public": export.project.is_set("public"), "description": description}
-            draft.add("Project", target, spec, harbor_id=harbor_id)
-        elif not draft.is_taken("Project", target):
+            paths = sorted(repository.name.partition("/")[2] for repository in export.repositories or ())
+            repositories = tuple(f"{target}/{path}" for path in paths)
+            draft.add("Project", target, spec, harbor_id=harbor_id, expected_repositories=repositories)
+        elif draft.is_taken("Project", target):
+            draft.require_unchanged("Project", target)
+        else:
             # With this owner, a later import does not take the project for its own.
             draft.add("Project", target, {}, owner=MANUAL_OWNER, harbor_id=harbor_id)
         add_admission_policies(draft, export.project, target)

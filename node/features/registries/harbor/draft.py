@@ -101,6 +101,12 @@ class Draft:
         origin_hash = hashlib.sha256(self._origin(harbor_id).encode()).hexdigest()
         self._suffixes[project] = f".{origin_hash[:ORIGIN_HASH_LENGTH]}"
 
+    def require_unchanged(self, kind: str, name: str) -> None:
+        """Repeat another owner's resource with its version, so that the file is refused if the resource changes."""
+        for document in self.foreign:
+            if _key_of(document) == _Key(kind, "", name):
+                self.documents.append(msgspec.structs.replace(document, updated="", updated_by=""))
+
     def _origin(self, harbor_id: int) -> str:
         return f"{self._owner}/{harbor_id}"
 
@@ -150,6 +156,7 @@ class Draft:
         owner: str = "",
         *,
         harbor_id: int | None = None,
+        expected_repositories: tuple[str, ...] | None = None,
     ) -> str:
         """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
         is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
@@ -173,7 +180,9 @@ class Draft:
             problem = error.problems[0]
             raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
 
-        self.documents.append(msgspec.structs.replace(document, spec=valid_spec))
+        self.documents.append(
+            msgspec.structs.replace(document, spec=valid_spec, expected_repositories=expected_repositories)
+        )
         self._taken.add(_key_of(document))
         self._counts[kind, project] += 1
         return name

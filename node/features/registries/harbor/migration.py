@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import is_within, project_of
 from consensus.model.rules import RETENTION_KIND, attachment_subject
 from node.client.api import ApiClient
+from node.features.content.catalog.images import ImagesQuery, list_images
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
 from node.features.content.resources.documents import MAX_EXPANDED_BYTES, to_mapping
 from node.features.identity.access.sessions import PermissionQuery, check_permission
@@ -65,6 +67,7 @@ class HarborImport:
         renamed: Meridian's names for some projects. These projects may be merged into existing ones.
         provider: Meridian's name for Harbor's identity provider, or "".
         existing: Meridian's resources.
+        client: The client of Meridian's management API.
     """
 
     repositories: tuple[str, ...]
@@ -72,6 +75,7 @@ class HarborImport:
     provider: str
     resources_file: Path
     existing: Sequence[ResourceDocument]
+    client: ApiClient
 
     async def prepare(
         self, source: HarborImages, target: RegistryClient, copier: ImageCopier
@@ -90,7 +94,7 @@ class HarborImport:
         draft = Draft(self.existing, owner_for(source.api.spec.url))
         stored = await copier.call("target", target.repositories) or []
         targets = {project.name: self.renamed.get(project.name, project.name) for project in export.projects}
-        check = _OwnershipCheck(draft, source, target, copier)
+        check = _OwnershipCheck(draft, self.client, source, target, copier)
         merged = set()
         for project in export.projects:
             name = targets[project.name]
@@ -144,6 +148,7 @@ class _OwnershipCheck:
     """The check that a project's name does not belong to another team, whose images Harbor's rules would expose."""
 
     draft: Draft
+    client: ApiClient
     source: HarborImages
     target: RegistryClient
     copier: ImageCopier
@@ -158,54 +163,46 @@ class _OwnershipCheck:
             if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
                 return f"already caches another registry under {name}/"
 
-        repositories = [repository for repository in stored if is_within(repository.value, name)]
-        return await self._conflict_of_images(project, repositories)
-
-    async def _conflict_of_images(self, project: ProjectExport, repositories: list[RepositoryName]) -> str:
-        """Compare the images of a project that has no resource yet with Harbor's.
-
-        Harbor must have every repository, and every image that was pushed directly. It may have deleted images since an
-        earlier run, but if it has none of the imported ones, they are from another source.
-        """
         names_in_harbor = {known.name for known in project.repositories or ()}
-        unconfirmed = []
-        is_confirmed = False
-        for repository in repositories:
-            counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
-            if counterpart not in names_in_harbor:
-                return f"already has other images in {repository}"
-
-            pushed, imported = await self._pushed_and_imported(repository)
-            if is_confirmed and not pushed:
+        for repository in stored:
+            if not is_within(repository.value, name):
                 continue
-            in_harbor = await self._digests_in_harbor(RepositoryName(counterpart))
-            if not pushed <= in_harbor:
-                return f"already has other images in {repository}"
-            if imported & in_harbor:
-                is_confirmed = True
-            elif imported:
-                unconfirmed.append(repository)
-
-        if unconfirmed and not is_confirmed:
-            return (
-                f"has imported images in {unconfirmed[0]} that this Harbor does not list (if an earlier run copied "
-                "them from it, apply the Project in that run's file first)"
-            )
+            counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
+            if counterpart not in names_in_harbor or not await self._is_copy(repository, RepositoryName(counterpart)):
+                return (
+                    f"already has other images in {repository} (if an earlier run copied them from this project, "
+                    "first apply the Project in that run's file)"
+                )
         return ""
 
-    async def _pushed_and_imported(self, repository: RepositoryName) -> tuple[set[Digest], set[Digest]]:
-        """Return the digests of Meridian's tags that clients have pushed, and of those that an import has copied."""
-        recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
-        tags = [tag.age for tag in recorded if not tag.is_cached and not attachment_subject(tag.age.name)]
-        pushed = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is None}
-        imported = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is not None}
-        return pushed, imported
+    async def _is_copy(self, repository: RepositoryName, counterpart: RepositoryName) -> bool:
+        """Return whether Harbor has every tagged image that clients have pushed, and at least one of the other images.
 
-    async def _digests_in_harbor(self, repository: RepositoryName) -> set[Digest]:
+        Harbor may have deleted the rest since an earlier run copied them.
+        """
+        recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
+        tags = [tag.age for tag in recorded if not attachment_subject(tag.age.name)]
+        pushed = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is None}
+        for digest in pushed:
+            if not await self._is_in_harbor(counterpart, digest):
+                return False
+
+        imported = {Digest.from_bytes(tag.digest) for tag in tags} - pushed
+        others = imported or await asyncio.to_thread(self._untagged, repository)
+        for digest in others:
+            if await self._is_in_harbor(counterpart, digest):
+                return True
+        return not others
+
+    def _untagged(self, repository: RepositoryName) -> set[Digest]:
+        images = self.client.items(list_images, ImagesQuery(repository=repository.value, view="untagged"))
+        return {Digest.parse(image.digest) for image in images}
+
+    async def _is_in_harbor(self, repository: RepositoryName, digest: Digest) -> bool:
         try:
-            return await self.copier.call("source", partial(self.source.artifact_digests, repository)) or set()
+            return bool(await self.copier.call("source", partial(self.source.has_manifest, repository, digest)))
         except CopyError:
-            return set()
+            return False
 
 
 def _may_match_within(patterns: Sequence[str], project: str) -> bool:

@@ -101,7 +101,7 @@ def _harbor_import(
 
     path = resources_file or Path("harbor.yaml")
     existing = existing_resources(client)
-    return HarborImport(repositories=repositories, resources_file=path, existing=existing, **fields)
+    return HarborImport(repositories=repositories, resources_file=path, existing=existing, client=client, **fields)
 
 
 @click.command("import")

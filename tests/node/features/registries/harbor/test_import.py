@@ -431,7 +431,7 @@ async def test_a_merged_project_gets_no_cache_or_quota_over_its_own_images(
     await terminal.node.admin.apply(document("Project", "team"))
     harbor.project("hub", registry={"url": "https://hub.docker.com", "type": "docker-hub"}, storage=5)
     report = await terminal.json(command(harbor, "--map-project hub=team"))
-    assert written(report) == {}
+    assert written(report) == {"Project/team": {}}
     assert "hub: proxy cache" in omitted(report)
     assert "hub: quota" in omitted(report)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.support.harbor.commands import command, omitted, written
@@ -64,11 +66,13 @@ async def test_images_of_two_harbors_are_not_mixed_before_a_file_is_applied(
     terminal: Terminal, harbor: FakeHarbor
 ) -> None:
     harbor.project("team")
+    harbor.push("team/alpine", "3", image=harbor.images.image("", b"alpine"))
     harbor.push("team/app", "v1")
     await terminal.run(command(harbor))
 
     async with fake_harbor() as other:
         other.project("team", metadata={"public": "true"})
+        other.push("team/alpine", "3", image=other.images.image("", b"alpine"))
         other.push("team/app", "v1", image=other.images.image("", b"another team's layer"))
         report = await terminal.json(command(other), code=1)
     assert (written(report), report["manifests"]) == ({}, 0)
@@ -88,3 +92,50 @@ async def test_projects_that_are_merged_into_one_keep_their_own_rules(terminal: 
         await terminal.run(f"apply -f {report['harbor']['resources_file']}")
 
     assert "deny_severity: high" in await terminal.run("export")
+
+
+async def test_a_file_does_not_expose_a_repository_that_was_pushed_after_it(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team", metadata={"public": "true"})
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+
+    await Repo(terminal.node.admin, "team/secret").image("v1")
+    await require_refusal(terminal, "harbor.yaml")
+
+
+async def test_images_without_tags_are_compared_too(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    harbor.push("team/app")
+    for _ in range(2):
+        await terminal.run(command(harbor))
+
+    await Repo(terminal.node.admin, "team/tool").image()
+    harbor.push("team/tool", "v1")
+    assert "other images in team/tool" in await terminal.run(command(harbor), code=1)
+
+
+async def test_a_file_is_not_merged_into_a_project_that_was_created_again(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    await terminal.node.admin.apply(document("Project", "team"))
+    harbor.project("team", members=[member("ann", 1)])
+    await terminal.run(command(harbor, "--map-project team=team"))
+
+    await terminal.run("delete Project team")
+    await terminal.node.admin.apply(document("Project", "team"))
+    assert "expected version" in await terminal.run("apply -f harbor.yaml", code=1)
+
+
+async def test_a_maintainer_can_neither_remove_nor_set_an_origin(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+    await terminal.log_in(await terminal.node.user("lead", "maintainer", "team/**"))
+
+    await terminal.run("apply -f -", json.dumps(document("Project", "team", {"description": "ours"})))
+    assert "origin" in (await terminal.node.admin.get("/resources/Project/team"))["spec"]
+
+    lookalike = document("Robot", "ci", {"origin": "harbor/1"}, project="team")
+    assert "only an administrator" in await terminal.run("apply -f -", json.dumps(lookalike), code=1)

@@ -32,13 +32,15 @@ _DEB_VENDORS = (
 )
 _VENDOR_ADDRESS = re.compile(rf"[@.]({_DEB_VENDORS})(hq|\.apache)?\.(com?|io|net|org)\b|^(GitHub|HashiCorp|Google)\b")
 _VENDOR_NAME = re.compile(rf"({_DEB_VENDORS}|cudatools)\b", re.I)
-_ORGANIZATION = re.compile(
-    r"^[^<]*\b(corp|corporation|engineering|gmbh|inc|llc|ltd|packaging|support|team)\b"
+_TEAM = re.compile(r"[^<]*\b(packaging|team)\b", re.I)
+_COMPANY = re.compile(
+    r"^[^<]*\b(corp|corporation|engineering|gmbh|inc|llc|ltd|support)\b"
     r"|(^|<)(builds?|ci|devops|noreply|ops|releases?|support)@|^(contact|info|package\w*)@",
     re.I,
 )
-_DEBIAN_VERSION = re.compile(r"[^-]*|.*-(\d|[.+~]|bpo|deb|nmu|exp|b|u)+")  # Such as 1.2-3+deb12u1, unlike 1.2-1~buster.
-_DEB_DISTRIBUTOR = re.compile(r"[@.](debian\.org|alioth-lists\.debian\.net|ubuntu\.com|canonical\.com)\b")
+# Such as 1.2-3+deb12u1, and unlike 1.2-1~buster.
+_DEBIAN_VERSION = re.compile(r"[^-]*|.*-(\d|[.+~]|bpo|deb|cross|nmu|exp|b|u)+")
+_DEB_DISTRIBUTOR = re.compile(r"^Debian |[@.](debian\.org|debian\.net|ubuntu\.com|canonical\.com)\b")
 # An update, a rebuild or a repacked source. Ubuntu needs none, because it replaces the maintainer of all its packages.
 _DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
 
@@ -229,12 +231,13 @@ def _is_deb_of_vendor(package: CatalogedPackage) -> bool:
     """Vendors' employees maintain packages in Debian too, so a person's address counts only with a foreign version."""
     if not _VENDOR_ADDRESS.search(package.packager):
         return False
-    return bool(_VENDOR_NAME.match(package.packager)) or _is_unlike_debian(package)
+    is_team = _VENDOR_NAME.match(package.packager) or _TEAM.match(package.packager)
+    return bool(is_team) or _is_unlike_debian(package)
 
 
 def _is_unlike_debian(package: CatalogedPackage) -> bool:
-    """In Debian, a maintainer with an outside address is nearly always a person, and revisions have a fixed form."""
-    return bool(_ORGANIZATION.search(package.packager)) or not _DEBIAN_VERSION.fullmatch(package.version)
+    """Companies rarely maintain packages in Debian, and its revisions have a fixed form."""
+    return bool(_COMPANY.search(package.packager)) or not _DEBIAN_VERSION.fullmatch(package.version)
 
 
 def _names_distributor(package: CatalogedPackage, distro: str) -> bool:

@@ -187,6 +187,11 @@ def test_unknown_vendor(files: Files) -> None:
     assert catalog(layer(files)).packages[-1].endswith("&vendor=unknown")
 
 
+@pytest.mark.parametrize("team", ["Debian Libidn Team <help-libidn@gnu.org>", "XFS Development Team <a@kernel.org>"])
+def test_teams_in_debian_are_no_vendors(team: str) -> None:
+    assert "vendor" not in catalog(layer(DEBIAN | status(team))).packages[-1]
+
+
 def test_a_file_that_is_restored_after_an_upgrade_has_no_owner() -> None:
     upgrade = status(version="2.0-1") | {MD5SUMS_PATH: f"{MD5}  usr/share/doc/copyright\n"}
     assert python_urls(INSTALLED | {MD5SUMS_PATH: f"{MD5}  {PATH}\n"}, upgrade, URLLIB3) == [URL]

@@ -195,8 +195,9 @@ class _OwnershipCheck:
         return not others
 
     def _untagged(self, repository: RepositoryName) -> set[Digest]:
-        images = self.client.items(list_images, ImagesQuery(repository=repository.value, view="untagged"))
-        return {Digest.parse(image.digest) for image in images}
+        """Return the first page, which is enough to find one image that both sides have."""
+        page = self.client.call(list_images, ImagesQuery(repository=repository.value, view="untagged"))
+        return {Digest.parse(image.digest) for image in page.items}
 
     async def _is_in_harbor(self, repository: RepositoryName, digest: Digest) -> bool:
         try:

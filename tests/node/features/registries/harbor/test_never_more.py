@@ -129,6 +129,8 @@ async def test_retention_and_immutability(terminal: Terminal, seed: int) -> None
         command = f"import {harbor.url} --from harbor --source-username {USERNAME}"
         await terminal.run(command, MERIDIAN_SOURCE_PASSWORD=PASSWORD)
 
+    # NEW_REPOSITORY stands for one that is pushed after the project has been created.
+    await node.apply(document("Project", "team", {"origin": f"{OWNER}/{project.id}"}, owner=OWNER))
     exact_cases = 0
     for number in range(80):
         project.retention = [random_rule(rng, rng.choice(TEMPLATES)) for _ in range(rng.randint(1, 4))]

@@ -168,8 +168,8 @@ class Replies:
 async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus:
     """Query every member, and report how many failures the cluster can tolerate. This works without a quorum."""
     config = services.config
-    membership = services.members.membership
     replies, quorum = await asyncio.gather(_query_members(services), _confirm_quorum(services))
+    membership = services.members.membership  # This comes second, because the node may join during the queries.
     inspections = [reply.inspection for reply in replies.values() if isinstance(reply.inspection, MemberInspection)]
     links = tuple(link for inspection in inspections for link in inspection.links)
 
@@ -180,6 +180,9 @@ async def get_cluster_status(services: Services, _: ApiRequest) -> ClusterStatus
         rows = [replace(rows[0], role="standalone", voter=True, up=quorum.is_confirmed, lease=None, reason="")]
     elif quorum.joining and membership is None:  # `cluster.members` says nothing about the roles.
         rows = [replace(row, role="leader" if row.role == "leader" else "unknown") for row in rows]
+    elif membership is None and not quorum.is_confirmed:
+        reason = "it has not applied the cluster's membership yet"
+        rows = [replace(row, up=False, reason=reason) if row.member == own_name and row.up else row for row in rows]
     if quorum.joining:
         rows = [replace(row, role="joining", reason=quorum.joining) if row.member == own_name else row for row in rows]
 

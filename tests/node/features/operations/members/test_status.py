@@ -7,11 +7,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from consensus.model.members import Member
+from consensus.model.members import Member, Membership
 from node.cluster.client import UnreachableMember
 from node.features.operations.members.links import Port, PortProbe
-from node.features.operations.members.status import MemberInspection, MemberRow, Replies, member_row, spare_voters
+from node.features.operations.members.status import (
+    MemberInspection,
+    MemberRow,
+    Replies,
+    _query_members,
+    member_row,
+    spare_voters,
+)
 from node.features.operations.members.upgrade import MemberVersion
+from node.management.services import Services
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import MemberLeases
 from tests.support.management import managed_node
@@ -96,3 +104,18 @@ async def test_standalone_node_reports_itself(tmp_path: Path) -> None:
         status = await node.get("/cluster/status")
     assert [(row["member"], row["role"]) for row in status["members"]] == [("eu-1", "standalone")]
     assert (status["tolerated_failures"], status["survives_region_loss"], status["links"]) == (0, {"eu": False}, [])
+
+
+async def test_node_that_joins_during_the_queries_reports_the_id_of_its_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    joined = Membership("c" * 32, 1, (Member("eu", "eu", voter=True),))
+
+    async def join_meanwhile(services: Services) -> dict[str, Replies]:
+        received = await _query_members(services)
+        monkeypatch.setattr(type(services.members), "membership", joined)
+        return received
+
+    monkeypatch.setattr("node.features.operations.members.status._query_members", join_meanwhile)
+    async with managed_node(tmp_path) as node:
+        assert (await node.get("/cluster/status"))["cluster_id"] == joined.cluster_id

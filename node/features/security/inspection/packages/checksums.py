@@ -1,6 +1,6 @@
 """Short checksums, which show whether a file is still the one that its OS package installed.
 
-They detect a replaced file, but not a forged one. Whoever builds an image can also edit its package database.
+They detect a replaced file, but not a forged one. An image's author can also edit its package database.
 """
 
 import base64

@@ -19,7 +19,7 @@ from node.features.security.inspection.packages.archive import CHUNK_BYTES, Laye
 from node.features.security.inspection.packages.package import (
     CatalogedPackage,
     FileList,
-    ListedFile,
+    InstalledFile,
     module_stream,
     printable,
     rpm_source,
@@ -102,7 +102,7 @@ def read_dpkg_files(content: IO[bytes], path: str) -> FileList:
     name = path.rpartition("/")[2].rpartition(".")[0].partition(":")[0]
     text = content.read(MAX_READ_BYTES).decode(errors="replace")
     lines = _DPKG_FILE.finditer(text)
-    files = (ListedFile(line["path"], checksums.from_digest(line["digest"] or "")) for line in lines)
+    files = (InstalledFile(line["path"], checksums.from_digest(line["digest"] or "")) for line in lines)
     return FileList.of("deb", name, "", files)
 
 
@@ -129,9 +129,9 @@ def _apk_files(file: Path) -> Iterator[FileList]:
         for key, value in re.findall(r"^([PVFRZ]):(.{0,4096})$", paragraph, re.M):
             fields[key] = value
             if key == "R":
-                files.append(ListedFile(f"{fields.get('F', '')}/{value}".lstrip("/")))
+                files.append(InstalledFile(f"{fields.get('F', '')}/{value}".lstrip("/")))
             elif key == "Z" and files:
-                files[-1] = ListedFile(files[-1].path, checksums.from_digest(value))
+                files[-1] = InstalledFile(files[-1].path, checksums.from_digest(value))
         yield FileList.of("apk", fields.get("P", ""), fields.get("V", ""), files)
 
 
@@ -179,13 +179,13 @@ def _rpm_texts(data: memoryview, count: int) -> list[str]:
     return [text.decode(errors="replace") for text in bytes(data).split(b"\0", count)[:count]]
 
 
-def _rpm_files(values: dict[int, _RpmValue]) -> Iterator[ListedFile]:
+def _rpm_files(values: dict[int, _RpmValue]) -> Iterator[InstalledFile]:
     names = _rpm_texts(*values[_RPM_BASE_NAMES])
     directories = dict(enumerate(_rpm_texts(*values[_RPM_DIRECTORY_NAMES])))
     indexes = struct.unpack_from(f">{len(names)}I", values[_RPM_DIRECTORY_INDEXES].data)
     digests = _rpm_texts(*values[_RPM_FILE_DIGESTS]) if _RPM_FILE_DIGESTS in values else [""] * len(names)
     for index, name, digest in zip(indexes, names, digests, strict=True):
-        yield ListedFile((directories[index] + name).lstrip("/"), checksums.from_digest(digest))
+        yield InstalledFile((directories[index] + name).lstrip("/"), checksums.from_digest(digest))
 
 
 def read_python(file: Path) -> Iterator[CatalogedPackage]:

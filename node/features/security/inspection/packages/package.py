@@ -103,7 +103,7 @@ class PackageFile(NamedTuple):
         return [result for result in self.results if not isinstance(result, str)]
 
 
-class ListedFile(NamedTuple):
+class InstalledFile(NamedTuple):
     """A path relative to the root, and its checksum (see checksums.py), which is "" for a link or if it is unknown."""
 
     path: str
@@ -114,7 +114,7 @@ class ListedFile(NamedTuple):
 
 
 class FileList(msgspec.Struct, frozen=True, array_like=True):
-    """The files of an OS package. `lines` has one ListedFile per line, which needs far less memory than a list.
+    """The files of an OS package. `lines` has one InstalledFile per line, which needs far less memory than a list.
 
     `version` is "" for dpkg, which writes a package's list only when it installs that package.
     """
@@ -126,16 +126,16 @@ class FileList(msgspec.Struct, frozen=True, array_like=True):
     has_checksums: bool = False
 
     @classmethod
-    def of(cls, package_type: str, name: str, version: str, files: Iterable[ListedFile]) -> "FileList":
+    def of(cls, package_type: str, name: str, version: str, files: Iterable[InstalledFile]) -> "FileList":
         """Return the list of these files. Those beyond the limit have no owner."""
         lines = "\n".join(map(str, islice(files, MAX_FILES_PER_PACKAGE)))
         return cls(package_type, name, version, lines, has_checksums="\0" in lines)
 
-    def files(self) -> Iterator[ListedFile]:
+    def files(self) -> Iterator[InstalledFile]:
         """Yield the files."""
         for line in filter(None, self.lines.split("\n")):
             path, _, checksum = line.partition("\0")
-            yield ListedFile(path, checksum)
+            yield InstalledFile(path, checksum)
 
 
 def standard_url(url: str) -> str:

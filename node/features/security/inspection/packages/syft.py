@@ -24,7 +24,7 @@ from node.features.security.inspection.packages.filesystem import EntryType, Pat
 from node.features.security.inspection.packages.package import (
     CatalogedPackage,
     FileList,
-    ListedFile,
+    InstalledFile,
     PackageFile,
     Results,
     module_stream,
@@ -337,12 +337,12 @@ def _os_package(artifact: _Artifact) -> tuple[CatalogedPackage, FileList]:
     return package, FileList.of(kind, package.name, package.version, files)
 
 
-def _listed_file(file: dict[str, Any]) -> ListedFile:
+def _listed_file(file: dict[str, Any]) -> InstalledFile:
     path = file["path"].lstrip("/")
     match file.get("digest"):
         case {"value": str(digest)} | [{"value": str(digest)}, *_]:  # RPM has one digest, and Pacman has several.
-            return ListedFile(path, checksums.from_digest(digest))
-    return ListedFile(path)
+            return InstalledFile(path, checksums.from_digest(digest))
+    return InstalledFile(path)
 
 
 def _is_jar(artifact: _Artifact) -> bool:

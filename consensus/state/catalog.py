@@ -89,6 +89,16 @@ def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTa
     return [ListedTag(*row) for row in txn.query(with_tag_order(txn, _TAGS), repository, after, limit)]
 
 
+def has_only_pushed_tags(txn: ReadTxn, repository: str) -> bool:
+    """Return whether a repository has tags, none of which an import has copied."""
+    query = (
+        "SELECT count(*), count({source_ms}) FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
+        " WHERE r.name = ?"
+    )
+    ((total, imported),) = txn.query(with_tag_order(txn, query), repository)
+    return bool(total and not imported)
+
+
 def manifests(txn: ReadTxn, repository: int, after: int, limit: int) -> list[ListedManifest]:
     """Return up to `limit` manifests of a repository that follow the position `after`."""
     return [ListedManifest(*row) for row in txn.query(_MANIFESTS, repository, after, limit, MAX_LISTED_TAGS)]

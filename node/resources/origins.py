@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from consensus.model.projects import is_within
+from consensus.state.catalog import has_only_pushed_tags
 from consensus.state.resources import StoredResource
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller, Forbidden
@@ -33,10 +34,15 @@ def check_origin(entry: Wanted, stored: StoredResource | None, caller: Caller) -
 
 
 def check_repositories(entry: Wanted, txn: ReadTxn) -> None:
-    """Raise Conflict if a new project would get a repository that is not among its `expected_repositories`."""
+    """Raise Conflict if a new project would get a repository that is unexpected, or that no import has filled."""
     project = entry.document.name
     expected = set(entry.document.expected_repositories or ())
     for repository in txn.repositories(f"{project}/", len(expected) + 1):
-        if is_within(repository, project) and repository not in expected:
-            reason = f"its members and rules would also apply to {repository}; import again, or add that to the list"
+        if not is_within(repository, project):
+            break
+        if repository not in expected or has_only_pushed_tags(txn, repository):
+            reason = (
+                f"its members and rules would also apply to {repository}, which this import did not copy; "
+                "import again, or remove this field if those images belong to the project"
+            )
             raise Conflict(entry.problem(reason, "expected_repositories"))

@@ -107,8 +107,13 @@ class HarborImport:
             if draft.belongs_to_another("Project", name, project.project.project_id):
                 source.refused[project.name] = f"has an earlier project of Harbor as {name}. Rename with --map-project"
                 continue
-            if conflict := await check.conflict(project, name, stored):
-                if project.name not in self.renamed:
+            try:
+                conflict = await check.conflict(project, name, stored)
+            except CopyError as error:
+                source.refused[project.name] = f"has images in {name}/ that could not be compared, because {error}"
+                continue
+            if conflict:
+                if not self._asks_for_merge(draft, project.name):
                     source.refused[project.name] = f"{conflict}. Rename or merge the project with --map-project"
                 elif _is_public(draft, name) and not project.project.is_set("public"):
                     source.refused[project.name] = f"has a public project {name}, which would expose private images"
@@ -126,6 +131,11 @@ class HarborImport:
         source.accepted = set(converted)
         source.catalog = _repositories_to_copy(export)
         return self._write(draft), export.failures
+
+    def _asks_for_merge(self, draft: Draft, project: str) -> bool:
+        """A new name without a `Project` is a rename, which must not turn into a merge in a later run."""
+        name = self.renamed.get(project)
+        return name is not None and (name == project or draft.is_taken("Project", name))
 
     def _selects(self, project: str) -> bool:
         return not self.repositories or _may_match_within(self.repositories, project)
@@ -154,7 +164,11 @@ class _OwnershipCheck:
     copier: ImageCopier
 
     async def conflict(self, project: ProjectExport, name: str, stored: list[RepositoryName]) -> str:
-        """Return what Meridian has under the name that did not come from Harbor, as a phrase, or ""."""
+        """Return what Meridian has under the name that did not come from Harbor, as a phrase, or "".
+
+        Raises:
+            CopyError: the images cannot be compared.
+        """
         if self.draft.was_imported("Project", name):
             return ""
         if self.draft.is_taken("Project", name):
@@ -167,6 +181,8 @@ class _OwnershipCheck:
         for repository in stored:
             if not is_within(repository.value, name):
                 continue
+            if project.repositories is None:
+                raise CopyError("source", RemoteError("did not list the project's repositories"))
             counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
             if counterpart not in names_in_harbor or not await self._is_copy(repository, RepositoryName(counterpart)):
                 return (
@@ -178,7 +194,8 @@ class _OwnershipCheck:
     async def _is_copy(self, repository: RepositoryName, counterpart: RepositoryName) -> bool:
         """Return whether Harbor has every tagged image that clients have pushed, and at least one of the other images.
 
-        Harbor may have deleted the rest since an earlier run copied them.
+        Harbor may have deleted the rest since an earlier run copied them. It may also have replaced all of them, as
+        in a repository that has only `latest`. Every tag was then pushed again after it had been copied.
         """
         recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
         tags = [tag.age for tag in recorded if not attachment_subject(tag.age.name)]
@@ -192,7 +209,9 @@ class _OwnershipCheck:
         for digest in others:
             if await self._is_in_harbor(counterpart, digest):
                 return True
-        return not others
+        if not imported:
+            return not others
+        return all(self.source.was_pushed_after(counterpart, tag.name, tag.time_ms) for tag in tags)
 
     def _untagged(self, repository: RepositoryName) -> set[Digest]:
         """Return the first page, which is enough to find one image that both sides have."""
@@ -200,10 +219,7 @@ class _OwnershipCheck:
         return {Digest.parse(image.digest) for image in page.items}
 
     async def _is_in_harbor(self, repository: RepositoryName, digest: Digest) -> bool:
-        try:
-            return bool(await self.copier.call("source", partial(self.source.has_manifest, repository, digest)))
-        except CopyError:
-            return False
+        return bool(await self.copier.call("source", partial(self.source.has_manifest, repository, digest)))
 
 
 def _may_match_within(patterns: Sequence[str], project: str) -> bool:

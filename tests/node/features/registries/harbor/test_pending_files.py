@@ -139,3 +139,41 @@ async def test_a_maintainer_can_neither_remove_nor_set_an_origin(terminal: Termi
 
     lookalike = document("Robot", "ci", {"origin": "harbor/1"}, project="team")
     assert "only an administrator" in await terminal.run("apply -f -", json.dumps(lookalike), code=1)
+
+
+async def test_the_file_of_a_dry_run_does_not_expose_a_repository_of_the_same_name(
+    terminal: Terminal, harbor: FakeHarbor
+) -> None:
+    harbor.project("team", metadata={"public": "true"})
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor, "--dry-run"))
+
+    await Repo(terminal.node.admin, "team/app").image("ours")
+    await require_refusal(terminal, "harbor.yaml")
+
+
+@pytest.mark.parametrize(("tag", "code"), [("latest", 0), ("other", 1)])
+async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
+    terminal: Terminal, harbor: FakeHarbor, tag: str, code: int
+) -> None:
+    harbor.project("team", storage=2**30)
+    old = harbor.push("team/nightly", "latest")
+    rename = command(harbor, "--map-project team=new")
+    first = written(await terminal.json(rename))
+
+    del harbor.artifacts["team/nightly"][old.digest]
+    harbor.failing = {f".*/manifests/{old.digest}": 404}
+    harbor.push("team/nightly", tag, days=-0.0001)
+    assert written(await terminal.json(rename, code=code)) == ({} if code else first)
+
+
+@pytest.mark.parametrize("path", [".*/artifacts", ".*/repositories"])
+async def test_an_outage_is_not_taken_for_other_images(terminal: Terminal, harbor: FakeHarbor, path: str) -> None:
+    harbor.project("team")
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+
+    harbor.failing = {path: 503}
+    report = await terminal.json(command(harbor, "--map-project team=team"), code=1)
+    assert written(report) == {}
+    assert "could not be compared" in omitted(report)

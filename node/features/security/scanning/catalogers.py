@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import zlib
 from collections.abc import Container, Mapping
-from functools import cache
+from functools import cache, partial
 from operator import attrgetter
 from pathlib import Path
 
@@ -122,8 +122,7 @@ def choose(previous: CatalogerChoice | None, reports: Reports) -> CatalogerChoic
 
     if previous and previous.cataloger.syft and not chosen.syft:
         with_syft = [cataloger for cataloger in installed if cataloger.syft]
-        missing = replace(chosen, syft=previous.cataloger.syft)  # Scans then wait.
-        chosen = max(with_syft, key=attrgetter("revision", "syft"), default=missing)
+        chosen = max(with_syft, key=attrgetter("revision", "syft"), default=previous.cataloger)
 
     earlier = {member: previous.members[member] for member in previous.members if member in reports} if previous else {}
     return CatalogerChoice(chosen, dict(sorted((earlier | responding).items())))
@@ -141,16 +140,19 @@ def _decode_choice(rows: ResourceRows) -> CatalogerChoice | None:
 async def update_choice(context: ControllerContext, unfit: Container[str]) -> None:
     """Ask the members, and record the choice if it has changed. `unfit` has the other members that cannot run jobs."""
     previous, version = await context.read(lambda txn: (recorded_choice(txn), txn.kind_mod_index(CHOICE_KIND)))
-    in_use = await context.read(_choice_in_use)
-    choice = choose(in_use, await ask_members(context.cluster, unfit))
+    reports = await ask_members(context.cluster, unfit)
+    choice = await context.read(partial(_next_choice, reports))
     if choice != previous:
         write = ResourceWrite(CHOICE_KIND, SINGLETON_NAME, msgspec.json.encode(choice))
         await context.proposer.propose(WriteResources((write,), unchanged={CHOICE_KIND: version}))
 
 
-def _choice_in_use(txn: ReadTxn) -> CatalogerChoice | None:
-    choice = recorded_choice(txn)
-    return replace(choice, cataloger=_under_policy(txn, choice.cataloger)) if choice else None
+def _next_choice(reports: Reports, txn: ReadTxn) -> CatalogerChoice:
+    """Return the choice after the reports. A syft that is turned off, and that no member has, is given up."""
+    choice = choose(recorded_choice(txn), reports)
+    if scan_policy(txn).use_syft or any(cataloger and cataloger.syft for cataloger in reports.values()):
+        return choice
+    return choose(replace(choice, cataloger=_under_policy(txn, choice.cataloger)), reports)
 
 
 def _under_policy(txn: ReadTxn, cataloger: Cataloger) -> Cataloger:
@@ -159,8 +161,8 @@ def _under_policy(txn: ReadTxn, cataloger: Cataloger) -> Cataloger:
 
 def cluster_cataloger(txn: ReadTxn) -> Cataloger | None:
     """Return the cataloger that scans must use, or None if none has been chosen."""
-    choice = _choice_in_use(txn)
-    return choice.cataloger if choice else None
+    choice = recorded_choice(txn)
+    return _under_policy(txn, choice.cataloger) if choice else None
 
 
 def is_outdated(txn: ReadTxn, used: Cataloger) -> bool:
@@ -214,7 +216,7 @@ async def get_catalogers(services: Services, _: ApiRequest) -> CatalogerChoice:
     reports = await ask_members(services.cluster)
 
     def describe(txn: ReadTxn) -> CatalogerChoice:
-        choice = choose(_choice_in_use(txn), reports)
+        choice = _next_choice(reports, txn)
         members = {member: _under_policy(txn, cataloger) for member, cataloger in choice.members.items()}
         return CatalogerChoice(_under_policy(txn, choice.cataloger), members)
 

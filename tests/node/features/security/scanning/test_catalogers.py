@@ -48,6 +48,7 @@ IMAGE = python_image(flask="1.0")
         pytest.param(SYFT, [BUILT_IN, None, None], SYFT, id="most members are starting"),
         pytest.param(SYFT, [NEWER_SYFT, BUILT_IN, BUILT_IN], NEWER_SYFT, id="no member has it"),
         pytest.param(SYFT, [BUILT_IN] * 3, SYFT, id="all lose syft"),
+        pytest.param(SYFT, [*[replace(NEXT_RELEASE, syft="")] * 2, None], SYFT, id="the last one with syft is down"),
         pytest.param(BUILT_IN, [SYFT, SYFT, None], BUILT_IN, id="the member without syft restarts"),
         pytest.param(BUILT_IN, [SYFT] * 3, SYFT, id="all get syft"),
     ],

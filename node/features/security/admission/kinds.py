@@ -53,6 +53,11 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
             return self.unknown_severity == "deny"
         return SEVERITIES.index(severity) >= SEVERITIES.index(self.deny_severity)
 
+    @property
+    def needs_vendors(self) -> bool:
+        """Whether a scan without vendors blocks an image. A grace period would cover whatever a rescan adds."""
+        return self.third_party == "deny" and self.unscanned == "deny" and not self.grace_period_seconds
+
     def denies_gap(self, reason: GapReason) -> bool:
         """Return whether content that the scan does not cover for this reason blocks an image."""
         if reason == "third_party":

@@ -315,7 +315,7 @@ class _Facts:
             yield f"its scan failed: {report.reason}"
         elif report.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
-        elif rule.third_party == "deny" and rule.unscanned == "deny" and not self._builder.knows_vendors:
+        elif rule.needs_vendors and not self._builder.knows_vendors:
             yield "it has not been scanned for third-party software yet"
 
         blocking = [finding for finding in report.findings if self._blocks(rule, finding)]

@@ -51,6 +51,7 @@ class CoverageGap(Schema, frozen=True):
     ecosystem: str = ""
 
 
+THIRD_PARTY_GAP = CoverageGap("third_party", THIRD_PARTY)
 NOT_MATCHED = CoverageGap("not_matched", "packages have not been matched against the newest advisories yet")
 
 
@@ -184,7 +185,7 @@ def package_gaps(package_url: str, not_covered: str) -> Iterator[CoverageGap]:
     gap = package_gap(package_url, not_covered)
     yield gap
     if gap.reason != "third_party" and is_third_party(package_url):
-        yield CoverageGap("third_party", THIRD_PARTY)
+        yield THIRD_PARTY_GAP
 
 
 def limit_gaps(gaps: Iterable[CoverageGap]) -> tuple[CoverageGap, ...]:

@@ -14,12 +14,14 @@ from consensus.model.names import Digest
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.queries import matched_feeds
 from node.errors import TooLarge
+from node.features.security.inspection.advisories.lookup import is_third_party
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity
 from node.features.security.inspection.packages.package import standard_url
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.coverage import (
     NOT_COVERED_REASONS,
     NOT_MATCHED,
+    THIRD_PARTY_GAP,
     CoverageGap,
     GapReason,
     feed_gaps,
@@ -400,6 +402,8 @@ class ReportBuilder:
             if row.matches is None:
                 self._is_matching = True
                 self._gaps[NOT_MATCHED] = set()
+                if is_own_scan and is_third_party(row.url):
+                    self._record_gap(THIRD_PARTY_GAP, [parse_package(row.url).name], added_ms)
                 if is_own_scan and not added_ms:  # An image keeps running while a rescan's additions are matched.
                     self._is_pending = True
                 continue

@@ -41,8 +41,9 @@ _COMPANY = re.compile(
 # Such as 1.2-3+deb12u1, and unlike 1.2-1~buster.
 _DEBIAN_VERSION = re.compile(r"[^-]*|.*-(\d|[.+~]|bpo|deb|cross|nmu|exp|b|u)+")
 _DEB_DISTRIBUTOR = re.compile(r"^Debian |[@.](debian\.org|debian\.net|ubuntu\.com|canonical\.com)\b")
+_DEB_REBUILD = re.compile(r"-[^-]*(\.gbp|ppa|sury|[+~]debian\d|[+~]local)[^-]*$")  # By common build services.
 # An update, a rebuild or a repacked source. Ubuntu needs none, because it replaces the maintainer of all its packages.
-_DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
+_DEBIAN_BUILD = re.compile(r"[+~]deb\d+u\d|-[\d.]+\+b\d+$|[+~.](dfsg|ds)[\d.]*-[\d.]+$")
 
 
 class FileListCollector:
@@ -164,7 +165,7 @@ def with_origins(files: list[PackageFile], file_lists: Sequence[list[FileList]],
     about a file of the distribution.
     """
     packages = [package for file in files for package in file.packages if package.is_in_os_database]
-    has_vendors = any(package.type == "rpm" and _names_distributor(package, distro) for package in packages)
+    has_vendors = any(_names_distributor(package, distro) for package in packages)
     system = {
         package: replace(package, distro=distro, vendor=_vendor(package, distro, has_vendors)) for package in packages
     }
@@ -211,9 +212,17 @@ def _vendor(package: CatalogedPackage, distro: str, has_vendors: bool) -> str:
 
     if package.type == "apk" and _VENDOR_NAME.match(package.packager):
         return "unknown"
-    if package.type == "deb" and not _has_signs_of_debian(package) and _is_unlike_debian(package):
+    if package.type == "deb" and _is_deb_of_unknown_vendor(package, has_vendors):
         return "unknown"
     return ""
+
+
+def _is_deb_of_unknown_vendor(package: CatalogedPackage, has_vendors: bool) -> bool:
+    if not package.packager:
+        return has_vendors
+    if _DEB_DISTRIBUTOR.search(package.packager):  # A rebuild keeps the maintainer, but gets a revision of its own.
+        return bool(_DEB_REBUILD.search(package.version))
+    return _is_unlike_debian(package)
 
 
 def _is_foreign(package: CatalogedPackage, distro: str, has_vendors: bool) -> bool:
@@ -241,7 +250,10 @@ def _is_unlike_debian(package: CatalogedPackage) -> bool:
 
 
 def _names_distributor(package: CatalogedPackage, distro: str) -> bool:
-    """Return whether the vendor of an RPM package is a distributor. EPEL's, Fedora Project, is one only on Fedora."""
+    """Return whether the packager is a distributor. EPEL's, Fedora Project, is one only on Fedora."""
+    if package.type != "rpm":
+        return bool(_DEB_DISTRIBUTOR.search(package.packager))
+
     name = distro.partition("-")[0]
     if name in {"azurelinux", "mariner"}:
         name = "microsoft"
@@ -252,10 +264,6 @@ def _is_of_distribution(package: CatalogedPackage) -> bool:
     """A Debian package needs a sign of its origin, because the files of a private one would not be matched at all."""
     if package.vendor or not package.distro:
         return False
-    return package.type != "deb" or _has_signs_of_debian(package)
-
-
-def _has_signs_of_debian(package: CatalogedPackage) -> bool:
-    if not package.packager:
+    if package.type != "deb" or not package.packager:
         return True
     return bool(_DEB_DISTRIBUTOR.search(package.packager) or _DEBIAN_BUILD.search(package.version))

@@ -120,10 +120,12 @@ async def test_no_other_gap_hides_third_party_software(
     monkeypatch.setattr("tests.support.security.feeds.CATALOG_REVISION", revision)
     await import_records(node.api, record("CVE-2024-2", "Debian:12"))
     await push_scanned(node, "team/app", f"pkg:deb/debian/nginx@1.27.0-1?{qualifiers}")
-    await match_all(node.api)
 
     rule = {"third_party": "deny", "not_covered": "allow"}
     await node.api.apply(document("AdmissionPolicy", "default", {"repositories": ["team/**"], "vulnerabilities": rule}))
+    if revision:
+        assert "third-party software" in await node.refusal("team/app", "v1")
+    await match_all(node.api)
     assert "third-party software" in await node.refusal("team/app", "v1")
 
 

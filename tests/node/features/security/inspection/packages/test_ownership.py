@@ -192,6 +192,20 @@ def test_teams_in_debian_are_no_vendors(team: str) -> None:
     assert "vendor" not in catalog(layer(DEBIAN | status(team))).packages[-1]
 
 
+@pytest.mark.parametrize(
+    ("maintainer", "version"),
+    [
+        ("Acme Inc <build@acme.example>", "1.0-1+deb12u1"),
+        ("A Person <a@example.com>", "1.0+b42"),
+        (TEAM, "1.26.12-1+0~20240101.1+debian12~1.gbp1d9ff9"),
+        (f"\n\nPackage: bash\nVersion: 5\nMaintainer: {TEAM}", "1.0-1"),
+    ],
+    ids=["company", "build number", "rebuild", "the only one without a maintainer"],
+)
+def test_a_private_package_that_resembles_one_of_debian_owns_nothing(maintainer: str, version: str) -> None:
+    assert python_urls(INSTALLED | status(maintainer, version)) == [URL]
+
+
 def test_a_file_that_is_restored_after_an_upgrade_has_no_owner() -> None:
     upgrade = status(version="2.0-1") | {MD5SUMS_PATH: f"{MD5}  usr/share/doc/copyright\n"}
     assert python_urls(INSTALLED | {MD5SUMS_PATH: f"{MD5}  {PATH}\n"}, upgrade, URLLIB3) == [URL]

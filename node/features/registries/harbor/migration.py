@@ -18,6 +18,7 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import is_within, project_of
 from consensus.model.rules import RETENTION_KIND, attachment_subject
+from consensus.system import clock
 from node.client.api import ApiClient
 from node.features.content.catalog.images import ImagesQuery, list_images
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
@@ -31,6 +32,7 @@ from node.features.registries.harbor.client import HarborImages
 from node.features.registries.harbor.conversion import convert, name_in_harbor
 from node.features.registries.harbor.draft import Draft, Omission, owner_for
 from node.features.registries.harbor.settings import HarborExport, ProjectExport, SettingsReader
+from node.registry.headers import parse_time
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
 
 _HEADER = """\
@@ -195,7 +197,7 @@ class _OwnershipCheck:
         """Return whether Harbor has every tagged image that clients have pushed, and at least one of the other images.
 
         Harbor may have deleted the rest since an earlier run copied them. It may also have replaced all of them, as
-        in a repository that has only `latest`. Every tag was then pushed again after it had been copied.
+        in a repository that has only `latest`. Every tag was then pushed again since the first copy.
         """
         recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
         tags = [tag.age for tag in recorded if not attachment_subject(tag.age.name)]
@@ -211,7 +213,15 @@ class _OwnershipCheck:
                 return True
         if not imported:
             return not others
-        return all(self.source.was_pushed_after(counterpart, tag.name, tag.time_ms) for tag in tags)
+        copied_ms = await asyncio.to_thread(self._first_arrival_ms, repository)
+        return all(self.source.was_pushed_after(counterpart, tag.name, copied_ms) for tag in tags)
+
+    def _first_arrival_ms(self, repository: RepositoryName) -> int:
+        """Return the Unix time at which Meridian got the oldest manifest. An imported tag has only Harbor's time."""
+        query = ImagesQuery(repository=repository.value, view="all", sort="updated", limit=1)
+        oldest = self.client.call(list_images, query).items
+        arrival_ms = parse_time(oldest[0].updated) if oldest else None
+        return arrival_ms or clock.wall_ms()
 
     def _untagged(self, repository: RepositoryName) -> set[Digest]:
         """Return the first page, which is enough to find one image that both sides have."""

@@ -162,18 +162,20 @@ async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
     first = written(await terminal.json(rename))
 
     del harbor.artifacts["team/nightly"][old.digest]
-    harbor.failing = {f".*/manifests/{old.digest}": 404}
+    del harbor.images.manifests[old.digest]
     harbor.push("team/nightly", tag, days=-0.0001)
     assert written(await terminal.json(rename, code=code)) == ({} if code else first)
 
 
-@pytest.mark.parametrize("path", [".*/artifacts", ".*/repositories"])
-async def test_an_outage_is_not_taken_for_other_images(terminal: Terminal, harbor: FakeHarbor, path: str) -> None:
+@pytest.mark.parametrize(("path", "code"), [(".*/artifacts", 1), (".*/repositories", 3)])
+async def test_an_outage_is_not_taken_for_other_images(
+    terminal: Terminal, harbor: FakeHarbor, path: str, code: int
+) -> None:
     harbor.project("team")
     harbor.push("team/app", "v1")
     await terminal.run(command(harbor))
 
     harbor.failing = {path: 503}
-    report = await terminal.json(command(harbor, "--map-project team=team"), code=1)
+    report = await terminal.json(command(harbor, "--map-project team=team"), code=code)
     assert written(report) == {}
     assert "could not be compared" in omitted(report)

@@ -13,6 +13,7 @@ from consensus.model.spec import ResourceSpec, since
 from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
+from node.features.security.scanning.catalogers import cluster_cataloger
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
@@ -106,10 +107,14 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         if self.expression:
             compile_expression(self.expression)
 
+    @property
+    def denies_third_party(self) -> bool:
+        """Whether it refuses third-party software."""
+        return self.vulnerabilities is not None and self.vulnerabilities.third_party == "deny"
+
     def needed_version(self) -> int:
         """Release 0.10 cannot decode `vulnerabilities.third_party`."""
-        denies_third_party = self.vulnerabilities and self.vulnerabilities.third_party == "deny"
-        return PROJECTS_VERSION if denies_third_party else super().needed_version()
+        return PROJECTS_VERSION if self.denies_third_party else super().needed_version()
 
     @property
     def signer_groups(self) -> list[Signers]:
@@ -135,6 +140,11 @@ def check_project_policy(name: str, policy: AdmissionPolicy) -> None:
         )
 
 
+def _uses_syft(txn: ReadTxn) -> bool:
+    cataloger = cluster_cataloger(txn)
+    return bool(cataloger and cataloger.syft)
+
+
 async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
     for name, policy in _POLICIES.filled(changed).all.items():
@@ -142,6 +152,10 @@ async def _review(review: Review) -> None:
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"
+            )
+        if policy.denies_third_party and not await review.this_member.read(_uses_syft):
+            review.warnings.append(
+                f"{ADMISSION_KIND} {name} cannot refuse programs without a package manager until the cluster uses syft"
             )
         if unknown := ", ".join(unknown_fields(policy.expression)):
             review.warnings.append(

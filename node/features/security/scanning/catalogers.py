@@ -196,7 +196,11 @@ def reason_to_wait(txn: ReadTxn, repository: RepositoryName) -> str:
     """Return a sentence if all members that may read a repository lack the cluster's cataloger, and otherwise ""."""
     membership = get_membership(txn)
     denied = denied_regions(txn.policy().policy, repository.value)
-    allowed = [member.name for member in membership.members if member.region not in denied] if membership else []
+    if membership:
+        allowed = [member.name for member in membership.members if member.region not in denied]
+    else:  # This is a standalone node.
+        choice = recorded_choice(txn)
+        allowed = list(choice.members) if choice else []
     if not allowed or any(may_scan(txn, member) for member in allowed):
         return ""
     return (

@@ -14,6 +14,7 @@ from consensus.model.globs import END, RepositoryGlob
 from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec, since
+from consensus.state.view import ResourceRows
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (
@@ -182,7 +183,17 @@ async def _review_exceptions(review: Review) -> None:
             review.warnings.append(f"{package} in {kind} {name} matches nothing; give a name without a version")
 
 
-SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True)
+async def _review_policy(review: Review) -> None:
+    def uses_syft(rows: ResourceRows) -> bool:
+        return all(msgspec.json.decode(spec, type=ScanPolicy).use_syft for _, _, spec in rows)
+
+    if uses_syft(review.before) and not uses_syft(review.after):
+        review.warnings.append(
+            "images that syft has scanned are scanned again without it, so policies may admit images that they refuse"
+        )
+
+
+SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True, review=_review_policy, related=("ScanPolicy",))
 EXTERNAL_SCANNER = ResourceKind("ExternalScanner", ExternalScanner, max_count=8, secret_scope=("url", "registry_url"))
 EXCEPTION = ResourceKind(
     _EXCEPTION_KIND, VulnerabilityException, max_per_project=200, review=_review_exceptions, related=(_EXCEPTION_KIND,)

@@ -50,6 +50,8 @@ class PackageFilter(NamedTuple):
         if match is None:
             raise _invalid("the package has no valid name")
         name = match[0].strip()
+        if re.search(r" v?\d+\.[\d.]+\S*$", name):
+            raise _invalid("put @ between the name and the version")
         if name.endswith("~"):
             raise _invalid("the operators are <, <=, ==, !=, >= and >")
         if name.count("*") + name.count("?") > MAX_WILDCARDS:

@@ -179,10 +179,22 @@ async def test_loss_of_syft_keeps_the_results_until_it_is_turned_off(scanner: Sc
     assert (report["catalogers"], report["needs_request"]) == ([str(SYFT)], False)
     (finding,) = check_catalogers(recorded())
     assert finding.problem.endswith("so scans wait")
+    await scanner.node.push("team/new", python_image(flask="2.0"), "v1")
+    assert "meridian doctor" in (await scanner.node.api.get("/scans/team/new", reference="v1"))["reason"]
 
-    await scanner.node.api.apply(document("ScanPolicy", "default", {"use_syft": False}))
+    result = await scanner.node.api.apply(document("ScanPolicy", "default", {"use_syft": False}))
+    assert "may admit" in result["warnings"][0]
     await scanner.until_scanned_with(BUILT_IN)
     await until(lambda: recorded().cataloger == BUILT_IN)
+
+
+async def test_refusing_third_party_software_without_syft_gets_a_warning(scanner: Scanner) -> None:
+    policy = {"repositories": ["team/**"], "vulnerabilities": {"third_party": "deny"}}
+    assert "syft" in (await scanner.node.api.apply(document("AdmissionPolicy", "first", policy)))["warnings"][0]
+
+    await scanner.install(SYFT)
+    await scanner.until_scanned_with(SYFT)
+    assert not (await scanner.node.api.apply(document("AdmissionPolicy", "second", policy)))["warnings"]
 
 
 async def test_scan_starts_over_if_the_cataloger_changes_meanwhile(scanner: Scanner) -> None:

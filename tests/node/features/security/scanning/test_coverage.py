@@ -296,6 +296,7 @@ async def test_a_package_is_not_missed_for_the_way_in_which_it_is_named(terminal
         assert len((await node.api.get("/search/contents", package=package))["items"]) == 1, package
 
     assert "zlib@1:1.2.13.dfsg-1" in await terminal.run("image search --package zlib@1.2")
+    assert "put @" in await terminal.run("image search --package 'zlib 1.2.13'", code=2)
     assert "not its URL" in await terminal.run("image search --package pkg:deb/debian/zlib1g", code=2)
 
 

@@ -90,12 +90,12 @@ def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTa
 
 
 def has_only_pushed_tags(txn: ReadTxn, repository: str) -> bool:
-    """Return whether a repository has tags, none of which an import has copied."""
+    """Return whether a repository has tags, none of which an import has copied. This needs TAG_ORDER_VERSION."""
     query = (
-        "SELECT count(*), count({source_ms}) FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
+        "SELECT count(*), count(t.source_ms) FROM repositories r CROSS JOIN tags t ON t.repository = r.id"
         " WHERE r.name = ?"
     )
-    ((total, imported),) = txn.query(with_tag_order(txn, query), repository)
+    ((total, imported),) = txn.query(query, repository)
     return bool(total and not imported)
 
 

@@ -25,7 +25,7 @@ from node.features.security.admission.kinds import (
     admission_policies,
     check_project_policy,
 )
-from node.features.security.admission.verdict import Criteria, PolicyViolation, decide, needs_scan
+from node.features.security.admission.verdict import NEVER_MS, Criteria, PolicyViolation, decide, needs_scan
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
@@ -41,6 +41,7 @@ from node.resources.validation import validate
 from node.schemas.api import Limit
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest, ResourceDocument
+from node.telemetry.logs import timestamp
 
 PAGE_SECONDS = 1.0
 MAX_LISTED = 100
@@ -66,6 +67,7 @@ class AdmissionStatus(Schema, frozen=True):
         verified: The signatures and attestations of the image and of the indexes that contain it.
         rejected: The reasons why others were not accepted.
         gaps: What the scan does not cover, if a policy uses it. A gap refuses the image only through a violation.
+        admitted_until: The time from which the image is refused, if only a grace period admits it.
     """
 
     repository: str
@@ -76,6 +78,7 @@ class AdmissionStatus(Schema, frozen=True):
     verified: tuple[VerifiedClaim, ...]
     rejected: tuple[str, ...]
     gaps: tuple[CoverageGap, ...] = ()
+    admitted_until: str | None = None
 
 
 class AdmissionPreviewQuery(ProjectRequest, frozen=True):
@@ -143,6 +146,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
             rejected += found.rejected
         verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
+        is_in_grace_period = not verdict.enforced and verdict.grace_ends_ms != NEVER_MS
         return AdmissionStatus(
             repository=repository.value,
             digest=str(digest),
@@ -152,6 +156,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             verified=tuple(verified)[:MAX_LISTED],
             rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
             gaps=gaps,
+            admitted_until=timestamp(verdict.grace_ends_ms) if is_in_grace_period else None,
         )
 
     return await read_in_background(services, read)

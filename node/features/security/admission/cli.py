@@ -53,7 +53,9 @@ def check(client: ApiClient, image: str, as_json: bool) -> None:
 def _describe(status: api.AdmissionStatus) -> Iterator[tuple[str, str]]:
     """Yield the label and the value of each line."""
     yield "image", f"{status.repository}@{status.digest}"
-    if status.admitted:
+    if status.admitted_until:
+        yield "verdict", f"admitted until {status.admitted_until}, when a grace period ends"
+    elif status.admitted:
         yield "verdict", "admitted with warnings" if status.violations else "admitted"
     else:
         yield "verdict", "blocked"

@@ -49,11 +49,15 @@ class PolicyViolation(Schema, frozen=True):
 
 
 class Verdict(NamedTuple):
-    """The violations of an image, the jobs whose results are missing, and the time at which the verdict expires."""
+    """The violations of an image, the jobs whose results are missing, and the time at which the verdict expires.
+
+    `grace_ends_ms` is the Unix time at which the first running grace period of an enforcing policy ends.
+    """
 
     violations: tuple[PolicyViolation, ...] = ()
     missing: tuple[Job, ...] = ()
     expires_ms: int = NEVER_MS
+    grace_ends_ms: int = NEVER_MS
 
     @property
     def enforced(self) -> list[PolicyViolation]:
@@ -87,7 +91,11 @@ def decide(criteria: Criteria, repository: RepositoryName, digest: Digest, txn: 
         note = f" ({policy.message})" if policy.message else ""
         for rule, reason, pending in broken:
             violations.append(PolicyViolation(name, policy.mode, rule, reason + note, pending))
-    return Verdict(tuple(violations), tuple(decision.dependencies.missing), decision.dependencies.expires_ms)
+
+    dependencies = decision.dependencies
+    enforced = [policy.vulnerabilities for policy in criteria.policies.values() if policy.mode == "enforce"]
+    grace_ends_ms = min((dependencies.grace_ends_ms.get(rule, NEVER_MS) for rule in enforced if rule), default=NEVER_MS)
+    return Verdict(tuple(violations), tuple(dependencies.missing), dependencies.expires_ms, grace_ends_ms)
 
 
 def needs_scan(policy: AdmissionPolicy) -> bool:
@@ -111,6 +119,7 @@ class _Dependencies:
 
     missing: dict[Job, None] = field(default_factory=dict)
     expires_ms: int = NEVER_MS
+    grace_ends_ms: dict[VulnerabilityRule, int] = field(default_factory=dict)
 
 
 class _Scope(NamedTuple):
@@ -351,6 +360,8 @@ class _Facts:
         is_running = now_ms < ends_ms and not clock.is_future(found_ms, now_ms)
         if is_running:
             self._expire_at(ends_ms)
+            grace_ends_ms = self._dependencies.grace_ends_ms
+            grace_ends_ms[rule] = min(ends_ms, grace_ends_ms.get(rule, NEVER_MS))
         return is_running
 
     def _check_expression(self, policy: AdmissionPolicy) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from itertools import islice
 from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -36,7 +37,8 @@ class ScanResult(_Stored, frozen=True):
         sbom: The digest of the SBOM's manifest, or "" if none was stored.
         cataloger: What made the result. `engine` names only the programs that this image needed.
         rescan_error: Why a later scan, with `rescan_cataloger`, failed. The rest is from the last successful one.
-        added_ms: When a rescan added a package URL or a sentence of `not_covered`, by its `_addition_key`.
+        added_ms: When a rescan added a package URL or a sentence of `not_covered`, by its `_addition_key`. It also
+            has those that a rescan dropped, with 0 for the ones of the first scan.
     """
 
     error: str = ""
@@ -171,21 +173,25 @@ def successful_scan(job: Job, txn: ReadTxn) -> EarlierScan | None:
 def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) -> dict[bytes, int]:
     """Return `ScanResult.added_ms` for a rescan.
 
-    A package is not new if it only has other qualifiers than one with findings or a gap. Its grace period would
-    otherwise admit an image that was refused.
+    A package is not new if an earlier scan had it with findings or a gap, even under other qualifiers or before a
+    cataloger that did not see it. Its grace period would otherwise admit an image that was refused.
     """
-    urls = set(inventory.packages)
-    replaced = [row for row in earlier.packages if row.url not in urls and _may_block(row)]
-    replaced_by_base = {_without_qualifiers(row.url): row.url for row in replaced}
-    known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
+    current = dict.fromkeys((*inventory.not_covered, *inventory.packages))
+    dropped = [row.url for row in earlier.packages if row.url not in current and _may_block(row)]
+    dropped += [sentence for sentence in earlier.result.not_covered if sentence not in current]
 
-    times_ms: dict[bytes, int] = {}
-    for text in (*inventory.not_covered, *inventory.packages):
-        predecessor = text if text in known else replaced_by_base.get(_without_qualifiers(text))
-        added_ms = earlier.result.time_added_ms(predecessor) if predecessor else now_ms
-        if added_ms and len(times_ms) < MAX_ADDITIONS:
-            times_ms[_addition_key(text)] = added_ms
-    return times_ms
+    times_ms = dict(earlier.result.added_ms)
+    for text in dropped:
+        key = _addition_key(_without_qualifiers(text))
+        added_ms = earlier.result.time_added_ms(text)
+        times_ms[key] = min(added_ms, times_ms.get(key, added_ms))
+
+    known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
+    for text in current:
+        if text not in known:
+            added_ms = times_ms.get(_addition_key(_without_qualifiers(text)), now_ms)
+            times_ms.setdefault(_addition_key(text), added_ms)
+    return dict(islice(times_ms.items(), MAX_ADDITIONS))
 
 
 def _may_block(row: PackageRow) -> bool:

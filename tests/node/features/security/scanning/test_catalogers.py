@@ -248,11 +248,20 @@ async def test_additions_of_a_rescan_get_the_grace_period(scanner: Scanner, adde
         await scanner.install(cataloger)
         await scanner.until_scanned_with(cataloger)
         assert await scanner.enforce(grace_period_seconds=3600) == ""
+        assert (await scanner.node.api.get("/admissions/team/app", reference="v1"))["admitted_until"]
         assert reason in await scanner.enforce()
 
     await scanner.node.push("team/new", IMAGE, "v1")
     await scanner.enforce(grace_period_seconds=3600)
     assert reason in await scanner.node.refusal("team/new", "v1")
+
+
+async def test_a_finding_that_returns_gets_no_new_grace_period(scanner: Scanner) -> None:
+    for cataloger, package in ((SYFT, "six@1.0"), (NEWER_SYFT, "six@1.0"), (SYFT, "flask@1.0?distro=debian-12")):
+        scanner.packages = (f"pkg:pypi/{package}",)
+        await scanner.install(cataloger)
+        await scanner.until_scanned_with(cataloger)
+    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period_seconds=3600)
 
 
 async def test_other_qualifiers_give_a_known_finding_no_grace_period(scanner: Scanner) -> None:

@@ -215,8 +215,9 @@ class ApiClient:
 
     def pages(self, operation: Operation[Q, R], request: Q) -> Iterator[R]:
         """Yield every page of a list. The request must have `after` and `limit`, and the response must have `next`."""
+        request = msgspec.structs.replace(request, limit=_max_page_size(operation.request_type))
         while True:
-            page: Any = self.call(operation, msgspec.structs.replace(request, limit=MAX_PAGE_SIZE))
+            page: Any = self.call(operation, request)
             yield page
             if page.next is None:
                 return
@@ -362,3 +363,9 @@ class ApiClient:
 
 
 _ERROR_TYPES = {401: NotLoggedIn, 429: ApiUnavailable, 503: ApiUnavailable}
+
+
+def _max_page_size(request_type: type[msgspec.Struct]) -> int:
+    (limit,) = (field for field in msgspec.structs.fields(request_type) if field.name == "limit")
+    maximum: int = msgspec.json.schema(limit.type).get("maximum", MAX_PAGE_SIZE)
+    return min(maximum, MAX_PAGE_SIZE)

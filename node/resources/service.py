@@ -191,6 +191,8 @@ class ResourceService:
             if key.project and not caller.allows(Action.GRANT, repositories_of(key.project)):
                 self._authorize(caller, key, entry, None)  # A stranger must not make the gateway read many projects.
             sections |= {key.section, *self._dependencies(key, is_deletion=entry.spec is None)}
+            if entry.document.imported_from and key.project:
+                sections |= self._sections_of(key.project)
         plan = await self._read(partial(read_plan, sections))
 
         async for key, entry in paced(wanted.items(), current_actor.get().share):
@@ -526,7 +528,7 @@ def _review_problem(message: str, entries: list[Wanted]) -> Problem:
 
 
 def _result(plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], *, dry_run: bool) -> ApplyResult:
-    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted)]
+    warnings = [*plan.warnings, *_ownership_warnings(plan, wanted), *origins.leftover_warnings(plan, wanted)]
     notes = []
     for review in reviews:
         warnings += review.warnings

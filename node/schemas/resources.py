@@ -39,6 +39,7 @@ class ResourceDocument(ApiRequest, frozen=True):
         project: The project to which the resource belongs. Without one, the resource is cluster-wide.
         read_only: Whether this is the part of a cluster-wide rule that concerns some projects. It cannot be applied.
         expected_repositories: A condition in a request that creates a project: no other repository may exist in it.
+        imported_from: The import that wrote the document. It then cannot replace a resource that has another owner.
     """
 
     kind: KindName
@@ -51,6 +52,7 @@ class ResourceDocument(ApiRequest, frozen=True):
     project: OptionalProject = ""
     read_only: bool = False
     expected_repositories: tuple[str, ...] | None = None
+    imported_from: Owner = ""
 
     @property
     def qualified_name(self) -> str:

@@ -35,6 +35,7 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
         "AuditCheckpoint",
         "AuditKey",
         "ExternalUser",
+        "ImportReservation",
         "InitialSettings",
         "KeyUse",
         "SecretKey",

@@ -162,11 +162,6 @@ class HarborImages(RegistryClient):
         is_artifact = digest in self._contents[repository].accessories
         return is_artifact or await self.resolve(repository, digest) is not None  # It may be part of an index.
 
-    def was_pushed_after(self, repository: RepositoryName, tag: str, time_ms: int) -> bool:
-        """Return whether `has_manifest` or `tags` has found a tag that was pushed after a Unix time."""
-        age = self._contents_of(repository).tags.get(tag)
-        return age is not None and age.time_ms > time_ms
-
     async def _read_contents(self, repository: RepositoryName) -> _Contents:
         project, _, name = repository.value.partition("/")
         # Harbor decodes the path once before it finds the route, so a slash in the name is encoded twice.

@@ -98,22 +98,24 @@ class Draft:
 
     def merge_into(self, project: str, harbor_id: int) -> None:
         """Give the rules of a merged project names of their own, so that they do not replace those of another one."""
-        origin_hash = hashlib.sha256(self._origin(harbor_id).encode()).hexdigest()
+        origin_hash = hashlib.sha256(self.origin(harbor_id).encode()).hexdigest()
         self._suffixes[project] = f".{origin_hash[:ORIGIN_HASH_LENGTH]}"
 
     def require_unchanged(self, kind: str, name: str) -> None:
         """Repeat another owner's resource with its version, so that the file is refused if the resource changes."""
         for document in self.foreign:
             if _key_of(document) == _Key(kind, "", name):
-                self.documents.append(msgspec.structs.replace(document, updated="", updated_by=""))
+                repeated = msgspec.structs.replace(document, updated="", updated_by="", imported_from=self._owner)
+                self.documents.append(repeated)
 
-    def _origin(self, harbor_id: int) -> str:
+    def origin(self, harbor_id: int) -> str:
+        """Return the text that identifies one of Harbor's projects, users or robots."""
         return f"{self._owner}/{harbor_id}"
 
     def belongs_to_another(self, kind: str, name: str, harbor_id: int, project: str = "") -> bool:
         """Return whether an earlier import has used the name for an object with another id, or with an unknown one."""
         spec = self._imported.get(_Key(kind, project, name))
-        return spec is not None and spec.get(ORIGIN_FIELD) != self._origin(harbor_id)
+        return spec is not None and spec.get(ORIGIN_FIELD) != self.origin(harbor_id)
 
     def is_taken(self, kind: str, name: str, project: str = "") -> bool:
         """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
@@ -167,10 +169,10 @@ class Draft:
 
         if harbor_id is not None:
             description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
-            spec = spec | {"description": description, ORIGIN_FIELD: self._origin(harbor_id)}
+            spec = spec | {"description": description, ORIGIN_FIELD: self.origin(harbor_id)}
 
         owner = owner or self._owner
-        fields = {"kind": kind, "name": name, "project": project, "owner": owner}
+        fields = {"kind": kind, "name": name, "project": project, "owner": owner, "imported_from": self._owner}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
             valid_spec = validate(document, KINDS, PROJECTS_VERSION)

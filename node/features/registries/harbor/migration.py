@@ -18,7 +18,6 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import is_within, project_of
 from consensus.model.rules import RETENTION_KIND, attachment_subject
-from consensus.system import clock
 from node.client.api import ApiClient
 from node.features.content.catalog.images import ImagesQuery, list_images
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
@@ -31,8 +30,8 @@ from node.features.registries.distribution.session import RemoteError
 from node.features.registries.harbor.client import HarborImages
 from node.features.registries.harbor.conversion import convert, name_in_harbor
 from node.features.registries.harbor.draft import Draft, Omission, owner_for
+from node.features.registries.harbor.reservations import MERGED, ReservationRequest, reserve_project
 from node.features.registries.harbor.settings import HarborExport, ProjectExport, SettingsReader
-from node.registry.headers import parse_time
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
 
 _HEADER = """\
@@ -70,6 +69,7 @@ class HarborImport:
         provider: Meridian's name for Harbor's identity provider, or "".
         existing: Meridian's resources.
         client: The client of Meridian's management API.
+        dry_run: Whether no images will be copied, so that no names are reserved.
     """
 
     repositories: tuple[str, ...]
@@ -78,6 +78,7 @@ class HarborImport:
     resources_file: Path
     existing: Sequence[ResourceDocument]
     client: ApiClient
+    dry_run: bool
 
     async def prepare(
         self, source: HarborImages, target: RegistryClient, copier: ImageCopier
@@ -129,10 +130,24 @@ class HarborImport:
         for name in accepted.keys() - converted.keys():
             source.refused[name] = f"cannot have a project named {targets[name]}. Rename it with --map-project"
         _list_existing_rules(draft, converted)
+        if not self.dry_run:
+            await asyncio.to_thread(self._reserve_names, draft, export, converted, merged)
 
         source.accepted = set(converted)
         source.catalog = _repositories_to_copy(export)
         return self._write(draft), export.failures
+
+    def _reserve_names(self, draft: Draft, export: HarborExport, names: Mapping[str, str], merged: set[str]) -> None:
+        """Record the origin of the images that go into projects without a `Project` resource."""
+        existing = {document.name for document in self.existing if document.kind == "Project"}
+        for project in export.projects:
+            name = names.get(project.name)
+            if name is None or name in existing or project.repositories == []:
+                continue
+            origin = MERGED if project.name in merged else draft.origin(project.project.project_id)
+            reservation = self.client.call(reserve_project, ReservationRequest(name, origin))
+            if reservation.origin != origin:
+                raise CopyError("target", RemoteError(f"has just reserved {name} for images from {reservation.origin}"))
 
     def _asks_for_merge(self, draft: Draft, project: str) -> bool:
         """A new name without a `Project` is a rename, which must not turn into a merge in a later run."""
@@ -179,6 +194,11 @@ class _OwnershipCheck:
             if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
                 return f"already caches another registry under {name}/"
 
+        reservation = await asyncio.to_thread(self.client.call, reserve_project, ReservationRequest(name))
+        is_reserved = reservation.origin == self.draft.origin(project.project.project_id)
+        if reservation.origin and not is_reserved:
+            return f"has reserved {name}/ for images from {reservation.origin}"
+
         names_in_harbor = {known.name for known in project.repositories or ()}
         for repository in stored:
             if not is_within(repository.value, name):
@@ -186,50 +206,35 @@ class _OwnershipCheck:
             if project.repositories is None:
                 raise CopyError("source", RemoteError("did not list the project's repositories"))
             counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
-            if counterpart not in names_in_harbor or not await self._is_copy(repository, RepositoryName(counterpart)):
+            digests = await self._unexplained_images(repository, is_reserved=is_reserved)
+            if counterpart not in names_in_harbor or not await self._are_in_harbor(counterpart, digests):
                 return (
                     f"already has other images in {repository} (if an earlier run copied them from this project, "
                     "first apply the Project in that run's file)"
                 )
         return ""
 
-    async def _is_copy(self, repository: RepositoryName, counterpart: RepositoryName) -> bool:
-        """Return whether Harbor has every tagged image that clients have pushed, and at least one of the other images.
-
-        Harbor may have deleted the rest since an earlier run copied them. It may also have replaced all of them, as
-        in a repository that has only `latest`. Every tag was then pushed again since the first copy.
-        """
+    async def _unexplained_images(self, repository: RepositoryName, *, is_reserved: bool) -> set[Digest]:
+        """Return the images that an earlier run is not known to have copied. Harbor may have deleted the others."""
         recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
         tags = [tag.age for tag in recorded if not attachment_subject(tag.age.name)]
-        pushed = {Digest.from_bytes(tag.digest) for tag in tags if tag.source_ms is None}
-        for digest in pushed:
-            if not await self._is_in_harbor(counterpart, digest):
-                return False
+        pushed = [tag for tag in tags if tag.source_ms is None]
+        if is_reserved and len(pushed) < len(tags):
+            return {Digest.from_bytes(tag.digest) for tag in pushed}
 
-        imported = {Digest.from_bytes(tag.digest) for tag in tags} - pushed
-        others = imported or await asyncio.to_thread(self._untagged, repository)
-        for digest in others:
-            if await self._is_in_harbor(counterpart, digest):
-                return True
-        if not imported:
-            return not others
-        copied_ms = await asyncio.to_thread(self._first_arrival_ms, repository)
-        return all(self.source.was_pushed_after(counterpart, tag.name, copied_ms) for tag in tags)
-
-    def _first_arrival_ms(self, repository: RepositoryName) -> int:
-        """Return the Unix time at which Meridian got the oldest manifest. An imported tag has only Harbor's time."""
-        query = ImagesQuery(repository=repository.value, view="all", sort="updated", limit=1)
-        oldest = self.client.call(list_images, query).items
-        arrival_ms = parse_time(oldest[0].updated) if oldest else None
-        return arrival_ms or clock.wall_ms()
+        untagged = await asyncio.to_thread(self._untagged, repository)
+        return untagged | {Digest.from_bytes(tag.digest) for tag in tags}
 
     def _untagged(self, repository: RepositoryName) -> set[Digest]:
-        """Return the first page, which is enough to find one image that both sides have."""
-        page = self.client.call(list_images, ImagesQuery(repository=repository.value, view="untagged"))
-        return {Digest.parse(image.digest) for image in page.items}
+        images = self.client.items(list_images, ImagesQuery(repository=repository.value, view="untagged"))
+        return {Digest.parse(image.digest) for image in images}
 
-    async def _is_in_harbor(self, repository: RepositoryName, digest: Digest) -> bool:
-        return bool(await self.copier.call("source", partial(self.source.has_manifest, repository, digest)))
+    async def _are_in_harbor(self, repository: str, digests: set[Digest]) -> bool:
+        has_manifest = partial(self.source.has_manifest, RepositoryName(repository))
+        for digest in digests:
+            if not await self.copier.call("source", partial(has_manifest, digest)):
+                return False
+        return True
 
 
 def _may_match_within(patterns: Sequence[str], project: str) -> bool:

@@ -180,7 +180,9 @@ def import_images(
         return
 
     source = source_registry(url, username, source_ca, token_hosts, has_stdin=has_stdin)
-    harbor = _harbor_import(client, options["repositories"], **conversion) if product else None
+    harbor = (
+        _harbor_import(client, options["repositories"], dry_run=options["dry_run"], **conversion) if product else None
+    )
     run_import(client, source, CopyOptions(**options), harbor)
 
 

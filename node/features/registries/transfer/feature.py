@@ -1,6 +1,17 @@
-"""The declaration of the feature, which has only commands."""
+"""The declaration of the `transfer` feature."""
 
-from node.features.declaration import CliCommand, Feature
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.registries.harbor.reservations import reserve_project
+    from node.resources.kinds import InternalKind
+    from node.resources.origins import RESERVATION_KIND
+
+    return ServerParts(
+        operations=(reserve_project,), internal_kinds=(InternalKind(RESERVATION_KIND, is_restored=True),)
+    )
+
 
 FEATURE = Feature(
     commands=(
@@ -17,4 +28,5 @@ FEATURE = Feature(
             "image export", f"{__package__}.cli:export_layout", "Copy images to an OCI layout, for a closed network."
         ),
     ),
+    server_parts=_server_parts,
 )

@@ -152,9 +152,9 @@ async def test_the_file_of_a_dry_run_does_not_expose_a_repository_of_the_same_na
     await require_refusal(terminal, "harbor.yaml")
 
 
-@pytest.mark.parametrize(("tag", "code"), [("latest", 0), ("other", 1)])
+@pytest.mark.parametrize("tag", ["latest", "other"])
 async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
-    terminal: Terminal, harbor: FakeHarbor, tag: str, code: int
+    terminal: Terminal, harbor: FakeHarbor, tag: str
 ) -> None:
     harbor.project("team", storage=2**30)
     old = harbor.push("team/nightly", "latest")
@@ -163,8 +163,9 @@ async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
 
     del harbor.artifacts["team/nightly"][old.digest]
     del harbor.images.manifests[old.digest]
+    harbor.images.tagged.clear()
     harbor.push("team/nightly", tag, days=-0.0001)
-    assert written(await terminal.json(rename, code=code)) == ({} if code else first)
+    assert written(await terminal.json(rename)) == first
 
 
 @pytest.mark.parametrize(("path", "code"), [(".*/artifacts", 1), (".*/repositories", 3)])
@@ -173,9 +174,49 @@ async def test_an_outage_is_not_taken_for_other_images(
 ) -> None:
     harbor.project("team")
     harbor.push("team/app", "v1")
+    harbor.push("team/untagged")
     await terminal.run(command(harbor))
 
     harbor.failing = {path: 503}
     report = await terminal.json(command(harbor, "--map-project team=team"), code=code)
     assert written(report) == {}
     assert "could not be compared" in omitted(report)
+
+
+@pytest.mark.parametrize("merges", [False, True])
+async def test_harbors_with_the_same_repositories_are_told_apart(
+    terminal: Terminal, harbor: FakeHarbor, merges: bool
+) -> None:
+    async with fake_harbor() as public:
+        public.project("team", metadata={"public": "true"})
+        public.push("team/app", "v1", image=public.images.image("", b"shared"))
+        await terminal.run(command(public, "" if merges else "--dry-run"))
+
+        harbor.project("team")
+        harbor.push("team/app", "v1", image=harbor.images.image("", b"shared"))
+        harbor.push("team/app", "private")
+        await terminal.run(command(harbor, "--map-project team=team"))
+
+        await require_refusal(terminal, "harbor.yaml")
+        assert "has reserved team/" in await terminal.run(command(public), code=1)
+
+
+async def test_a_late_file_does_not_replace_a_rule_that_a_user_created(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", storage=2**30)
+    await terminal.run(command(harbor))
+
+    await terminal.node.admin.apply(document("Quota", "harbor-team", {"repositories": ["ours/**"], "max_bytes": 1}))
+    await require_refusal(terminal, "harbor.yaml")
+
+
+async def test_a_newer_file_warns_of_what_harbor_has_revoked(terminal: Terminal, harbor: FakeHarbor) -> None:
+    project = harbor.project("team", members=[member("ann", 1)])
+    await terminal.run(command(harbor))
+    project.members.clear()
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    deletion = "delete RoleBinding team/harbor-maintainer"
+    assert deletion in await terminal.run("apply -f harbor-2.yaml")
+    await terminal.run(deletion)
+    assert "earlier import" not in await terminal.run("apply -f harbor-2.yaml")

@@ -42,6 +42,7 @@ from typing import ClassVar, NamedTuple
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.project_limits import is_creator_quota, is_project_quota
 from consensus.model.projects import project_of
+from consensus.model.residency import DeniedRegions
 from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
 from node.units import format_duration, format_size
 from replication.durability.quorum import MissingCopies
@@ -238,9 +239,9 @@ class RegionDenied(RegistryError):
 class TargetLessRestricted(RegistryError):
     """A mount or a promotion would let blobs into regions that a residency rule denies to their source."""
 
-    def __init__(self, regions: frozenset[str]) -> None:
+    def __init__(self, regions: DeniedRegions) -> None:
         super().__init__(
-            f"a residency rule keeps the source out of {', '.join(sorted(regions))}, but not the target. "
+            f"a residency rule keeps the source out of {regions}, but not the target. "
             "Add the target to that rule, or choose another target."
         )
 

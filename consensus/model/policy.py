@@ -20,12 +20,14 @@ from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
+from consensus.model.residency import NONE_DENIED, DeniedRegions
 from consensus.model.spec import QualifiedName, ResourceSpec, since
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
 MAX_REGIONS = 32
+REGION_LISTS_VERSION = 11  # The cluster version that added `allowed_regions` and `denied_regions`.
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
@@ -79,15 +81,52 @@ class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
     name: QualifiedName
 
 
-class ResidencyRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that forbids the blobs of some repositories from being stored in, or passing through, `regions`.
+class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
+    """A rule that keeps the blobs of some repositories within `allowed_regions`, or out of `denied_regions`.
 
-    It overrides every replication rule. It applies to whole repositories, because a blob is uploaded before any
-    manifest shows which image it belongs to.
+    A denied region does not store, serve or relay the blobs. If several rules match, a region must be allowed by all of
+    them. The rule overrides every replication rule. It applies to whole repositories, because a blob is uploaded before
+    any manifest shows which image it belongs to.
     """
 
     repositories: Repositories
-    regions: Annotated[Regions, Meta(min_length=1)]
+    allowed_regions: Annotated[
+        Regions,
+        Meta(description="The only regions that may store and serve the blobs. Regions added later are denied."),
+        since(REGION_LISTS_VERSION),
+    ] = ()
+    denied_regions: Annotated[
+        Regions,
+        Meta(description="The regions that must not store or serve the blobs. Regions added later are allowed."),
+        since(REGION_LISTS_VERSION),
+    ] = ()
+    regions: Annotated[
+        Regions,
+        Meta(description="The older name of `denied_regions`.", extra_json_schema={"deprecated": True}),
+    ] = ()
+
+    def __post_init__(self) -> None:
+        given = [name for name in ("allowed_regions", "denied_regions", "regions") if getattr(self, name)]
+        if not given:
+            raise ValueError("allowed_regions or denied_regions must list at least one region")
+        if len(given) > 1:
+            raise ValueError(f"{given[1]} cannot be combined with {given[0]}; keep one of them")
+
+    def needed_version(self) -> int:
+        """See `ResourceSpec.needed_version`."""
+        return 0 if self.regions else REGION_LISTS_VERSION
+
+    @property
+    def named_regions(self) -> tuple[str, ...]:
+        """The regions that the rule lists, whether it allows or denies them."""
+        return self.allowed_regions or self.denied_regions or self.regions
+
+    @cached_property
+    def denied(self) -> DeniedRegions:
+        """The regions that the rule denies. All decisions use this value, and not the fields."""
+        if self.allowed_regions:
+            return DeniedRegions.all_except(self.allowed_regions)
+        return DeniedRegions.only(self.named_regions)
 
 
 class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
@@ -204,6 +243,20 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
         """The regions that any replication rule names."""
         return frozenset(chain.from_iterable(rule.regions for rule in self.rules))
 
+    @cached_property
+    def restricted_regions(self) -> DeniedRegions:
+        """The regions that any residency rule denies to its repositories."""
+        denied = NONE_DENIED
+        for rule in self.residency:
+            denied |= rule.denied
+        return denied
+
+    def needed_version(self) -> int:
+        """See `ResourceSpec.needed_version`."""
+        versions = [rule.needed_version() for rule in self.residency]
+        versions += [PLATFORMS_VERSION for rule in self.rules if rule.platforms]
+        return max(versions, default=0)
+
     def rules_for(self, project: str) -> list[ReplicationRule]:
         """Return the cluster-wide replication rules, followed by those of a project."""
         own_rules = self.rules_by_project.get(project, []) if project else []
@@ -224,7 +277,7 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
         for rule in self.rules:
             regions.update(rule.regions)
         for residency in self.residency:
-            regions.update(residency.regions)
+            regions.update(residency.named_regions)
         for limit in self.limits:
             regions.update(limit.sources, limit.targets)
         return regions

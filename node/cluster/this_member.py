@@ -86,7 +86,7 @@ class ReplicatorApi(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class BlobRecord:
-    """A blob as recorded in the log, with the regions that residency rules keep it out of."""
+    """A blob as recorded in the log, with those of the requested regions that residency rules keep it out of."""
 
     facts: BlobMetadata
     locations: tuple[StoreId, ...]
@@ -332,15 +332,20 @@ class ThisMember:
         await self._report()
         return dict(self.known_members)
 
-    async def lookup_blobs(self, digests: Sequence[Digest]) -> dict[Digest, BlobRecord]:
+    async def lookup_blobs(
+        self, digests: Sequence[Digest], other_regions: Collection[str] = ()
+    ) -> dict[Digest, BlobRecord]:
         """Look up blobs in the locally applied state. Unknown digests are left out of the result.
+
+        Residency is evaluated for this member's region and for `other_regions`.
 
         Raises:
             StateRejected, sqlite3.Error: the state cannot be read.
         """
+        known_regions = {self.region, *other_regions}
 
         def query(txn: ReadTxn) -> dict[Digest, BlobRecord]:
-            regions = {region for rule in txn.policy().policy.residency for region in rule.regions}
+            regions = txn.policy().policy.restricted_regions.among(known_regions)
             records = {}
             for digest in digests:
                 if facts := txn.blob_metadata(digest):

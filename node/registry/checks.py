@@ -19,6 +19,7 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND, ReplicationPolicy, ResidencyRule
 from consensus.model.project_limits import ADVISORY_REPOSITORY
+from consensus.model.residency import DeniedRegions
 from consensus.model.rules import ProjectSettings
 from consensus.proposer import current_actor
 from consensus.state.view import ReadTxn, ResourceRows, StateReader
@@ -233,7 +234,7 @@ class ContentChecks:
         if requester.needs(ContentCheck.REGION):
             for region in (destination.region, self.region):
                 if region is not None and not is_region_allowed(policy, repository.value, region):
-                    raise RegionDenied(repository, region, denying_rules(txn, repository).get(region, ()))
+                    raise RegionDenied(repository, region, denying_rules(txn, repository, region))
         if target := destination.repository:
             opened_regions = denied_regions(policy, repository.value) - denied_regions(policy, target.value)
             if opened_regions:
@@ -279,18 +280,18 @@ def reader_of(state: StateReader) -> BackgroundReader:
 
 def is_region_allowed(policy: ReplicationPolicy, repository: str, region: str) -> bool:
     """Return whether a repository's blobs may be in a region. The unknown region "" is denied by every rule."""
-    denied = denied_regions(policy, repository)
-    return region not in denied if region else not denied
+    return region not in denied_regions(policy, repository)
 
 
-def denying_rules(txn: ReadTxn, repository: RepositoryName) -> dict[str, list[str]]:
-    """Return the sorted names of the residency rules that deny a repository, by region."""
-    names: dict[str, list[str]] = {}
-    for name, rule in txn.compiled((RESIDENCY_KIND,), _residency_rules).items():
-        if globs.matches(rule.repositories, repository.value):
-            for region in set(rule.regions):
-                names.setdefault(region, []).append(name)
-    return names
+def denying_rules(txn: ReadTxn, repository: RepositoryName, region: str) -> list[str]:
+    """Return the sorted names of the residency rules that deny a repository in a region."""
+    return [name for name, denied in denied_by_rule(txn, repository).items() if region in denied]
+
+
+def denied_by_rule(txn: ReadTxn, repository: RepositoryName) -> dict[str, DeniedRegions]:
+    """Return the regions that each residency rule of a repository denies, in the order of the rules' names."""
+    rules = txn.compiled((RESIDENCY_KIND,), _residency_rules)
+    return {name: rule.denied for name, rule in rules.items() if globs.matches(rule.repositories, repository.value)}
 
 
 def _residency_rules(rows: ResourceRows) -> dict[str, ResidencyRule]:

@@ -37,7 +37,7 @@ def validate(
     if kind is None:
         raise InvalidRequest(Problem(unknown_kind_message(document.kind, kinds), "kind"))
     if kind.since > cluster_version:
-        raise InvalidRequest(Problem(_needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
+        raise InvalidRequest(Problem(needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
     if document.read_only:
         message = "this is a partial view of a cluster-wide rule, which only an administrator can change; leave it out"
         raise InvalidRequest(Problem(message, "read_only"))
@@ -84,16 +84,16 @@ def _check_version(kind: ResourceKind[Any], spec: ResourceSpec, fields: Iterable
     for name in fields:
         version = kind.schema["properties"][name].get("x-since", 0)
         if version > cluster_version:
-            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
+            raise InvalidRequest(Problem(needs_upgrade(name, version, cluster_version), f"spec.{name}"))
     if spec.needed_version() > cluster_version:
-        raise InvalidRequest(Problem(_needs_upgrade("a value", spec.needed_version(), cluster_version), "spec"))
+        raise InvalidRequest(Problem(needs_upgrade("a value", spec.needed_version(), cluster_version), "spec"))
 
 
 def _check_project_is_allowed(kind: ResourceKind[Any], cluster_version: int) -> None:
     if not kind.max_per_project:
         raise InvalidRequest(Problem("this kind is cluster-wide, and cannot belong to a project", "project"))
     if cluster_version < PROJECTS_VERSION:
-        raise InvalidRequest(Problem(_needs_upgrade("project", PROJECTS_VERSION, cluster_version), "project"))
+        raise InvalidRequest(Problem(needs_upgrade("project", PROJECTS_VERSION, cluster_version), "project"))
 
 
 def _check_within_project(globs: Sequence[str], project: str) -> None:
@@ -171,7 +171,8 @@ def _children(schema: object) -> Iterable[object]:
     return schema if isinstance(schema, list) else ()
 
 
-def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
+def needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
+    """Return the error message for something that needs a higher cluster version."""
     return (
         f"{subject} needs cluster version {version}, but the cluster is at version {cluster_version}; "
         "see `meridian cluster version`"

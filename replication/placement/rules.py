@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from consensus.model.globs import matches
 from consensus.model.policy import DurabilityRule, ManifestSelectors, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
+from consensus.model.residency import NONE_DENIED, DeniedRegions
 
 Platforms = tuple[str, ...]  # The platforms of a rule. An empty tuple means all.
 
@@ -40,7 +41,7 @@ class Placement:
     """
 
     requirements: dict[str, RegionRequirement]
-    denied: frozenset[str]
+    denied: DeniedRegions
     unsatisfiable_rules: tuple[str, ...]
 
 
@@ -97,13 +98,13 @@ def combines_manifests(rule: ReplicationRule) -> bool:
     return bool(rule.types and (rule.tags or rule.platforms))
 
 
-def denied_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
+def denied_regions(policy: ReplicationPolicy, repository: str) -> DeniedRegions:
     """Return the regions that must neither store nor relay blobs on behalf of the repository."""
-    denied: set[str] = set()
+    denied = NONE_DENIED
     for rule in policy.residency:
         if matches(rule.repositories, repository):
-            denied.update(rule.regions)
-    return frozenset(denied)
+            denied |= rule.denied
+    return denied
 
 
 def durability_of(policy: ReplicationPolicy, repository: str) -> DurabilityRule | None:
@@ -130,9 +131,9 @@ def _strictest(rules: Sequence[DurabilityRule], repository: str) -> DurabilityRu
     return max(matching, key=lambda rule: (rule.copies, rule.deadline_seconds), default=None)
 
 
-def non_quorum_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:
+def non_quorum_regions(policy: ReplicationPolicy, repository: str) -> DeniedRegions:
     """Return the regions whose copies do not count towards the write quorum of the repository's pushes."""
-    return denied_regions(policy, repository) | frozenset(policy.pull_only)
+    return denied_regions(policy, repository) | DeniedRegions.only(policy.pull_only)
 
 
 def likely_regions(policy: ReplicationPolicy, repository: str) -> frozenset[str]:

@@ -321,11 +321,11 @@ def required_parts(
 def is_allowed(txn: ReadTxn, region: str, digest: Digest) -> bool:
     """Return whether at least one repository that contains the blob is allowed in the region.
 
-    Only the first MAX_REPOSITORIES repositories are checked. The check is nearly free if no residency rule names the
+    Only the first MAX_REPOSITORIES repositories are checked. The check is nearly free if no residency rule denies the
     region, and cheap if one of the first few repositories is allowed.
     """
     policy = txn.policy().policy
-    if not any(region in rule.regions for rule in policy.residency):
+    if region not in policy.restricted_regions:
         return True
 
     for limit in (FIRST_REPOSITORIES, MAX_REPOSITORIES):

@@ -6,6 +6,7 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.policy import RESIDENCY_KIND, ResidencyRule
+from consensus.model.residency import NONE_DENIED, DeniedRegions
 from consensus.model.rules import Violation
 from consensus.state import blobs, cluster
 from consensus.state.commands import CommandResult, MountBlob, ResultReason
@@ -50,21 +51,22 @@ def residency_violation(ctx: ApplyContext, command: RecordPendingBlob) -> Violat
     is denied to its source.
     """
     rules = ctx.compiled((RESIDENCY_KIND,), _residency_rules)
-    denied_to_target = _denied_regions(rules, command.repository.value)
+    target = command.repository.value
+    target_rules = _denied_by_rule(rules, target)
     if command.source is None:
-        rule = denied_to_target.get(ctx.region)
-        return Violation("residency", rule, command.repository.value) if rule else None
+        violated = [name for name, denied in target_rules.items() if ctx.region in denied]
+    else:
+        denied_to_target = NONE_DENIED
+        for denied in target_rules.values():
+            denied_to_target |= denied
+        source_rules = _denied_by_rule(rules, command.source.value)
+        violated = [name for name, denied in source_rules.items() if denied - denied_to_target]
+    return Violation("residency", violated[0], target) if violated else None
 
-    for region, rule in _denied_regions(rules, command.source.value).items():
-        if region not in denied_to_target:
-            return Violation("residency", rule, command.repository.value)
-    return None
 
-
-def _denied_regions(rules: dict[str, ResidencyRule], repository: str) -> dict[str, str]:
-    """Return the regions that are denied to a repository, each with the name of a rule that denies it."""
-    matching = {name: rule for name, rule in rules.items() if globs.matches(rule.repositories, repository)}
-    return {region: name for name, rule in matching.items() for region in rule.regions}
+def _denied_by_rule(rules: dict[str, ResidencyRule], repository: str) -> dict[str, DeniedRegions]:
+    """Return the regions that each matching rule denies to a repository."""
+    return {name: rule.denied for name, rule in rules.items() if globs.matches(rule.repositories, repository)}
 
 
 def _residency_rules(rows: ResourceRows) -> dict[str, ResidencyRule]:

@@ -49,7 +49,7 @@ def upload_tail_route(uploads: UploadTails) -> Route:
             raise MalformedRequest("reading an upload requires a Range header of the form bytes=START-[END]")
 
         requester = requester_of(context, request, Purpose.REPLICATION)
-        destination = ContentDestination(request.header(REGION_HEADER.encode()))
+        destination = ContentDestination(request.header(REGION_HEADER.encode()) or "")
         check = partial(context.registry.checks.authorize_read, requester, repository, destination=destination)
         await check()
 

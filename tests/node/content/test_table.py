@@ -14,8 +14,9 @@ from tests.support.management import document
 SCOPE = {"repositories": ["team/**", "meridian/**"]}
 RESTRICTIONS = {
     "admission": document("AdmissionPolicy", "blocked", {**SCOPE, "blocked_digests": [IMAGE.digest]}),
-    "region": document("ResidencyRule", "not-here", {**SCOPE, "regions": ["eu"]}),
-    "destination": document("ResidencyRule", "not-there", {**SCOPE, "regions": ["us"]}),
+    # Allow lists do not name the regions that they deny, so these two also cover regions that are added later.
+    "region": document("ResidencyRule", "not-here", {**SCOPE, "allowed_regions": ["us"]}),
+    "destination": document("ResidencyRule", "not-there", {**SCOPE, "allowed_regions": ["eu"]}),
     "quota": document("Quota", "tiny", {**SCOPE, "max_bytes": 1}),
 }
 

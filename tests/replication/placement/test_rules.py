@@ -41,7 +41,8 @@ def test_placement_respects_residency_and_matches_rules(
 ) -> None:
     placement = place(policy, repository, related)
     assert placement.denied == denied_regions(policy, repository)
-    assert not {*placement.requirements} & (placement.denied | {*policy.pull_only})
+    assert not placement.denied.among(placement.requirements)
+    assert not {*placement.requirements} & {*policy.pull_only}
     for region, requirement in placement.requirements.items():
         matching_rules = [each for each in policy.rules if each.name in requirement.rules]
         assert matching_rules
@@ -59,7 +60,7 @@ def test_each_rule_gets_its_copies_or_is_unsatisfiable(
     placement = place(policy, repository, related)
     for each in policy.rules:
         regions = [region for region, requirement in placement.requirements.items() if each.name in requirement.rules]
-        allowed = {*each.regions} - placement.denied
+        allowed = {*each.regions} - placement.denied.among(each.regions)
         if regions:
             assert len(regions) == min(each.copies or len(each.regions), len(allowed))
             assert (each.name in placement.unsatisfiable_rules) == (len(regions) < (each.copies or 1))

@@ -74,10 +74,12 @@ def policies(draw: st.DrawFn) -> ReplicationPolicy:
     pull_only = draw(small_tuple(st.sampled_from(REGIONS[2:])))
     regions = tuple(region for region in REGIONS if region not in pull_only)
     names = [f"rule-{number}" for number in range(draw(st.integers(0, 4)))]
-    residency_rules = st.builds(
-        ResidencyRule,
-        repositories=small_tuple(PATTERNS, min_size=1),
-        regions=small_tuple(st.sampled_from(REGIONS), min_size=1),
+    patterns = small_tuple(PATTERNS, min_size=1)
+    listed = small_tuple(st.sampled_from(REGIONS), min_size=1)
+    residency_rules = st.one_of(
+        st.builds(ResidencyRule, repositories=patterns, regions=listed),
+        st.builds(ResidencyRule, repositories=patterns, denied_regions=listed),
+        st.builds(ResidencyRule, repositories=patterns, allowed_regions=listed),
     )
     return ReplicationPolicy(
         rules=tuple(draw(rules(name, regions)) for name in names),

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from consensus.model.policy import MAX_PATTERNS, CurrentPolicy, DurabilityRule, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
+from consensus.model.residency import DeniedRegions
 from node.features.placement.replication.schemas import (
     ImageStatus,
     MemberImageStatus,
@@ -32,14 +33,14 @@ def explain_placement(
     placement: Placement,
     pull_stats: Sequence[MemberPullStats] = (),
     *,
-    denying_rules: Mapping[str, Sequence[str]],
+    denied_by_rule: Mapping[str, DeniedRegions],
     parts: Mapping[str, RequiredPart],
     confirmed: bool = True,
 ) -> PolicyExplanation:
     """Explain an image's placement in every region that the policy names or that has a member.
 
-    `pull_stats` are the members' statistics for images with similar tags. `denying_rules` has the names of the
-    residency rules by region. `parts` has the regions whose rules require only some platforms of the image.
+    `pull_stats` are the members' statistics for images with similar tags. `denied_by_rule` has the repository's
+    residency rules by name. `parts` has the regions whose rules require only some platforms of the image.
     """
     # A rule does not require an index that has none of its platforms.
     without_match = {region for region, part in parts.items() if not part.pulled}
@@ -50,6 +51,7 @@ def explain_placement(
     regions = sorted(active.policy.for_project(project_of(image.repository)).named_regions | member_regions)
     complete = [member for member in image.members if member.state == "complete"]
     complete_regions = {member.region for member in complete if not member.skipped_blobs}
+    excluded = non_quorum_regions(active.policy, image.repository)
     return PolicyExplanation(
         repository=image.repository,
         digest=image.digest,
@@ -63,14 +65,14 @@ def explain_placement(
                 active.policy,
                 placement,
                 pull_stats,
-                denied_by=denying_rules.get(region, ()),
+                denied_by=[name for name, denied in denied_by_rule.items() if region in denied],
                 part=parts.get(region),
             )
             for region in regions
         ),
         unsatisfiable_rules=placement.unsatisfiable_rules,
         durability=durability_of(active.policy, image.repository),
-        durable_regions=tuple(sorted(complete_regions - non_quorum_regions(active.policy, image.repository))),
+        durable_regions=tuple(sorted(region for region in complete_regions if region not in excluded)),
         confirmed=confirmed,
         uncached_platforms=image.uncached_platforms,
     )
@@ -115,7 +117,7 @@ def unsatisfiable_durability(policy: ReplicationPolicy, known_regions: Collectio
     patterns_by_rule: dict[DurabilityRule, list[str]] = {}
     for name in _sample_repositories(policy, (*policy.durability, *policy.project_durability)):
         rule = durability_of(policy, name)
-        if rule and len({*known_regions} - non_quorum_regions(policy, name)) < rule.copies:
+        if rule and _count_allowed(known_regions, non_quorum_regions(policy, name)) < rule.copies:
             patterns_by_rule.setdefault(rule, []).append(name)
     return tuple(replace(rule, repositories=tuple(names[:MAX_PATTERNS])) for rule, names in patterns_by_rule.items())
 
@@ -126,9 +128,23 @@ def _unsatisfiable_rules(policy: ReplicationPolicy) -> tuple[str, ...]:
     for name in _sample_repositories(policy, policy.rules):
         if denied := denied_regions(policy, name):
             names |= {
-                rule.name for rule in rules_of(policy, name) if len({*rule.regions} - denied) < (rule.copies or 1)
+                rule.name
+                for rule in rules_of(policy, name)
+                if _count_allowed(rule.regions, denied) < (rule.copies or 1)
             }
     return tuple(rule.name for rule in policy.rules if rule.name in names)
+
+
+def patterns_without_region(policy: ReplicationPolicy, known_regions: Collection[str]) -> list[str]:
+    """Return the patterns of residency rules for which all matching rules together allow none of `known_regions`."""
+    if _count_allowed(known_regions, policy.restricted_regions):
+        return []
+    patterns = _sample_repositories(policy, ())
+    return [pattern for pattern in patterns if not _count_allowed(known_regions, denied_regions(policy, pattern))]
+
+
+def _count_allowed(regions: Collection[str], denied: DeniedRegions) -> int:
+    return len({region for region in regions if region not in denied})
 
 
 def _sample_repositories(policy: ReplicationPolicy, rules: Sequence[ReplicationRule | DurabilityRule]) -> list[str]:

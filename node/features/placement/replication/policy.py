@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import difflib
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from functools import partial
@@ -16,8 +17,10 @@ from consensus.model.policy import (
     MAX_RULES,
     POLICY_KINDS,
     REPLICATION_KIND,
+    RESIDENCY_KIND,
     ReplicationPolicy,
     ReplicationRuleSpec,
+    ResidencyRule,
     build_policy,
 )
 from consensus.model.projects import NO_PROJECT, split_name
@@ -25,7 +28,7 @@ from consensus.state import catalog
 from consensus.state.view import ReadTxn, ResourceRows
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
-from node.features.placement.replication.placement import policy_warnings, warning_lines
+from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
 from node.resources.kinds import ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from replication.placement.rules import denied_regions
@@ -50,7 +53,7 @@ async def review_policy(review: Review) -> None:
     review.warnings.extend(_check_project_rules(review, after))
 
     await review.this_member.status()  # This refreshes the known regions of the other members.
-    regions = frozenset(review.cluster.regions)
+    regions = frozenset(filter(None, review.cluster.regions))
     if review.is_delegated:
         warnings = await asyncio.to_thread(_new_warnings, _project_part(before), _project_part(after), regions)
         review.warnings.extend(warnings)
@@ -58,6 +61,8 @@ async def review_policy(review: Review) -> None:
 
     review.warnings.extend(await asyncio.to_thread(_new_warnings, before, after, regions))
     if after.residency != before.residency:
+        review.warnings.extend(await asyncio.to_thread(_residency_warnings, review, regions))
+        review.warnings.extend(await asyncio.to_thread(_no_region_left, before, after, regions))
         review.warnings.extend(await review.this_member.read(partial(_unpullable_images, before, after, regions)))
     if newly_pull_only := set(after.pull_only) - set(before.pull_only):
         review.warnings.extend(await review.this_member.read(partial(_overridden_rules, newly_pull_only)))
@@ -140,6 +145,41 @@ def _new_warnings(before: ReplicationPolicy, after: ReplicationPolicy, regions: 
     return [*new_lines, *_shallow_globs(before, after)]
 
 
+def _residency_warnings(review: Review, regions: frozenset[str]) -> list[str]:
+    """Return warnings about changed residency rules that may not mean what their author intended."""
+    warnings = []
+    for kind, name, encoded in sorted(set(review.after) - set(review.before)):
+        if kind != RESIDENCY_KIND:
+            continue
+
+        rule = msgspec.json.decode(encoded, type=ResidencyRule)
+        if rule.regions:
+            warnings.append(
+                f"{kind} {name} keeps its repositories OUT of {rule.denied}, because `regions` is the older name of "
+                "`denied_regions`; to keep them in those regions, use `allowed_regions`"
+            )
+
+        named = set(rule.named_regions)
+        effect = "denies" if rule.allowed_regions else "allows"
+        for unknown in sorted(named - regions):
+            similar = difflib.get_close_matches(unknown, sorted(regions - named), n=1, cutoff=0.4)
+            if similar:
+                warnings.append(f"{kind} {name} {effect} {similar[0]}; did you mean {similar[0]} instead of {unknown}?")
+    return warnings
+
+
+def _no_region_left(before: ReplicationPolicy, after: ReplicationPolicy, regions: frozenset[str]) -> list[str]:
+    """Return a warning if the residency rules together newly deny some repositories in all of `regions`."""
+    old_patterns = set(patterns_without_region(before, regions))
+    patterns = [pattern for pattern in patterns_without_region(after, regions) if pattern not in old_patterns]
+    if not patterns:
+        return []
+    return [
+        f"residency rules leave no region for {_examples(patterns)}, so all pushes and pulls will be refused; "
+        f"the cluster's regions are {', '.join(sorted(regions))}"
+    ]
+
+
 def _shallow_globs(before: ReplicationPolicy, after: ReplicationPolicy) -> Iterator[str]:
     """Yield a warning for each pattern of a new residency rule that leaves nested repositories unprotected."""
     patterns = (pattern for rule in after.residency if rule not in before.residency for pattern in rule.repositories)
@@ -153,10 +193,10 @@ def _unpullable_images(
     """Return a warning for each set of regions in which existing repositories can no longer be pulled."""
     affected: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
     for name, tags in catalog.repositories_with_prefix(txn, ""):
-        denied = denied_regions(after, name) & regions
+        denied = denied_regions(after, name).among(regions)
         if not denied:
             continue
-        newly_denied = denied - denied_regions(before, name)
+        newly_denied = denied - denied_regions(before, name).among(regions)
         if newly_denied:
             where = "every region" if denied == regions else ", ".join(sorted(newly_denied))
             affected[where].append((name, tags))

@@ -14,12 +14,13 @@ import msgspec
 from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.model.policy import CurrentPolicy, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
+from consensus.model.residency import NONE_DENIED, DeniedRegions
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
 from node.cluster.this_member import BlobRecord
-from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
+from node.errors import InvalidRequest, MemberUnknown, NotFound, Problem, StateUnconfirmed, TooLarge
 from node.features.placement.replication.explain import (
     BlobDetails,
     lost_stores,
@@ -40,7 +41,8 @@ from node.features.placement.replication.schemas import (
 )
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
-from node.registry.checks import denying_rules
+from node.registry.checks import denied_by_rule
+from node.resources.validation import needs_upgrade
 from node.schemas.base import NoArguments
 from node.schemas.replication import (
     MAX_IMAGE_BLOBS,
@@ -93,12 +95,13 @@ class ReplicationStatus:
         Raises:
             NotFound: the log has no record of the blob.
         """
-        recorded = (await self._this_member.lookup_blobs([digest])).get(digest)
+        replies = await self._cluster.presence([digest])
+        regions = {reply.region for reply in replies}
+        recorded = (await self._this_member.lookup_blobs([digest], regions)).get(digest)
         if recorded is None:
             raise NotFound(f"blob {digest} not found: it was never pushed, or this node has not applied the push yet")
 
         repositories, manifests = await self._this_member.references(digest, MAX_LISTED)
-        replies = await self._cluster.presence([digest])
         blob = _blob_details(digest, recorded)
         return BlobStatus(
             digest=str(digest),
@@ -149,10 +152,10 @@ class ReplicationStatus:
         self, repository: RepositoryName, images: dict[Digest, _Image], *, all_platforms: bool = False
     ) -> list[ImageStatus]:
         distinct_blobs = list(dict.fromkeys(chain.from_iterable(image.blobs for image in images.values())))
-        recorded = await self._this_member.lookup_blobs(distinct_blobs)
         denied = await self._denied_regions(repository)
         parts = {} if all_platforms else await self._confirmed_parts(repository, list(images))
-        replies = await self._cluster.presence(list(recorded))
+        replies = await self._cluster.presence(distinct_blobs)
+        recorded = await self._this_member.lookup_blobs(distinct_blobs, {reply.region for reply in replies})
 
         statuses = []
         for digest, image in images.items():
@@ -162,7 +165,7 @@ class ReplicationStatus:
                     reply,
                     blobs,
                     replies,
-                    is_denied=reply.region in denied,
+                    is_denied=bool(reply.region) and reply.region in denied,  # An unknown region may be allowed.
                     part=parts.get(digest, {}).get(reply.region),
                 )
                 for reply in replies
@@ -229,7 +232,15 @@ class ReplicationStatus:
         )
 
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
-        """Estimate the blobs that each member would have to fetch under `policy`."""
+        """Estimate the blobs that each member would have to fetch under `policy`.
+
+        Raises:
+            InvalidRequest: the policy has fields that members of an older release cannot read.
+        """
+        cluster_version = await self._this_member.read(lambda txn: txn.cluster_version)
+        if policy.needed_version() > cluster_version:
+            raise InvalidRequest(Problem(needs_upgrade("a rule", policy.needed_version(), cluster_version), "policy"))
+
         result = await self._cluster.call_all(calls.plans, PolicyDraft(policy=policy))
         return PolicyPlan(
             members=tuple(map(_to_member_plan, result)),
@@ -254,9 +265,9 @@ class ReplicationStatus:
         placement = await self._this_member.read(lambda txn: placement_of(txn, active.policy, repository, digest))
         parts = await self._this_member.read(lambda txn: required_parts(txn, active.policy, repository, digest))
         pull_stats = await self._pull_stats(active.policy, repository, digest)
-        rules = await self._this_member.read(lambda txn: denying_rules(txn, repository))
+        rules = await self._this_member.read(lambda txn: denied_by_rule(txn, repository))
         return explain_placement(
-            image, active, placement, pull_stats, denying_rules=rules, parts=parts, confirmed=confirmed
+            image, active, placement, pull_stats, denied_by_rule=rules, parts=parts, confirmed=confirmed
         )
 
     async def _pull_stats(
@@ -278,7 +289,7 @@ class ReplicationStatus:
                 results.append(msgspec.structs.replace(reply, pull_stats=similar))
         return results
 
-    async def _denied_regions(self, repository: RepositoryName) -> Collection[str]:
+    async def _denied_regions(self, repository: RepositoryName) -> DeniedRegions:
         """Return the regions that residency rules deny, under the latest rules if the client refuses stale results.
 
         Without a quorum, such a client can still locate the blobs of a repository that the local rules deny nowhere.
@@ -287,7 +298,7 @@ class ReplicationStatus:
             StateUnconfirmed: the local rules deny a region, and cannot be confirmed for such a client.
         """
 
-        def query(txn: ReadTxn) -> Collection[str]:
+        def query(txn: ReadTxn) -> DeniedRegions:
             return denied_regions(txn.policy().policy, repository.value)
 
         options = read_options.get()
@@ -299,7 +310,7 @@ class ReplicationStatus:
         except StateUnconfirmed:
             if await self._this_member.read(query):
                 raise
-            return ()
+            return NONE_DENIED
         return denied_regions(active.policy, repository.value)
 
     async def _confirmed_parts(

@@ -21,7 +21,7 @@ _ONLY_IN_REPOSITORIES = (
 def denied_repository_ids(txn: ReadTxn, region: str) -> list[int]:
     """Return the ids of the repositories that are denied to the region, including those without a manifest."""
     policy = txn.policy().policy
-    if not any(region in rule.regions for rule in policy.residency):
+    if region not in policy.restricted_regions:
         return []
     rows = txn.query("SELECT id, name FROM repositories")
     return [repository_id for repository_id, name in rows if region in denied_regions(policy, name)]

@@ -43,9 +43,8 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
     candidates = []
     for member in membership.members if membership else ():
-        may_be_denied = member.region in denied if member.region else bool(denied)
         lacks_cataloger = job.kind is JobKind.SCAN and not may_scan(txn, member.name)
-        if may_be_denied or lacks_cataloger or member.name in unreachable:
+        if member.region in denied or lacks_cataloger or member.name in unreachable:
             continue
         tie_breaker = sha256(f"{member.name} {job.repository}".encode()).digest()
         candidates.append(_Candidate(not member.leaving, bytes_by_member.get(member.id, 0), tie_breaker, member.name))

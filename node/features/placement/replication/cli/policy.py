@@ -122,7 +122,7 @@ def _show_policy(result: PolicyStatus) -> None:
         show_table(_RULE_COLUMNS, list(map(_rule_row, result.policy.rules)))
 
     for rule in result.policy.residency:
-        click.echo(f"denied in {', '.join(rule.regions)}: {' '.join(rule.repositories)}")
+        click.echo(f"denied in {rule.denied}: {' '.join(rule.repositories)}")
     for limit in result.policy.limits:
         click.echo(_limit_line(limit))
 

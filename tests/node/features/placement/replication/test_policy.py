@@ -41,7 +41,18 @@ def document(kind: str, name: str = "rule", **spec: Any) -> Json:
 
 
 def residency(pattern: str, *regions: str, name: str = "rule") -> Json:
-    return document("ResidencyRule", name, repositories=[pattern], regions=regions)
+    return document("ResidencyRule", name, repositories=[pattern], denied_regions=regions)
+
+
+def allow(pattern: str, *regions: str, name: str = "rule") -> Json:
+    return document("ResidencyRule", name, repositories=[pattern], allowed_regions=regions)
+
+
+def no_region_for(pattern: str) -> str:
+    return (
+        f"residency rules leave no region for {pattern}, so all pushes and pulls will be refused; "
+        "the cluster's regions are eu, us"
+    )
 
 
 REPLICATE_TO_US = document("ReplicationRule", "all", repositories=["**"], regions=["us"])
@@ -88,13 +99,14 @@ async def test_residency_rule_warns_about_images_that_become_unpullable(cluster:
         everywhere = "images become unpullable in every region: 1 tag in tools"
         assert await dry_run_warnings(eu, residency("unused/**", "us")) == []
         both = residency("hr/**", "us"), residency("tools", "eu", "us", name="tools")
-        assert await dry_run_warnings(eu, *both) == [in_us, everywhere]
+        assert await dry_run_warnings(eu, *both) == [no_region_for("tools"), in_us, everywhere]
         assert policy_of(eu) == ReplicationPolicy()
         assert (await apply(eu, residency("hr/**", "us")))["warnings"] == [in_us]
         # Only a region that is newly denied causes a warning, but the earlier rule counts towards "every region".
         assert await dry_run_warnings(eu, residency("hr/a", "us", name="again")) == []
         assert await dry_run_warnings(eu, residency("hr/a", "eu", name="last")) == [
-            "images become unpullable in every region: 2 tags in hr/a"
+            no_region_for("hr/a"),
+            "images become unpullable in every region: 2 tags in hr/a",
         ]
         assert (await apply(eu, prune=True))["warnings"] == []
         assert policy_of(eu) == ReplicationPolicy()
@@ -103,12 +115,27 @@ async def test_residency_rule_warns_about_images_that_become_unpullable(cluster:
 @on_uvloop
 async def test_new_residency_pattern_that_ends_in_single_star_causes_warning(cluster: InProcessCluster) -> None:
     async with first_region(cluster) as eu:
-        assert await dry_run_warnings(eu, residency("hr/**", "eu"), residency("*/app", "eu", name="apps")) == []
+        assert await dry_run_warnings(eu, allow("hr/**", "eu"), allow("*/app", "eu", name="apps")) == []
         assert await dry_run_warnings(eu, document("PrefetchRule", repositories=["hr/*"])) == []
-        assert (await apply(eu, residency("hr/*", "eu"), residency("hr/*", "eu", name="same")))["warnings"] == [
+        assert (await apply(eu, allow("hr/*", "eu"), allow("hr/*", "eu", name="same")))["warnings"] == [
             "residency pattern hr/* does not match nested repositories; use hr/** to include them"
         ]
-        assert await dry_run_warnings(eu, residency("other", "eu", name="other")) == []
+        assert await dry_run_warnings(eu, allow("other", "eu", name="other")) == []
+
+
+@on_uvloop
+async def test_residency_rules_that_are_probably_mistakes_cause_warnings(cluster: InProcessCluster) -> None:
+    async with two_regions(cluster) as (eu, us):
+        await until_peers_known(eu, us)
+        (older,) = await dry_run_warnings(eu, document("ResidencyRule", repositories=["hr/**"], regions=["eu"]))
+        assert "keeps its repositories OUT of eu" in older
+
+        misspelled = await dry_run_warnings(eu, allow("hr/**", "eu", "uss"))
+        assert "ResidencyRule rule denies us; did you mean us instead of uss?" in misspelled
+        assert no_region_for("hr/**") in await dry_run_warnings(eu, allow("hr/**", "europe"))
+
+        assert (await apply(eu, allow("hr/**", "eu")))["warnings"] == []
+        assert await dry_run_warnings(eu, allow("hr/app", "us", name="other")) == [no_region_for("hr/app")]
 
 
 @on_uvloop

@@ -78,6 +78,15 @@ def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]
     return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
 
 
+def repositories_with_manifests(txn: ReadTxn, prefix: str) -> list[ListedRepository]:
+    """Return the repositories that have manifests and whose names start with `prefix`, in ASCII order."""
+    query = (
+        "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories"
+        " WHERE name >= ? AND name < ? AND manifests > 0 ORDER BY name"
+    )
+    return [ListedRepository(*row) for row in txn.query(query, prefix, f"{prefix}~")]
+
+
 def repositories_with_prefix(txn: ReadTxn, prefix: str) -> list[tuple[str, int]]:
     """Return the name and the number of tags of every repository whose name starts with `prefix`."""
     query = "SELECT name, tags FROM repositories WHERE name >= ? AND name < ? ORDER BY name"

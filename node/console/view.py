@@ -20,6 +20,7 @@ from node.console.navigation import Navigation, Tab
 from node.console.session import BrowserSession
 from node.schemas.api import ErrorDetail
 from node.schemas.identity import CallerIdentity
+from node.schemas.impact import Impact
 
 PREFIX = "/ui"
 FIRST_RENDER_SECONDS = 0.1
@@ -110,8 +111,12 @@ class View:
             self.session.set("message", message[:600], 60)
         return RedirectResponse(PREFIX + path, 303)
 
-    def confirm(self, question: str, button: str, back: str, consequences: Sequence[str]) -> Response | None:
+    def confirm(
+        self, question: str, button: str, back: str, consequences: Sequence[str], impact: Impact | None = None
+    ) -> Response | None:
         """Return a page that asks the user to confirm the form, or None if the user has just done so."""
         if self.form.get("confirmed"):
             return None
-        return self.render("confirm", question=question, button=button, back=back, consequences=consequences)
+        return self.render(
+            "confirm", question=question, button=button, back=back, consequences=consequences, impact=impact
+        )

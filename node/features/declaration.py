@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from node.management.hooks import GatewayHooks, HookContext
     from node.management.operation import Operation
     from node.management.services import Services
+    from node.resources.comparison import ImpactCheck
     from node.resources.kinds import InternalKind, ResourceKind
     from node.telemetry.feature_metrics import Counter, Gauge
 
@@ -26,6 +27,7 @@ class ServerParts:
 
     Attributes:
         kinds, internal_kinds: The kinds of resource that users apply, and those that only the cluster writes.
+        impact_checks: The checks with which a dry run finds the consequences of a change for existing images.
         controllers: Background jobs, which the maintenance process runs.
         operations, pages: The routes of the management API, and the console pages that call them.
         metrics: Each gateway creates these at start-up, and the reference documentation lists them.
@@ -35,6 +37,7 @@ class ServerParts:
 
     kinds: tuple[ResourceKind[Any], ...] = ()
     internal_kinds: tuple[InternalKind, ...] = ()
+    impact_checks: tuple[ImpactCheck, ...] = ()
     controllers: tuple[Controller, ...] = ()
     operations: tuple[Operation[Any, Any], ...] = ()
     pages: tuple[PageGroup, ...] = ()

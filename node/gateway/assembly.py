@@ -19,7 +19,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.membership import MemberView
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config
-from node.features.loaded import GATEWAY_HOOKS, KINDS
+from node.features.loaded import GATEWAY_HOOKS, IMPACT_CHECKS, KINDS
 from node.management.hooks import GatewayHooks, HookContext
 from node.management.services import Services
 from node.metadata.consistency import Consistency
@@ -27,6 +27,7 @@ from node.metadata.watch import StateWatch
 from node.registry.service import Registry
 from node.registry.upload_ids import UploadIds
 from node.registry.upstreams import NO_UPSTREAMS
+from node.resources.impact import ImpactEstimator
 from node.resources.keys import KeyFiles, Keyring
 from node.resources.kinds import ResourceKind
 from node.resources.service import ResourceService
@@ -171,6 +172,7 @@ def _create_services(inputs: GatewayInputs, registry: Registry, cluster: Cluster
         keyring=keyring,
         this_member=cluster.this_member,
         cluster=cluster,
+        impact=ImpactEstimator(IMPACT_CHECKS, config, cluster),
     )
 
     return Services(

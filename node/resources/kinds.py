@@ -153,6 +153,20 @@ class ResourceKind(Generic[S]):
         omitted = (*self.secret_fields, HIDDEN_FIELD)
         return {name: value for name, value in msgspec.json.decode(spec).items() if name not in omitted}
 
+    def effective_spec(self, spec: dict[str, Any]) -> dict[str, Any]:
+        """Return a valid spec with the default of every omitted field at any depth, and without its secret fields."""
+        fields = _with_defaults(msgspec.convert(spec, self.spec_type))
+        return {name: value for name, value in fields.items() if name not in self.secret_fields}
+
+
+def _with_defaults(value: object) -> Any:
+    if isinstance(value, msgspec.Struct):
+        values = map(_with_defaults, msgspec.structs.astuple(value))
+        return dict(zip(value.__struct_encode_fields__, values, strict=True))
+    if isinstance(value, tuple | list):
+        return [_with_defaults(item) for item in value]
+    return msgspec.to_builtins(value)
+
 
 @dataclass(frozen=True, slots=True)
 class InternalKind:

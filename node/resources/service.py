@@ -17,13 +17,14 @@ from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import CommandResult, ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import Section, StoredResource
 from consensus.system import clock, entropy
-from node.access import UNRESTRICTED, Action, Caller, Forbidden
+from node.access import ALL_REPOSITORIES, UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
 from node.resources import glob_limits, origins
 from node.resources.deletions import AccompanyingWrites
+from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
@@ -52,7 +53,9 @@ class ResourceService:
         keyring: Keyring,
         this_member: ThisMember,
         cluster: ClusterClient,
+        impact: ImpactEstimator,
     ) -> None:
+        self.impact = impact
         self.kinds: Mapping[str, ResourceKind[Any]] = {
             kind.name: kind for kind in sorted(kinds, key=lambda kind: kind.name)
         }
@@ -175,12 +178,32 @@ class ResourceService:
         while True:
             plan = await self._plan(wanted, pruning, caller, dry_run=dry_run)
             reviews = await self._review(plan, wanted, caller, dry_run=dry_run)
-            if dry_run or not plan.writes or await self._commit(plan, wanted):
+            if dry_run:
+                return await self._preview(plan, wanted, reviews, caller)
+            if not plan.writes or await self._commit(plan, wanted):
                 return _result(plan, wanted, reviews, dry_run=dry_run)
 
             if clock.monotonic() > deadline:
                 raise Conflict("other clients keep changing these resources; nothing was changed, so retry later")
             await asyncio.sleep(entropy.fraction() * MAX_BACKOFF_SECONDS)
+
+    async def _preview(
+        self, plan: Plan, wanted: dict[Key, Wanted], reviews: list[Review], caller: Caller
+    ) -> ApplyResult:
+        """Return the result of a dry run, with the effective specs and the consequences for existing images."""
+        async for position, change in paced(enumerate(plan.changes), current_actor.get().share):
+            if change.after:
+                spec_with_secrets = change.after.spec | (wanted[Key.of(change.after)].spec or {})
+                effective_spec = self.kinds[change.kind].effective_spec(spec_with_secrets)
+                plan.changes[position] = msgspec.structs.replace(change, effective_spec=effective_spec)
+
+        scope = set()
+        for key in plan.writes:  # The accounts of a project can have roles in other projects.
+            stays_in_project = key.project and (key.kind == PROJECT_KIND or self.kinds[key.kind].has_selector)
+            scope.add(repositories_of(key.project) if stays_in_project else ALL_REPOSITORIES)
+
+        impact = await self.impact.estimate(list(plan.writes.values()), caller, scope)
+        return msgspec.structs.replace(_result(plan, wanted, reviews, dry_run=True), impact=impact)
 
     async def _plan(self, wanted: dict[Key, Wanted], pruning: Pruning | None, caller: Caller, *, dry_run: bool) -> Plan:
         pruned_sections = self._pruned_sections(pruning)

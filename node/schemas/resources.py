@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
+import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END
@@ -11,6 +12,7 @@ from consensus.model.projects import OptionalProject, qualified_name
 from consensus.model.spec import ResourceName
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
+from node.schemas.impact import Impact
 
 MAX_DOCUMENTS = 10_000
 # The owner of the projects, accounts and role bindings that commands and forms create. Pruning leaves them alone.
@@ -85,6 +87,7 @@ class ResourceChange(Schema, frozen=True):
         after: The resource after the change, or null if it is deleted. In a dry run a changed resource has no version.
         changed_secrets: The names of the secret fields whose values change.
         project: The project to which the resource belongs, or "".
+        effective_spec: The spec of `after` with all defaults, and without secrets. Only a dry run has it.
     """
 
     kind: str
@@ -94,6 +97,12 @@ class ResourceChange(Schema, frozen=True):
     after: ResourceDocument | None
     changed_secrets: tuple[str, ...] = ()
     project: str = ""
+    effective_spec: dict[str, Any] | None = None
+
+    def effective_yaml(self) -> str:
+        """Return `effective_spec` as YAML, without the fields that are null or an empty string."""
+        fields = {name: value for name, value in (self.effective_spec or {}).items() if value not in (None, "")}
+        return msgspec.yaml.encode(fields).decode()
 
 
 class ApplyResult(Schema, frozen=True):
@@ -102,9 +111,11 @@ class ApplyResult(Schema, frozen=True):
     Attributes:
         warnings: Consequences that may not be intended, such as images that can no longer be pulled.
         notes: Other consequences, such as the bytes that each member would fetch. Only a dry run has them.
+        impact: The effect on existing images. Only a dry run has it.
     """
 
     dry_run: bool
     changes: tuple[ResourceChange, ...]
     warnings: tuple[str, ...]
     notes: tuple[str, ...]
+    impact: Impact | None = None

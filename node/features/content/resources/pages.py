@@ -90,6 +90,9 @@ async def save(view: View) -> Response:
 
     is_preview = not view["apply"]
     request = api.ResourcePut(kind.name, name, spec, version, owner, dry_run=is_preview, project=project)
+    if not is_preview and (question := await _confirm_impact(view, request)):
+        return question
+
     result = await view.api.call(api.put_resource, request)
     if is_preview:
         return await show_editor(view, result)
@@ -109,8 +112,21 @@ async def delete(view: View) -> Response:
     title = f"{kind} {deletion.qualified_name}"
     back = f"/settings/{kind}/resources/{deletion.qualified_name}"
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]
-    question = view.confirm(f"Delete {title}?", "Delete", back, effects)
+    question = view.confirm(f"Delete {title}?", "Delete", back, effects, result.impact)
     return question or view.redirect(_list_path(kind, project), f"{title} was deleted.")
+
+
+async def _confirm_impact(view: View, request: api.ResourcePut) -> Response | None:
+    """Return a page that asks for confirmation, if the change may block or remove existing images."""
+    if view.form.get("confirmed"):
+        return None
+
+    preview = await view.api.call(api.put_resource, msgspec.structs.replace(request, dry_run=True))
+    if not (preview.impact and preview.impact.needs_confirmation):
+        return None
+
+    question = f"Apply {request.kind} {request.qualified_name}?"
+    return view.confirm(question, "Apply", _list_path(request.kind, request.project), preview.warnings, preview.impact)
 
 
 def _list_path(kind: str, project: str) -> str:

@@ -66,6 +66,7 @@ def cli() -> None:
     Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the
     configured node, the local cluster or the current login. `meridian auth --help` has the details.
 
+    An image is [HOST/]REPOSITORY[:TAG][@DIGEST]. A HOST must be the server's.
     A DURATION is written as 90s, 1h30m or 7d, and a SIZE as 512KiB or 10GB.
 
     Exit codes: 0 done, 1 failed, 2 wrong usage or configuration, 3 not ready or try again.

@@ -110,6 +110,20 @@ def open_registry_client(client: ApiClient) -> contextlib.AbstractContextManager
     return contextlib.closing(open_client(_registry_url(client.config), client.ca))
 
 
+def cluster_urls(client: ApiClient) -> set[str]:
+    """Return the URLs that are known to lead to the client's cluster, without asking any server."""
+    urls = {_as_address(client.server)}
+    if client.config:
+        urls.add(_as_address(_registry_url(client.config)))
+        if client.config.http.external_url:
+            urls.add(client.config.http.external_url)
+
+    regions = _local_regions()
+    if any(regions[url].supervisor_pid() for url in urls & regions.keys()):
+        urls.update(regions)
+    return urls
+
+
 def default_server() -> str:
     """Return the server, or the name of the saved login, that commands use without options. It is never a socket."""
     return _chosen_server(None) or _registry_url(load_config(None))

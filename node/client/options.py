@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -11,8 +10,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from consensus.errors import InvalidName
-from consensus.model.names import Digest, Reference, RepositoryName, parse_reference
 from consensus.system import clock
 from node.access import ANONYMOUS
 from node.config.loader import environment
@@ -117,29 +114,6 @@ def parse_principal(text: str) -> str:
     if ":" in text or text in ("", ANONYMOUS, "unknown"):
         return text
     return text.replace("+", ":", 1) if text.startswith(("robot+", "workload+")) else f"user:{text}"
-
-
-def parse_image(text: str) -> tuple[RepositoryName, Reference]:
-    """Parse an image reference of the form REPOSITORY:TAG or REPOSITORY@DIGEST.
-
-    Raises:
-        BadParameter: the reference is malformed.
-    """
-    if host := re.match(r"(https?://[^/]+|[^/]+:[0-9]+)/", text):
-        raise click.BadParameter(
-            f"give the image without the registry's host: {text[host.end() :]}", param_hint="'REF'"
-        )
-
-    try:
-        if "@" in text:
-            name, _, reference = text.partition("@")
-            return RepositoryName.parse(name), Digest.parse(reference)
-        name, _, tag = text.partition(":")
-        return RepositoryName.parse(name), parse_reference(tag or "latest")
-    except InvalidName as error:
-        raise click.BadParameter(
-            f"{error}; expected REPOSITORY:TAG or REPOSITORY@DIGEST, without the registry's host", param_hint="'REF'"
-        ) from error
 
 
 def parse_time(ctx: click.Context | None, param: click.Parameter | None, value: str | None) -> datetime | None:

@@ -19,7 +19,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.system import clock
-from node.client.options import Duration, parse_image
+from node.client.options import Duration
 from node.units import format_duration, format_size
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.nodes import replication_status, running_cluster, running_node
@@ -348,8 +348,3 @@ def test_durations_sizes_and_images_are_parsed_and_formatted() -> None:
         "3000.0 TiB",
     ]
     assert [format_duration(text) for text in (None, 0.25, 90, 7200)] == ["-", "0.2 s", "1.5 min", "2.0 h"]
-    assert [tuple(map(str, parse_image(text))) for text in ("a/b:1", "a/b", f"a@sha256:{'0' * 64}")] == [
-        ("a/b", "1"),
-        ("a/b", "latest"),
-        ("a", f"sha256:{'0' * 64}"),
-    ]

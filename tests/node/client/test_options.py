@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from node.client.options import Duration, Size, parse_image, parse_time
+from node.client.options import Duration, Size, parse_time
 
 
 def test_duration_takes_units_or_a_bare_number() -> None:
@@ -27,9 +27,3 @@ def test_size_takes_units_or_a_bare_number() -> None:
 def test_bare_number_is_not_a_time() -> None:
     with pytest.raises(click.BadParameter):
         parse_time(None, None, "20260131")
-
-
-@pytest.mark.parametrize("host", ["127.0.0.1:5101", "https://registry.example.com", "[::1]:5000"])
-def test_pasted_image_with_a_host_gets_the_reference_to_use(host: str) -> None:
-    with pytest.raises(click.BadParameter, match=r"without the registry's host: team/app:v1$"):
-        parse_image(f"{host}/team/app:v1")

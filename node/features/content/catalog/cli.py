@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import click
 
-from consensus.model.names import RepositoryName
 from node.client.api import ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
+from node.client.references import repository_of
 from node.features.content.catalog import api
 from node.units import format_size
 
@@ -54,15 +54,15 @@ def image() -> None:
 def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: bool) -> None:
     """List the manifests of a repository, including untagged ones.
 
-    REPOSITORY is the name of the repository, without a registry host. The children of an image index and referrers such
-    as signatures are usually untagged.
+    The children of an image index and referrers such as signatures are usually untagged.
 
     \b
     Examples:
       meridian image list team/app
       meridian image list team/app --untagged --json
     """
-    query = api.ManifestQuery(repository=str(RepositoryName.parse(repository)))
+    repository = str(repository_of(client, repository))
+    query = api.ManifestQuery(repository=repository)
     manifests = list(client.items(api.list_manifests, query))
     if untagged:
         manifests = [manifest for manifest in manifests if not manifest.tags]
@@ -89,15 +89,14 @@ def tag() -> None:
 def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
     """List the tags of a repository, sorted by name.
 
-    REPOSITORY is the name of the repository, without a registry host.
-
     A tag is marked as undated if it was imported without a usable time. UPDATED is then the time of the import.
 
     \b
     Example:
       meridian tag list team/app
     """
-    query = api.TagQuery(repository=str(RepositoryName.parse(repository)))
+    repository = str(repository_of(client, repository))
+    query = api.TagQuery(repository=repository)
     tags = list(client.items(api.list_tags, query))
     if as_json:
         show_json({"name": repository, "tags": [tag.name for tag in tags], "items": tags})

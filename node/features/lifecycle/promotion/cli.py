@@ -10,6 +10,7 @@ import click
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, warn
+from node.client.references import without_host
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.units import format_count
 
@@ -36,6 +37,8 @@ def promote(
       meridian promote staging/api:v2 staging/web:v2 --to prod/
       meridian promote team/app:ci-481 --to team/app --tag v1.2.0 --tag stable
     """
+    sources = tuple(without_host(client, source) for source in sources)
+    to = without_host(client, to)
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(promote_images, PromotionRequest(tuple(_pairs(sources, to, tags)), dry_run))
     for image in result.images:

@@ -13,8 +13,9 @@ from consensus.model.projects import is_within, repositories_of
 from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
-from node.client.options import Duration, parse_image, yes_option
+from node.client.options import Duration, yes_option
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
+from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.resources.options import project_option
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.planner import RepositoryRemovals
@@ -31,8 +32,9 @@ _repository_option = click.option(
 _project_option = project_option("Include only the repositories of this project.")
 
 
-def _limit_to(project: str, repositories: str) -> str:
+def _limit_to(client: ApiClient, project: str, repositories: str) -> str:
     """Return the glob that the options --project and --repository select together."""
+    repositories = parse_repositories(client, repositories)
     if not project:
         return repositories
     if repositories == ALL_REPOSITORIES:
@@ -71,7 +73,7 @@ def preview(
       meridian retention preview --project payments
       meridian retention preview --repository 'team/**' --removed-only --json
     """
-    repositories = _limit_to(project, repositories)
+    repositories = _limit_to(client, project, repositories)
     result = _preview(client, repositories, "remove" if removed_only else "all", limit)
     if as_json:
         show_json(result)
@@ -109,7 +111,7 @@ def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: b
       meridian retention run
       meridian retention run --repository team/app --yes
     """
-    repositories = _limit_to(project, repositories)
+    repositories = _limit_to(client, project, repositories)
     if not yes and sys.stdin.isatty():
         shown = _preview(client, repositories, "remove", 0)
         if any(removals.unusual for removals in shown.repositories):
@@ -177,7 +179,10 @@ def undo(client: ApiClient, run_id: int, repositories: str, project: str, as_jso
     """
     client.timeout = RUN_TIMEOUT_SECONDS
     with spinner("Restoring images"):
-        result = client.call(api.undo_retention_run, api.UndoRequest(run_id, _limit_to(project, repositories)))
+        result = client.call(
+            api.undo_retention_run,
+            api.UndoRequest(run_id, _limit_to(client, project, repositories)),
+        )
     if as_json:
         show_json(result)
     else:
@@ -214,7 +219,8 @@ def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reas
     Example:
       meridian retention pin create team/app:ci-118 --ttl 7d --reason "runs in production"
     """
-    parsed = [pins.PinnedImage(str(repository), str(reference)) for repository, reference in map(parse_image, images)]
+    references = [parse_image(client, image) for image in images]
+    parsed = [pins.PinnedImage(str(repository), str(reference)) for repository, reference in references]
 
     client.timeout = SLOW_TIMEOUT_SECONDS
     created: list[pins.PinRecord] = []
@@ -249,7 +255,10 @@ def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bo
     Example:
       meridian retention pin list --repository 'team/**'
     """
-    _show_pins(client.call(pins.list_pins, pins.PinQuery(_limit_to(project, repositories))).items, as_json=as_json)
+    _show_pins(
+        client.call(pins.list_pins, pins.PinQuery(_limit_to(client, project, repositories))).items,
+        as_json=as_json,
+    )
 
 
 @pin.command("delete")
@@ -286,8 +295,12 @@ def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bo
       meridian purge sha256:... --dry-run
       meridian purge team/app@sha256:... --force --yes
     """
-    repositories, _, digest = digest.rpartition("@")
-    repositories = repositories or ALL_REPOSITORIES
+    repositories = ALL_REPOSITORIES
+    if "@" in digest or "/" in digest:
+        repositories, _, digest = split_reference(client, digest)
+        if not digest:
+            raise click.UsageError(f"a purge needs a digest, which `meridian tag list {repositories}` shows")
+
     client.timeout = RUN_TIMEOUT_SECONDS
     if not (dry_run or yes):
         if not sys.stdin.isatty():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -15,19 +16,24 @@ from node.client.api import ApiClient
 from node.client.connection import pass_client
 from node.client.options import Command
 from node.client.output import json_option
+from node.client.references import parse_repositories
 
 if TYPE_CHECKING:
     from node.features.registries.harbor.migration import HarborImport
 
 
+def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
+    for pattern in patterns:
+        try:
+            msgspec.convert(pattern, kind)
+        except msgspec.ValidationError:
+            raise click.BadParameter(f"{pattern!r} is not a valid name or glob") from None
+    return tuple(patterns)
+
+
 def _globs(kind: object) -> Any:
     def check(_: click.Context, __: click.Parameter, patterns: tuple[str, ...]) -> tuple[str, ...]:
-        for pattern in patterns:
-            try:
-                msgspec.convert(pattern, kind)
-            except msgspec.ValidationError:
-                raise click.BadParameter(f"{pattern!r} is not a valid name or glob") from None
-        return patterns
+        return _checked_globs(patterns, kind)
 
     return {"metavar": "GLOB", "multiple": True, "callback": check}
 
@@ -35,7 +41,6 @@ def _globs(kind: object) -> Any:
 def _copy_options(command: Command) -> Command:
     """Add the options that are fields of `CopyOptions` and that both commands have."""
     options = (
-        click.option("--repository", "repositories", help="Copy only these. Repeatable.", **_globs(RepositoryGlob)),
         click.option("--tag", "tags", help="Copy only these tags, with their signatures. Repeatable.", **_globs(Glob)),
         click.option(
             "--concurrency",
@@ -106,6 +111,7 @@ def _harbor_import(
 
 @click.command("import")
 @click.argument("url")
+@click.option("--repository", "repositories", help="Copy only these. Repeatable.", **_globs(RepositoryGlob))
 @_harbor_options
 @click.option("--prefix", metavar="PREFIX", default="", help="Import each REPOSITORY as PREFIX/REPOSITORY.")
 @_copy_options
@@ -188,6 +194,7 @@ def import_images(
 
 @click.command("export")
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.option("--repository", "repositories", metavar="GLOB", multiple=True, help="Copy only these. Repeatable.")
 @_copy_options
 @pass_client
 @json_option
@@ -204,4 +211,6 @@ def export_layout(client: ApiClient, /, *, directory: Path, **options: Any) -> N
     """
     from node.features.registries.transfer.run import CopyOptions, run_export
 
+    repositories = [parse_repositories(client, text) for text in options["repositories"]]
+    options["repositories"] = _checked_globs(repositories, RepositoryGlob)
     run_export(client, directory, CopyOptions(**options))

@@ -8,8 +8,8 @@ import click
 
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import parse_image
 from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.client.references import parse_image
 from node.features.content.resources.documents import InvalidDocuments, read_documents
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.security.admission import api
@@ -39,7 +39,7 @@ def check(client: ApiClient, image: str, as_json: bool) -> None:
     Examples:
       meridian admission check prod/app:v1.2.0
     """
-    repository, reference = parse_image(image)
+    repository, reference = parse_image(client, image)
     status = client.call(api.get_admission, ImageSelector(str(repository), str(reference)))
     if as_json:
         show_json(status)

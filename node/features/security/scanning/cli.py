@@ -10,8 +10,9 @@ import click
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient, ApiError, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
-from node.client.options import Duration, parse_image
+from node.client.options import Duration
 from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
+from node.client.references import parse_image
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning import api
 from node.features.security.scanning.report import ScanReport
@@ -61,7 +62,7 @@ def scan(  # noqa: PLR0913
     Examples:
       meridian scan team/app:v1.2.0 --wait --fail-on high
     """
-    repository, reference = parse_image(image)
+    repository, reference = parse_image(client, image)
     selector = api.ImageSelector(str(repository), str(reference))
     deadline = clock.monotonic() + (timeout if wait else 0)
     with spinner("Waiting for the scan") if wait else contextlib.nullcontext():

@@ -15,6 +15,7 @@ from consensus.system.backoff import Backoff
 from node.client.api import ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.output import format_subject, warn
+from node.client.references import split_reference
 from node.features.content.history.events import HEARTBEAT_SECONDS, EventQuery, EventRecord, list_events
 from node.schemas.api import MAX_PAGE_SIZE
 
@@ -44,6 +45,7 @@ def events(client: ApiClient, *, follow: bool, after: str, repository: str, type
       meridian events --follow --after latest
       meridian events --after 4711 --json
     """
+    repository = split_reference(client, repository).repository
     query = EventQuery(after=after, repositories=repository, types=types, limit=MAX_PAGE_SIZE)
     closed_output = select.poll()
     closed_output.register(sys.stdout, select.POLLERR)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import sys
 from collections.abc import Sequence
 from datetime import datetime
@@ -16,21 +15,35 @@ from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_time, yes_option
 from node.client.output import json_option, row_of, show_json, show_table
+from node.client.references import (
+    ReferenceParts,
+    split_reference,
+)
 from node.features.content.history.events import TagHistoryQuery, list_tag_history
 from node.features.content.history.rollback import RollbackRequest, RollbackResult, roll_back_tags
 
 
-def _parse_tag(ctx: click.Context, param: click.Parameter, value: str) -> tuple[str, str]:
-    if not (match := re.fullmatch(r"([^:@]+):([^:@/]+)", value)):
-        raise click.BadParameter(f"{value!r} does not have the form REPOSITORY:TAG")
-    return match[1], match[2]
+def _parse_tag(client: ApiClient, text: str) -> ReferenceParts:
+    parts = split_reference(client, text)
+    if not parts.tag or ":" in parts.tag or "/" in parts.tag:
+        raise click.BadParameter(f"{text!r} does not have the form REPOSITORY:TAG")
+    return parts
+
+
+def _require_digest(client: ApiClient, parts: ReferenceParts) -> None:
+    """Raise ClickException unless the last change to the tag has the digest that was given with it."""
+    changes = client.call(list_tag_history, TagHistoryQuery(parts.repository, parts.tag, limit=1)).items
+    if not changes or changes[0].digest != parts.digest:
+        raise click.ClickException(
+            f"the last change to {parts.repository}:{parts.tag} is not {parts.digest}; to move the tag there, use --to"
+        )
 
 
 @click.command("history")
-@click.argument("image", metavar="REPOSITORY:TAG", callback=_parse_tag)
+@click.argument("image", metavar="REPOSITORY:TAG")
 @pass_client
 @json_option
-def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
+def history(client: ApiClient, image: str, as_json: bool) -> None:
     """Show the changes to a tag, newest first.
 
     The tag may have been deleted. The history reaches back as far as the HistoryPolicy retains events.
@@ -39,7 +52,7 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
     Example:
       meridian tag history team/app:latest
     """
-    repository, tag = image
+    repository, tag, _ = _parse_tag(client, image)
     query = TagHistoryQuery(repository=str(RepositoryName.parse(repository)), tag=tag)
     items = list(client.items(list_tag_history, query))
     if as_json:
@@ -49,7 +62,7 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
 
 
 @click.command("rollback")
-@click.argument("image", metavar="REPOSITORY:TAG", callback=_parse_tag)
+@click.argument("image", metavar="REPOSITORY:TAG")
 @click.option("--to", metavar="DIGEST", help="Point the tag at this manifest. The tag can be new.")
 @click.option(
     "--at",
@@ -65,7 +78,7 @@ def history(client: ApiClient, image: tuple[str, str], as_json: bool) -> None:
 def rollback(
     client: ApiClient,
     *,
-    image: tuple[str, str],
+    image: str,
     to: str | None,
     at: datetime | None,
     keep_new: bool,
@@ -89,12 +102,15 @@ def rollback(
       meridian tag rollback 'team/**:*' --at 2h --dry-run
       meridian tag rollback 'team/**:v*' --at 2026-01-31T12:00:00Z --keep-new --yes
     """
-    repositories, tags = image
+    parts = _parse_tag(client, image)
+    repositories, tags, digest = parts
     if at and to is not None:
         raise click.UsageError("--to and --at cannot be combined")
     is_glob = any(character in "*?" for character in repositories + tags)
     if not at and (is_glob or keep_new):
         raise click.UsageError(f"{'a glob' if is_glob else '--keep-new'} needs --at")
+    if digest:
+        _require_digest(client, parts)
 
     request = RollbackRequest(repositories=repositories, tags=tags, to=to, at=at, keep_new=keep_new, dry_run=dry_run)
     _roll_back(client, request, is_glob=is_glob, may_ask=not yes and sys.stdin.isatty(), as_json=as_json)

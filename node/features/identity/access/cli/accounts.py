@@ -19,6 +19,7 @@ from node.client.local_cluster import ADMIN, find_local_cluster
 from node.client.logins import edit_logins, require_encryption
 from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.references import parse_repositories
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, InvalidRequest, NotFound
@@ -162,6 +163,7 @@ def create_user(
       meridian user create alice --role admin --config /etc/meridian/meridian.toml
       meridian user create bob --role maintainer --repository 'team/**' --password-stdin < file
     """
+    repositories = tuple(parse_repositories(client, text) for text in repositories)
     if repositories and not role:
         raise click.UsageError("--repository needs --role")
     password = _new_password(client, from_stdin=password_stdin)
@@ -289,6 +291,7 @@ def create_robot(
       meridian robot create ci --role writer --repository 'team/**' --ttl 90d
       meridian robot create deploy --json
     """
+    repositories = tuple(parse_repositories(client, text) for text in repositories)
     project, name = resolve_name(name, project)
     if project and repositories and not role:
         raise click.UsageError("with a project, --repository needs --role")
@@ -435,6 +438,7 @@ def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **lim
       meridian auth token create laptop --action pull --repository 'team/**' --ttl 30d
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
+    limits["repositories"] = tuple(parse_repositories(client, text) for text in limits["repositories"])
     request = keys.PersonalTokenRequest(name=name, ttl_seconds=ttl, **limits)
     _show_key(client.call(keys.create_personal_token, request), as_json)
     if "push" in request.actions and "pull" not in request.actions:

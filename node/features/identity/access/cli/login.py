@@ -19,6 +19,7 @@ from node.client.docker import register_helper
 from node.client.logins import SavedLogin, SavedLogins, edit_logins, read_logins, require_encryption, server_url
 from node.client.options import parse_principal
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.references import split_reference
 from node.config.loader import ConfigError, environment
 from node.features.identity.access import sessions, signing
 from node.schemas.api import ApiRequest
@@ -337,6 +338,7 @@ def can_i(client: ApiClient, action: ActionName, repository: str, principal: str
       meridian auth can-i push team/app
       meridian auth can-i delete 'team/**' --as robot:ci
     """
+    repository = split_reference(client, repository).repository
     query = sessions.PermissionQuery(action=action, repositories=repository, principal=parse_principal(principal))
     answer = client.call(sessions.check_permission, query)
     if as_json:

@@ -16,6 +16,7 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_principal, parse_time
 from node.client.output import format_subject, warn
+from node.client.references import split_reference
 from node.features.identity.audit.checkpoints import create_checkpoint, list_checkpoints
 from node.features.identity.audit.cli.members import MemberCopy
 from node.features.identity.audit.cli.verify import export_header, verify
@@ -58,6 +59,7 @@ def list_records(client: ApiClient, /, *, principal: str, types: str, as_json: b
     if types and not any(globs.matches((types,), name) for name in known):
         similar = [name for name in known if types in name] or known
         raise click.BadParameter(f"{types!r} matches no type; try {', '.join(similar)}", param_hint="'--type'")
+    filters["repositories"] = split_reference(client, str(filters["repositories"])).repository
     for record in _records(client, filters | {"principal": parse_principal(principal), "types": types}):
         click.echo(msgspec.json.encode(record) if as_json else _format(record))
 

@@ -14,8 +14,9 @@ from consensus.model.names import Digest
 from consensus.system import clock
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import connect, pass_client
-from node.client.options import Duration, parse_image
+from node.client.options import Duration
 from node.client.output import json_option, row_of, show_json, show_table
+from node.client.references import parse_image, split_reference
 from node.features.placement.replication.api import BlobQuery, get_blob, get_cluster_replication, get_replication
 from node.features.placement.replication.cli.policy import policy
 from node.features.placement.replication.cli.progress import (
@@ -161,7 +162,7 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
     Example:
       meridian replication explain sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855
     """
-    blob = _parse_digest(digest)
+    blob = _parse_digest(client, digest)
     result = client.call(get_blob, BlobQuery(digest=str(blob)))
     if as_json:
         show_json(result)
@@ -225,7 +226,7 @@ def wait(
       meridian replication wait team/app:1.0 --region us,ap --timeout 5m
     """
     deadline = clock.monotonic() + timeout
-    repository, reference = parse_image(image)
+    repository, reference = parse_image(client, image)
     client.linearizable = True  # A stale tag could point to an older image that is already complete.
     waiter = ImageWaiter(client, repository, reference, _parse_names(regions), all_platforms)
     done = waiter.run(deadline, fetch=not no_fetch)
@@ -328,7 +329,9 @@ def _parse_names(regions: str | None) -> list[str] | None:
     return names
 
 
-def _parse_digest(text: str) -> Digest:
+def _parse_digest(client: ApiClient, text: str) -> Digest:
+    if "@" in text:
+        text = split_reference(client, text).digest
     try:
         return Digest.parse(text)
     except InvalidName as error:

@@ -7,8 +7,8 @@ import click
 from consensus.model.policy import BandwidthLimit, DurabilityRule, ReplicationPolicy, ReplicationRule
 from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
-from node.client.options import parse_image
 from node.client.output import json_option, show_json, show_table, warn
+from node.client.references import parse_image
 from node.features.placement.replication.api import explain_replication_policy, get_replication_policy
 from node.features.placement.replication.cli.progress import (
     platforms_suffix,
@@ -87,7 +87,7 @@ def explain(client: ApiClient, image: str, as_json: bool) -> None:
     Example:
       meridian replication policy explain team/app:v1.0
     """
-    repository, reference = parse_image(image)
+    repository, reference = parse_image(client, image)
     result = client.call(explain_replication_policy, ImageQuery(repository=str(repository), reference=str(reference)))
     if as_json:
         show_json(result)

@@ -1,0 +1,129 @@
+"""Parses the images and repositories that commands take, which users often paste with the registry's host.
+
+The syntax is `[SCHEME://][HOST[:PORT]/]REPOSITORY[:TAG][@DIGEST]`. A host must be an address of the cluster to which
+the command is connected. It never selects a server, so a pasted name cannot send credentials elsewhere.
+
+Every function raises UsageError if the text is malformed or ambiguous, or if it names another registry.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
+from urllib.parse import urlsplit
+
+import click
+
+from consensus.errors import InvalidName
+from consensus.model.names import Digest, Reference, RepositoryName, Tag
+from node.client.api import ApiClient
+from node.client.connection import cluster_urls
+from node.client.logins import read_logins
+from node.client.output import warn
+
+_SCHEME = re.compile(r"(?:docker|oci|https?)://")
+_HOST = re.compile(r"(?P<name>[A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_SYNTAX = "expected REPOSITORY:TAG or REPOSITORY@DIGEST, with or without the registry's host"
+
+T = TypeVar("T")
+
+
+class ReferenceParts(NamedTuple):
+    """The parts of a reference after its host. An absent part is "". They are not validated, so they can be globs."""
+
+    repository: str
+    tag: str
+    digest: str
+
+
+def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference]:
+    """Parse the reference of an image. As in Docker, the default tag is `latest`, and a digest overrides a tag."""
+    parts = split_reference(client, text)
+    repository = _validated(RepositoryName.parse, parts.repository)
+    tag = _validated(Tag.parse, parts.tag or "latest")
+    return repository, _validated(Digest.parse, parts.digest) if parts.digest else tag
+
+
+def repository_of(client: ApiClient, text: str) -> RepositoryName:
+    """Parse a repository for a command that only reads it. A tag or a digest is ignored."""
+    return _validated(RepositoryName.parse, split_reference(client, text).repository)
+
+
+def parse_repositories(client: ApiClient, text: str) -> str:
+    """Return a repository or a glob without its host. A tag is refused, because the command affects other tags too."""
+    parts = split_reference(client, text)
+    if parts.tag or parts.digest:
+        raise click.UsageError(f"{text} is one image, but this applies to a whole repository: use {parts.repository}")
+    return parts.repository
+
+
+def split_reference(client: ApiClient, text: str) -> ReferenceParts:
+    """Remove the host from a reference, and split the rest. Only an empty text has an empty repository."""
+    name, has_digest, digest = without_host(client, text).partition("@")
+    repository, has_tag, tag = name.partition(":")
+    if (text and not repository) or (has_tag and not tag) or (has_digest and not digest):
+        raise click.UsageError(f"{text!r} is incomplete; {_SYNTAX}")
+    return ReferenceParts(repository, tag, digest)
+
+
+def without_host(client: ApiClient, text: str) -> str:
+    """Return a reference without its scheme and its host."""
+    text = text.strip()
+    scheme = _SCHEME.match(text)
+    first_segment, has_slash, rest = text[scheme.end() if scheme else 0 :].partition("/")
+    host = _HOST.fullmatch(first_segment) if has_slash else None
+    if host is None:
+        if "://" in text:
+            raise click.UsageError(f"{text!r} is not a reference; {_SYNTAX}")
+        return text
+
+    is_certainly_host = scheme or ":" in first_segment
+    if not (is_certainly_host or "." in first_segment or first_segment == "localhost"):
+        return text
+
+    if any(_is_address_of(host, url) for url in cluster_urls(client)):
+        if not is_certainly_host and _is_repository(client, text):
+            raise click.UsageError(
+                f"{text} is ambiguous, because the name of a repository starts with the registry's host; "
+                f"use {rest} or docker://{first_segment}/{text}"
+            )
+        return rest
+
+    if is_certainly_host or any(_is_address_of(host, login.server) for login in read_logins().logins):
+        raise click.UsageError(
+            f"{text} is on {first_segment}, but this command is connected to {client.server}; "
+            f"add --server {first_segment}, or use {rest} if that is the same cluster"
+        )
+    if "*" not in text and not _is_repository(client, text):
+        warn(f"{first_segment} is not the address of {client.server}, so it counts as a part of the repository's name")
+    return text
+
+
+def _is_address_of(host: re.Match[str], url: str) -> bool:
+    server = urlsplit(url)
+    default_port = _DEFAULT_PORTS.get(server.scheme)
+    port = int(host["port"]) if host["port"] else default_port
+    return _canonical(host["name"]) == _canonical(server.hostname or "") and port == (server.port or default_port)
+
+
+def _canonical(host_name: str) -> str:
+    name = host_name.strip("[]").lower()
+    return "127.0.0.1" if name == "localhost" else name
+
+
+def _is_repository(client: ApiClient, text: str) -> bool:
+    """Return whether the whole text, apart from a tag or a digest, names a repository that the user can see."""
+    try:
+        repository = RepositoryName.parse(re.split("[:@]", text)[0])
+    except InvalidName:
+        return False
+    return client.has_repository(repository.value)
+
+
+def _validated(parse: Callable[[str], T], text: str) -> T:
+    try:
+        return parse(text)
+    except InvalidName as error:
+        raise click.UsageError(f"{error}; {_SYNTAX}") from error

@@ -21,7 +21,7 @@ from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
-from consensus.model.spec import QualifiedName, ResourceSpec, since
+from consensus.model.spec import QualifiedName, ResourceSpec, choices_from, since
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
@@ -34,7 +34,9 @@ MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishabl
 
 Patterns = Annotated[tuple[Glob, ...], Meta(max_length=MAX_PATTERNS)]
 Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=MAX_PATTERNS)]
-RegionName = Annotated[str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"])]
+RegionName = Annotated[
+    str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
+]
 Hour = Annotated[int, Meta(ge=0, le=24)]
 Regions = Annotated[tuple[RegionName, ...], Meta(max_length=MAX_REGIONS)]
 PlatformName = Annotated[str, Meta(max_length=64, examples=["linux/amd64", "linux/arm/v7"])]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -18,6 +18,11 @@ ResourceName = Annotated[
 def since(version: int) -> Meta:
     """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""
     return Meta(extra_json_schema={"x-since": version})
+
+
+def choices_from(source: Literal["regions", "roles", "subjects", "events"]) -> Meta:
+    """Annotate a text, or a list of texts, with the values that the console offers for it. Others remain valid."""
+    return Meta(extra_json_schema={"x-choices": source})
 
 
 class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

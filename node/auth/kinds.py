@@ -14,10 +14,10 @@ from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
 from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, repositories_of, split_name
-from consensus.model.spec import ResourceName, ResourceSpec, since
+from consensus.model.spec import ResourceName, ResourceSpec, choices_from, since
 from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 
 AUTHENTICATED = "authenticated"
 MAX_DELEGATED_COUNT = 8000  # Of the 10,000 cluster-wide resources that a kind can have.
@@ -37,13 +37,18 @@ BUILT_IN_ROLES = {
 _NAME = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 _PROJECT_ACCOUNT = f"(robot|workload):{_NAME}/{_NAME}"
 _MEMBER = rf"(user|robot|workload):{_NAME}|{_PROJECT_ACCOUNT}|(user|group):{_NAME}/[^\x00-\x1f]{{1,190}}"
-Member = Annotated[str, Meta(pattern=f"^({_MEMBER}){END}", examples=["user:alice", "robot:ci", "group:corp/devs"])]
+Member = Annotated[
+    str,
+    Meta(pattern=f"^({_MEMBER}){END}", examples=["user:alice", "robot:ci", "group:corp/devs"]),
+    choices_from("subjects"),
+]
 Subject = Annotated[
     str,
     Meta(
         pattern=f"^({_MEMBER}|group:{_NAME}|{ANONYMOUS}|{AUTHENTICATED}){END}",
         examples=["user:alice", "group:devs", "robot:ci", "workload:ci", ANONYMOUS, AUTHENTICATED],
     ),
+    choices_from("subjects"),
 ]
 Subjects = Annotated[tuple[Subject, ...], Meta(min_length=1, max_length=256)]
 Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=64)]
@@ -142,7 +147,7 @@ class RoleBinding(ResourceSpec, frozen=True):
     """A rule that grants or denies the actions of a role on some repositories. A deny rule wins over every grant."""
 
     subjects: Annotated[Subjects, Meta(description="The principals. A grant to `anonymous` applies to everyone.")]
-    role: Annotated[ResourceName, Meta(description="The name of a built-in or custom role.")]
+    role: Annotated[ResourceName, Meta(description="The name of a built-in or custom role."), choices_from("roles")]
     repositories: Annotated[
         Repositories, Meta(description='Repository globs. The actions inspect, manage and drill apply only with "**".')
     ]
@@ -290,11 +295,12 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
 
 _BINDINGS: dict[str, Any] = {"review": review_bindings, "related": ("Role", "RoleBinding")}
 
-USER = ResourceKind("User", User)
-PROJECT = ResourceKind(PROJECT_KIND, Project, since=PROJECTS_VERSION)
+USER = ResourceKind("User", User, group=KindGroup.ACCESS)
+PROJECT = ResourceKind(PROJECT_KIND, Project, group=KindGroup.ACCESS, since=PROJECTS_VERSION)
 ROBOT = ResourceKind(
     "Robot",
     Robot,
+    group=KindGroup.ACCESS,
     review=review_robots,
     related=("Robot",),
     max_per_project=100,
@@ -302,9 +308,15 @@ ROBOT = ResourceKind(
     is_independent=True,
     is_reviewed_per_project=True,
 )
-GROUP = ResourceKind("Group", Group)
-ROLE = ResourceKind("Role", Role, max_count=1000, affects_projects=True, **_BINDINGS)
+GROUP = ResourceKind("Group", Group, group=KindGroup.ACCESS)
+ROLE = ResourceKind("Role", Role, group=KindGroup.ACCESS, max_count=1000, affects_projects=True, **_BINDINGS)
 ROLE_BINDING = ResourceKind(
-    "RoleBinding", RoleBinding, max_per_project=500, is_independent=True, is_reviewed_per_project=True, **_BINDINGS
+    "RoleBinding",
+    RoleBinding,
+    group=KindGroup.ACCESS,
+    max_per_project=500,
+    is_independent=True,
+    is_reviewed_per_project=True,
+    **_BINDINGS,
 )
-RATE_LIMIT = ResourceKind("RateLimit", RateLimit, max_count=1000)
+RATE_LIMIT = ResourceKind("RateLimit", RateLimit, group=KindGroup.ACCESS, max_count=1000)

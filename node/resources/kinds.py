@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from enum import StrEnum
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
@@ -34,6 +35,18 @@ Secret = Annotated[str, Meta(max_length=MAX_SECRET_CHARACTERS, extra_json_schema
 """The type of a spec field that is encrypted in the log and never returned. It must be top-level and default to ""."""
 
 S = TypeVar("S", bound=ResourceSpec)
+
+
+class KindGroup(StrEnum):
+    """The headings under which the console lists the kinds, in order."""
+
+    REPLICATION = "Replication"
+    LIFECYCLE = "Tags and storage"
+    SECURITY = "Image security"
+    ACCESS = "People and access"
+    INTEGRATIONS = "Integrations"
+    CLUSTER = "Cluster"
+    OTHER = "Other"
 
 
 def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
@@ -92,6 +105,8 @@ class ResourceKind(Generic[S]):
             request writes this kind. It raises Forbidden to reject them.
         hidden_value: A function of such a caller and a qualified name. It returns the value of HIDDEN_FIELD for a
             resource whose spec that caller changes.
+        title: The name for people, in the singular. By default it is `name` in separate words.
+        group: The heading under which the console lists the kind.
     """
 
     name: str
@@ -110,6 +125,8 @@ class ResourceKind(Generic[S]):
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None
     hidden_value: Callable[[Caller, str], object] | None = None
+    title: str = ""
+    group: KindGroup = KindGroup.OTHER
 
     def __post_init__(self) -> None:
         if repr(self.schema).count("'writeOnly': True") != len(self.secret_fields):

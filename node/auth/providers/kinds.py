@@ -15,7 +15,7 @@ from msgspec import Meta
 from consensus.model.globs import END, literal_prefix
 from consensus.model.projects import PROJECTS_VERSION, split_name
 from consensus.model.spec import ResourceSpec
-from node.resources.kinds import ResourceKind, Review, Secret
+from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 DEFAULT_SESSION_SECONDS = 3600
 KEY_FIELDS = ("jwks", "jwks_url", "jwks_bearer_token", "ca_certificate")  # A project's identity cannot set these.
@@ -246,14 +246,26 @@ def _check_public_keys(jwks: str) -> None:
 
 
 OIDC_PROVIDER = ResourceKind(
-    "OidcProvider", OidcProvider, max_count=16, secret_scope=("issuer", "client_id", "ca_certificate")
+    "OidcProvider",
+    OidcProvider,
+    title="Single sign-on provider",
+    group=KindGroup.ACCESS,
+    max_count=16,
+    secret_scope=("issuer", "client_id", "ca_certificate"),
 )
 LDAP_PROVIDER = ResourceKind(
-    "LdapProvider", LdapProvider, max_count=16, secret_scope=("url", "bind_dn", "ca_certificate")
+    "LdapProvider",
+    LdapProvider,
+    title="LDAP directory",
+    group=KindGroup.ACCESS,
+    max_count=16,
+    secret_scope=("url", "bind_dn", "ca_certificate"),
 )
 WORKLOAD_IDENTITY = ResourceKind(
     "WorkloadIdentity",
     WorkloadIdentity,
+    title="CI identity",
+    group=KindGroup.ACCESS,
     max_count=1000,
     secret_scope=("jwks_url", "ca_certificate"),
     review=review_workloads,

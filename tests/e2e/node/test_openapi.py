@@ -188,6 +188,7 @@ def check_cluster_operations(call: ValidatingClient) -> None:
 
     assert call("GET /status", 200)["region"] == "us"
     assert len(call("GET /cluster/version", 200)["members"]) == 2
+    assert "reader" in call("GET /choices", 200)["roles"]
     assert call("GET /cluster/settings", 200)["unchecked_members"] == []
     assert call("GET /outbound", 200)["problems"] == []
     call("GET /replication", 200, until=lambda content: content["state"] == "ok")

@@ -98,7 +98,7 @@ _OPERATION_GROUPS = {
     "list_events list_recent_events": holders("reader writer maintainer admin", ALL, OWN, OTHER) | INSPECTORS,
     "list_audit_records": holders("maintainer auditor admin", ALL, OWN, OTHER),
     "list_audit_chain list_checkpoints": holders("maintainer auditor admin", ALL),
-    "list_all_resources list_resources get_resource": MAINTAINERS | INSPECTORS,
+    "list_all_resources list_resources get_resource get_choices": MAINTAINERS | INSPECTORS,
     """put_resource delete_resource apply_resources roll_back_tags
        create_robot_key list_robot_keys delete_robot_key""": MAINTAINERS,
     "get_advisory_status": INSPECTORS,

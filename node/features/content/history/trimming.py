@@ -21,7 +21,7 @@ from consensus.state.commands import TrimEvents
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.telemetry import metrics
 
 BATCH_SIZE = 2000  # Events per command. Deleting more at once would delay pushes.
@@ -47,7 +47,12 @@ def _limits(rows: ResourceRows) -> dict[str, int]:
 
 
 HISTORY_POLICY = ResourceKind(
-    HISTORY_POLICY_KIND, HistoryPolicy, singleton=True, review=review_history_policy, related=(HISTORY_POLICY_KIND,)
+    HISTORY_POLICY_KIND,
+    HistoryPolicy,
+    group=KindGroup.CLUSTER,
+    singleton=True,
+    review=review_history_policy,
+    related=(HISTORY_POLICY_KIND,),
 )
 
 

@@ -6,6 +6,7 @@ module `visibility` decides what a caller sees.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from functools import partial
 from typing import Annotated, Any
@@ -44,6 +45,8 @@ class KindSummary(Schema, frozen=True):
         singleton: Whether the kind has at most one resource, whose name is "default".
         max_per_project: The number of resources that a project can have. With 0, the kind is only cluster-wide.
         schema: The JSON Schema of the spec.
+        title: The name for people, such as "CI identity".
+        group: The heading under which the console lists the kind.
     """
 
     name: str
@@ -51,6 +54,8 @@ class KindSummary(Schema, frozen=True):
     singleton: bool
     schema: dict[str, Any]
     max_per_project: int = 0
+    title: str = ""
+    group: str = ""
 
 
 class AllResourcesQuery(ApiRequest, frozen=True):
@@ -108,6 +113,8 @@ async def list_kinds(services: Services, _: ApiRequest) -> Page[KindSummary]:
             singleton=kind.singleton,
             schema=kind.schema,
             max_per_project=kind.max_per_project,
+            title=kind.title or re.sub("(?<=[a-z])(?=[A-Z])", " ", kind.name).capitalize(),
+            group=kind.group,
         )
         for kind in services.resources.kinds.values()
     )

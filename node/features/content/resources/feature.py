@@ -4,13 +4,14 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.resources import api, pages
+    from node.features.content.resources import api, choices, pages
     from node.resources.keys import KEY_KIND
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         operations=(
             api.list_kinds,
+            choices.get_choices,
             api.list_all_resources,
             api.list_resources,
             api.get_resource,

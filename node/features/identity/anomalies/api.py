@@ -4,13 +4,13 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import ResourceSpec, choices_from
 from node.access import Action
 from node.errors import Conflict
 from node.features.content.history.events import EventRecord, RecentEventQuery, list_recent_events
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import KindGroup, ResourceKind
 from node.schemas.api import ApiRequest, Limit, NumberCursor, Page
 
 
@@ -22,7 +22,9 @@ class AnomalyPolicy(ResourceSpec, frozen=True):
         int, Meta(ge=0, le=90 * 86_400, description="How long activity is observed before it counts as normal.")
     ] = 7 * 86_400
     ignored_principals: Annotated[
-        tuple[str, ...], Meta(max_length=256, description="Principals that are never reported, such as `robot:mirror`.")
+        tuple[str, ...],
+        Meta(max_length=256, description="Principals that are never reported, such as `robot:mirror`."),
+        choices_from("subjects"),
     ] = ()
 
 
@@ -33,7 +35,9 @@ class AnomalyQuery(ApiRequest, frozen=True):
     limit: Limit = 100
 
 
-POLICY = ResourceKind("AnomalyPolicy", AnomalyPolicy, singleton=True)
+POLICY = ResourceKind(
+    "AnomalyPolicy", AnomalyPolicy, title="Unusual activity detection", group=KindGroup.SECURITY, singleton=True
+)
 
 
 @operation("GET", "/anomalies", Action.INSPECT, Conflict)

@@ -26,6 +26,7 @@ from node.access import Action, Caller
 from node.auth.kinds import BUILT_IN_ROLES, PROJECT, REPOSITORY_ACTIONS, ROLE_BINDING, Description, Subject
 from node.auth.state import AccessState
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
+from node.features.content.resources.choices import grantable_roles
 from node.features.identity.projects import members
 from node.features.identity.projects.members import BindingChanges, ProjectMember
 from node.management.operation import operation
@@ -141,7 +142,7 @@ async def get_project(services: Services, query: ProjectQuery) -> ProjectDetails
         return ProjectDetails(**summary, members=None, roles=())
 
     state, bindings = await services.read(partial(_read_bindings, services, name))
-    roles = members.grantable_roles(state, caller, name) if is_maintainer or caller.allows(Action.MANAGE) else []
+    roles = grantable_roles(state, caller, name) if is_maintainer or caller.allows(Action.MANAGE) else []
     found = members.list_members(state, caller, name, bindings)
     return ProjectDetails(**summary, members=tuple(found), roles=tuple(roles))
 
@@ -224,7 +225,7 @@ async def set_project_member(services: Services, request: ProjectMemberRole) -> 
     _authorize_maintainer(services.caller, project)
     state, bindings = await services.read(partial(_read_bindings, services, project))
     if request.role not in state.policy.roles:
-        choices = ", ".join(members.grantable_roles(state, services.caller, project))
+        choices = ", ".join(grantable_roles(state, services.caller, project))
         raise InvalidRequest(Problem(f"there is no role {request.role}; choose one of {choices}", "role"))
     if Action.GRANT not in state.policy.roles[request.role]:
         _keep_one_maintainer(state, services.caller, project, request.subject, bindings)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from consensus.model.projects import repositories_of, split_name
 from node.access import ANONYMOUS, Action, Caller
-from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, ROLE_BINDING
+from node.auth.kinds import AUTHENTICATED, ROLE_BINDING
 from node.auth.state import AccessState
 from node.schemas.base import Schema
 from node.schemas.resources import MANUAL_OWNER, ResourceDocument
@@ -104,18 +104,6 @@ def subject_warning(state: AccessState, caller: Caller, project: str, subject: s
     if is_external or any(subject in groups for groups in state.memberships.values()):
         return ""
     return "there is no such local group, or it is empty; the group of an identity provider is group:PROVIDER/NAME"
-
-
-def grantable_roles(state: AccessState, caller: Caller, project: str) -> list[str]:
-    """Return the roles that the caller can give in a project, from the fewest actions to the most."""
-    everything = repositories_of(project)
-    roles = state.policy.roles
-    names = [
-        name
-        for name, actions in roles.items()
-        if actions.isdisjoint(CLUSTER_ACTIONS) and all(caller.allows(action, everything) for action in actions)
-    ]
-    return sorted(names, key=lambda name: (len(roles[name]), name))
 
 
 def grants_of(subject: str, bindings: Sequence[ResourceDocument]) -> list[ResourceDocument]:

@@ -12,14 +12,18 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
-from consensus.model.spec import since
+from consensus.model.spec import choices_from, since
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None
 _Seconds = Annotated[int, Meta(ge=1, le=MAX_SECONDS)] | None
-_Principal = Annotated[str, Meta(pattern=f"^(user|robot|workload):.{{1,254}}{globs.END}", examples=["robot:scanner"])]
+_Principal = Annotated[
+    str,
+    Meta(pattern=f"^(user|robot|workload):.{{1,254}}{globs.END}", examples=["robot:scanner"]),
+    choices_from("subjects"),
+]
 
 
 class RetentionPolicy(ScopedSpec, frozen=True):
@@ -143,13 +147,14 @@ async def review_policies(review: Review) -> None:
 RETENTION_POLICY = ResourceKind(
     RETENTION_KIND,
     RetentionPolicy,
+    group=KindGroup.LIFECYCLE,
     max_count=1000,
     max_per_project=20,
     review=review_policies,
     related=(RETENTION_KIND,),
     is_reviewed_per_project=True,
 )
-PIN = ResourceKind(PIN_KIND, Pin)
+PIN = ResourceKind(PIN_KIND, Pin, title="Pinned image", group=KindGroup.LIFECYCLE)
 
 _POLICIES = RuleIndex(RETENTION_KIND, RetentionPolicy)
 

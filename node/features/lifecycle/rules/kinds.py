@@ -14,7 +14,7 @@ from consensus.model.rules import (
     ScopedSpec,
     TagNamingRule,
 )
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 
 MAX_RULES = 1000  # Of each kind.
 MAX_PER_PROJECT = 20
@@ -40,6 +40,7 @@ KINDS = tuple(
     ResourceKind(
         name,
         spec_type,
+        group=KindGroup.LIFECYCLE,
         max_count=MAX_RULES,
         review=review_globs,
         related=tuple(_TYPES),

@@ -17,12 +17,12 @@ from msgspec.structs import force_setattr
 from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.projects import PROJECTS_VERSION, repositories_of
-from consensus.model.spec import ResourceSpec, since
+from consensus.model.spec import ResourceSpec, choices_from, since
 from consensus.state.notifications.webhooks import WEBHOOK_KIND
 from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
 from node.outbound import is_valid_url
-from node.resources.kinds import MAX_SECRET_CHARACTERS, ResourceKind, Review, Secret
+from node.resources.kinds import MAX_SECRET_CHARACTERS, KindGroup, ResourceKind, Review, Secret
 
 SECRET_PREFIX = "whsec_"  # noqa: S105
 MIN_DECODED_KEY_BYTES = 6
@@ -54,7 +54,9 @@ class Webhook(ResourceSpec, frozen=True):
         Meta(description="The end of the URL, from a `/` or `?` on, if it is a credential. It is appended to `url`."),
     ] = ""
     events: Annotated[
-        tuple[Glob, ...], Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all.")
+        tuple[Glob, ...],
+        Meta(max_length=32, description="The event types to send, such as `tag.*`. By default, all."),
+        choices_from("events"),
     ] = ()
     repositories: Annotated[
         tuple[RepositoryGlob, ...], Meta(max_length=32, description="If set, only events of these repositories match.")
@@ -164,6 +166,7 @@ async def review_webhooks(review: Review) -> None:
 WEBHOOK = ResourceKind(
     WEBHOOK_KIND,
     Webhook,
+    group=KindGroup.INTEGRATIONS,
     max_count=100,
     max_per_project=10,
     secret_scope=("url", "secret_path", "format", "ca_certificate"),

@@ -32,7 +32,7 @@ from node.features.operations.backup.streams import BackupError
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import ResourceKind, Review, Secret
+from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from replication.stores import StoreError
@@ -81,6 +81,7 @@ async def _review(review: Review) -> None:
 BACKUP_SCHEDULE = ResourceKind(
     "BackupSchedule",
     BackupSchedule,
+    group=KindGroup.CLUSTER,
     max_count=16,
     secret_scope=("destination",),
     review=_review,

@@ -23,7 +23,7 @@ from node.cluster.client import ClusterClient, UnreachableMember
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import KindGroup, ResourceKind
 from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
@@ -42,7 +42,7 @@ class UpgradePolicy(ResourceSpec, frozen=True):
     ] = False
 
 
-UPGRADE_POLICY = ResourceKind("UpgradePolicy", UpgradePolicy, singleton=True)
+UPGRADE_POLICY = ResourceKind("UpgradePolicy", UpgradePolicy, group=KindGroup.CLUSTER, singleton=True)
 
 
 class MemberVersion(Schema, frozen=True):

@@ -18,7 +18,7 @@ from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Re
 from consensus.model.projects import NO_PROJECT
 from consensus.model.spec import ResourceSpec
 from consensus.state.view import ResourceRows
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import KindGroup, ResourceKind
 from replication.placement.rules import durability_of, filtered_regions, likely_regions, non_quorum_regions
 
 
@@ -33,7 +33,7 @@ class CopyRule(ResourceSpec, frozen=True, kw_only=True):
     copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)]
 
 
-COPY_RULE = ResourceKind("CopyRule", CopyRule, max_count=MAX_RULES)
+COPY_RULE = ResourceKind("CopyRule", CopyRule, group=KindGroup.REPLICATION, max_count=MAX_RULES)
 
 
 def decode_rules(rows: ResourceRows) -> tuple[CopyRule, ...]:

@@ -29,7 +29,7 @@ from consensus.state.view import ReadTxn, ResourceRows
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.schemas.replication import MemberPlan, PolicyDraft
 from replication.placement.rules import denied_regions
 
@@ -213,6 +213,7 @@ KINDS = tuple(
     ResourceKind(
         name,
         spec_type,
+        group=KindGroup.REPLICATION,
         max_count=MAX_RULES,
         max_per_project=MAX_PER_PROJECT if name in PROJECT_KINDS else 0,
         review=review_policy,

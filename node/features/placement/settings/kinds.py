@@ -10,7 +10,7 @@ from node.cluster.settings import (
     decode_settings,
     initial_settings,
 )
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 from node.units import format_count, format_duration
 
 SLOW_PUSH_SECONDS = 3600
@@ -66,6 +66,7 @@ async def _check_dropped_fields(review: Review) -> None:
 CLUSTER_SETTINGS = ResourceKind(
     SETTINGS_KIND,
     ClusterSettings,
+    group=KindGroup.CLUSTER,
     since=SETTINGS_VERSION,
     singleton=True,
     review=review_settings,

@@ -9,10 +9,11 @@ from msgspec import Meta, convert
 from consensus.model import globs
 from consensus.model.globs import Glob, RepositoryGlob
 from consensus.model.names import RepositoryName
+from consensus.model.spec import choices_from
 from node.features.registries.distribution.spec import SECRET_SCOPE, NamePrefix, RemoteRegistry
 from node.features.security.advisories.feeds import REPOSITORY as ADVISORY_REPOSITORY
 from node.registry.headers import MIRROR_KIND
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 
 
 class Mirror(RemoteRegistry, frozen=True, kw_only=True):
@@ -30,6 +31,7 @@ class Mirror(RemoteRegistry, frozen=True, kw_only=True):
             description="The region that sends the images, and as a part of which residency rules treat the target. "
             "Without it, the leader sends them, and skips all repositories that have a residency rule.",
         ),
+        choices_from("regions"),
     ] = ""
     delete_tags: Annotated[bool, Meta(description="Whether deleting a tag also deletes it in the target.")] = False
     paused: Annotated[bool, Meta(description="Whether to copy nothing until this is cleared.")] = False
@@ -65,6 +67,8 @@ async def _review(review: Review) -> None:
 MIRROR: ResourceKind[Mirror] = ResourceKind(
     MIRROR_KIND,
     Mirror,
+    title="Mirror to another registry",
+    group=KindGroup.INTEGRATIONS,
     max_count=32,
     secret_scope=SECRET_SCOPE,
     review=_review,

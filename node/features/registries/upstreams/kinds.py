@@ -24,7 +24,7 @@ from node.features.registries.distribution.spec import (
     RemoteRegistry,
 )
 from node.features.registries.upstreams import queries
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 from replication.placement.rules import denied_regions
 
 UPSTREAM_KIND = "Upstream"
@@ -166,6 +166,8 @@ async def _review(review: Review) -> None:
 UPSTREAM: ResourceKind[Upstream] = ResourceKind(
     UPSTREAM_KIND,
     Upstream,
+    title="Pull-through cache",
+    group=KindGroup.INTEGRATIONS,
     max_count=100,
     secret_scope=SECRET_SCOPE,
     review=_review,

@@ -17,7 +17,7 @@ from node.features.security.scanning.catalogers import cluster_cataloger
 from node.features.security.scanning.coverage import NOT_COVERED_REASONS, GapReason
 from node.features.security.scanning.kinds import DigestText, Signers, Text
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.resources.kinds import ResourceKind, Review
+from node.resources.kinds import KindGroup, ResourceKind, Review
 
 _Choice = Literal["deny", "allow"]
 _Globs = Annotated[tuple[Text, ...], Meta(max_length=32)]
@@ -164,5 +164,11 @@ async def _review(review: Review) -> None:
 
 
 ADMISSION_POLICY = ResourceKind(
-    ADMISSION_KIND, AdmissionPolicy, max_count=500, max_per_project=10, review=_review, related=(ADMISSION_KIND,)
+    ADMISSION_KIND,
+    AdmissionPolicy,
+    group=KindGroup.SECURITY,
+    max_count=500,
+    max_per_project=10,
+    review=_review,
+    related=(ADMISSION_KIND,),
 )

@@ -35,7 +35,7 @@ from node.management.controllers import Controller, ControllerContext
 from node.outbound import Outbound, OutboundError
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
-from node.resources.kinds import ResourceKind
+from node.resources.kinds import KindGroup, ResourceKind
 from node.runtime.disk_space import while_space_lasts
 from node.runtime.launch import SCRATCH_DIRECTORY
 from replication.stores import StoreError
@@ -56,7 +56,9 @@ class AdvisorySource(ResourceSpec, frozen=True):
     interval_seconds: Annotated[int, Meta(ge=1, le=10**8, description="The time between two downloads.")] = 6 * 3600
 
 
-SOURCE = ResourceKind("AdvisorySource", AdvisorySource, max_count=64)
+SOURCE = ResourceKind(
+    "AdvisorySource", AdvisorySource, title="Vulnerability feed", group=KindGroup.SECURITY, max_count=64
+)
 
 
 class _State(NamedTuple):

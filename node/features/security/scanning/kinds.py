@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import ScopedSpec
-from consensus.model.spec import ResourceSpec, since
+from consensus.model.spec import ResourceSpec, choices_from, since
 from consensus.state.view import ResourceRows
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
@@ -24,7 +24,7 @@ from node.features.security.inspection.signatures.trust import (
 )
 from node.features.security.inspection.signatures.vex import parse_vex
 from node.outbound import is_valid_url
-from node.resources.kinds import ResourceKind, Review, Secret
+from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 GIB = 1024**3
 _EXCEPTION_KIND = "VulnerabilityException"
@@ -77,6 +77,7 @@ class ExternalScanner(ScopedSpec, frozen=True):
             description="The region in which the scanner runs. Without it, the scanner skips all repositories that "
             "have a residency rule.",
         ),
+        choices_from("regions"),
     ] = ""
     timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
     rescan_seconds: Annotated[
@@ -193,9 +194,24 @@ async def _review_policy(review: Review) -> None:
         )
 
 
-SCAN_POLICY = ResourceKind("ScanPolicy", ScanPolicy, singleton=True, review=_review_policy, related=("ScanPolicy",))
-EXTERNAL_SCANNER = ResourceKind("ExternalScanner", ExternalScanner, max_count=8, secret_scope=("url", "registry_url"))
-EXCEPTION = ResourceKind(
-    _EXCEPTION_KIND, VulnerabilityException, max_per_project=200, review=_review_exceptions, related=(_EXCEPTION_KIND,)
+SCAN_POLICY = ResourceKind(
+    "ScanPolicy",
+    ScanPolicy,
+    title="Scanner settings",
+    group=KindGroup.SECURITY,
+    singleton=True,
+    review=_review_policy,
+    related=("ScanPolicy",),
 )
-VEX_SOURCE = ResourceKind("VexSource", VexSource, max_count=200)
+EXTERNAL_SCANNER = ResourceKind(
+    "ExternalScanner", ExternalScanner, group=KindGroup.SECURITY, max_count=8, secret_scope=("url", "registry_url")
+)
+EXCEPTION = ResourceKind(
+    _EXCEPTION_KIND,
+    VulnerabilityException,
+    group=KindGroup.SECURITY,
+    max_per_project=200,
+    review=_review_exceptions,
+    related=(_EXCEPTION_KIND,),
+)
+VEX_SOURCE = ResourceKind("VexSource", VexSource, title="VEX source", group=KindGroup.SECURITY, max_count=200)

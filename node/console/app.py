@@ -29,7 +29,7 @@ from node.schemas.identity import CallerIdentity
 
 MAX_FORM_BYTES = 1024 * 1024
 MAX_PUBLIC_FORM_BYTES = 16 * 1024
-MAX_FORM_FIELDS = 200
+MAX_FORM_FIELDS = 1000  # An admission policy with the most signers has about 750.
 FORM_TIMEOUT_SECONDS = 30.0
 
 # Scripts and styles need a nonce and not just this origin, because the origin also serves whatever users have pushed.

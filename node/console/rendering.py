@@ -15,6 +15,8 @@ import jinja2
 
 from consensus.system import clock
 from consensus.version import RELEASE
+from node.console import forms
+from node.console.fields import fields_of
 from node.telemetry.logs import timestamp
 from node.units import format_count, format_duration, format_size
 
@@ -83,11 +85,14 @@ def load_templates(directories: Iterable[Path]) -> jinja2.Environment:
         "plural": format_count,
         "relative": relative_time,
         "timestamp": timestamp,
+        "uncapitalize": lambda text: text if text[:2].isupper() else text[:1].lower() + text[1:],
         "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
     }
     environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
     environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()
     environment.globals |= {
+        "fields_of": fields_of,
+        "forms": forms,
         "image_path": image_path,
         "pull_command": pull_command,
         "release": RELEASE,

@@ -1,4 +1,4 @@
-// The console's only script: live updates, copy buttons, the theme switch and one keyboard shortcut.
+// The console's only script: live updates, copy buttons, lists in forms, the theme switch and one keyboard shortcut.
 "use strict";
 
 const REQUEST_TIMEOUT_MS = 20000;
@@ -103,6 +103,43 @@ function switchTheme() {
   document.cookie = `meridian_theme=${root.dataset.theme}; path=/ui; max-age=31536000; samesite=lax${secure}`;
 }
 
+// Adds a row to a list in a form. The template before the button has "new" in place of the row's number.
+function addRow(button) {
+  const template = button.previousElementSibling;
+  const key = button.dataset.addRow;
+  const number = button.dataset.next++;
+  template.insertAdjacentHTML("beforebegin", template.innerHTML.replaceAll(`${key}[new]`, `${key}[${number}]`));
+  template.previousElementSibling.querySelector("input:not([type=hidden]), textarea, select").focus();
+}
+
+function removeRow(button) {
+  const row = button.closest(".row");
+  row.parentElement.querySelector(":scope > [data-add-row]").focus();
+  row.remove();
+}
+
+// Moves the value of the picker before the button into its list.
+function addLine(button) {
+  const picker = button.previousElementSibling;
+  const list = byId(button.dataset.addLine);
+  const lines = [...list.value.split("\n"), picker.value].filter(Boolean);
+  list.value = lines.join("\n");
+  list.rows = Math.min(lines.length + 1, 12);
+  picker.value = "";
+  picker.focus();
+}
+
+byId("editor")?.addEventListener("click", (event) => {
+  for (const [name, edit] of Object.entries({ addRow, removeRow, addLine })) {
+    if (!(name in event.target.dataset)) continue;
+    edit(event.target);
+    byId("editor").dispatchEvent(new Event("input"));
+  }
+});
+byId("editor")?.addEventListener("input", () => {
+  byId("yaml-text")?.remove();
+  byId("show-yaml").hidden = false;
+});
 document.querySelectorAll("[data-refresh]").forEach(keepUpdated);
 byId("theme").addEventListener("click", switchTheme);
 document.addEventListener("click", (event) => {

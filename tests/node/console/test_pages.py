@@ -10,6 +10,7 @@ import httpx
 import pytest
 
 from chaos.harness.access import binding
+from node.console.app import MAX_FORM_FIELDS
 from node.local.artifacts import build_config, build_index, build_layer, build_manifest, json_blob
 from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser, Document, console_node, paths
@@ -164,7 +165,7 @@ async def test_odd_parameters_are_refused_or_escaped(secured: SecuredNode, admin
 async def test_odd_headers_cookies_and_bodies_cause_no_server_error(admin: Browser) -> None:
     token = admin.cookies["__Host-meridian_csrf"].encode()
     for path in paths("POST", name=["ci"]):
-        for body in (b"\xff", b"a=%ff", b"a&" * 300, b"a" * (2**20 + 1)):
+        for body in (b"\xff", b"a=%ff", b"a&" * MAX_FORM_FIELDS, b"a" * (2**20 + 1)):
             check(response := await admin.post(path, content=b"csrf=" + token + b"&" + body))
             assert response.status_code in (400, 413), path
     for method in ("HEAD", "PUT", "OPTIONS", "POST"):

@@ -10,33 +10,56 @@ import msgspec
 from starlette.responses import Response
 
 from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
-from node.auth.kinds import BUILT_IN_ROLES
 from node.console import forms
 from node.console.client import Refusal
+from node.console.fields import FormField, fields_of
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api
+from node.features.content.resources.choices import get_choices
 from node.features.content.resources.documents import to_mapping
 from node.features.content.resources.visibility import RULE_KINDS
-from node.resources.kinds import SINGLETON_NAME
+from node.resources.kinds import ORIGIN_FIELD, SINGLETON_NAME, KindGroup
 from node.schemas.api import ApiRequest
-from node.schemas.resources import MANUAL_OWNER, ApplyResult, ResourceDocument
+from node.schemas.resources import MANUAL_OWNER, ApplyResult, ProjectRequest, ResourceDocument
 
 _NEW = "/settings/{kind}/new"
 _EXISTING = "/settings/{kind}/resources/{name:path}"
 _ACCESS_KINDS = (PROJECT_KIND, "Robot", "RoleBinding", "WorkloadIdentity")  # Pruning these would lock people out.
 
+_GROUP_PURPOSES = {
+    KindGroup.REPLICATION: "Choose which regions store images, and how fast they get there.",
+    KindGroup.LIFECYCLE: "Protect releases, remove old images and limit storage.",
+    KindGroup.SECURITY: "Scan images, and block those that are unsigned or vulnerable.",
+    KindGroup.ACCESS: "Decide who can log in, and what they can do.",
+    KindGroup.INTEGRATIONS: "Connect other registries, and send events to other systems.",
+    KindGroup.CLUSTER: "Set defaults, and control backups, history and upgrades.",
+}
+RESOURCES_PER_KIND = 10  # On the page of a group.
+
 PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
 
 
 @PAGES.get("/settings")
-async def show_kinds(view: View) -> Response:
-    """List the kinds. A maintainer sees only those that can concern a project."""
-    kinds = (await view.api.call(api.list_kinds, ApiRequest())).items
-    if not view.can("inspect"):
-        kinds = tuple(kind for kind in kinds if view.can("grant") and (kind.max_per_project or kind.name in RULE_KINDS))
-    return view.render("kinds", kinds=kinds)
+async def show_groups(view: View) -> Response:
+    """List the groups with their kinds."""
+    return view.render("kinds", groups=await _kinds_by_group(view), purposes=_GROUP_PURPOSES)
+
+
+@PAGES.get("/settings/groups/{group}")
+async def show_group(view: View) -> Response:
+    """List the first resources of every kind in a group."""
+    groups = await _kinds_by_group(view)
+    group = KindGroup.__members__.get(view["group"].upper())
+    if group is None or group not in groups:
+        raise Refusal(404, "there is no such group of settings, or you cannot see any of them")
+
+    resources = {}
+    for kind in groups[group]:
+        query = api.ResourcesQuery(limit=RESOURCES_PER_KIND, kind=kind.name)
+        resources[kind.name] = await view.api.call(api.list_resources, query)
+    return view.render("kind_group", groups=groups, group=group, resources=resources)
 
 
 @PAGES.get("/settings/{kind}")
@@ -44,7 +67,7 @@ async def show_resources(view: View) -> Response:
     """List the resources of a kind."""
     kind = await _find_kind(view)
     found = await view.api.call(api.list_resources, api.ResourcesQuery(view["after"], kind=kind.name))
-    return view.render("resources", kind=kind, resources=found)
+    return view.render("resources", kind=kind, group=KindGroup(kind.group), resources=found)
 
 
 @PAGES.get(_NEW)
@@ -54,13 +77,18 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
     kind = await _find_kind(view)
     current = await _find_resource(view)
     project = current.project if current else view["project"].strip()
+    fields = _fields(kind, project, current)
+    shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
     return view.render(
         "editor",
         kind=kind,
         current=current,
         project=project,
         back=_list_path(kind.name, project),
-        fields=await _fields(view, kind, project, current),
+        fields=fields,
+        form=view.form or forms.form_from(fields, current.spec if current else {}),
+        choices=await find_choices(view, project),
+        yaml="" if view.refusal else "\n".join(_yaml_lines(shown)),
         preview=preview,
         diff=_diff(preview) if preview else [],
     )
@@ -80,7 +108,7 @@ async def save(view: View) -> Response:
         raise Refusal(403, "only an administrator can change a cluster-wide rule")
 
     project = current.project if current else view["project"].strip()
-    spec = forms.spec_from(await _fields(view, kind, project, current), view.form, current.spec if current else {})
+    spec = forms.spec_from(_fields(kind, project, current), view.form, current.spec if current else {})
     if current:
         name = current.name
         owner = current.owner
@@ -96,20 +124,21 @@ async def save(view: View) -> Response:
     result = await view.api.call(api.put_resource, request)
     if is_preview:
         return await show_editor(view, result)
-    message = f"{kind.name} {request.qualified_name} was {result.changes[0].action}."
+    message = f"{kind.title} {request.qualified_name} was {result.changes[0].action}."
     return view.redirect(_list_path(kind.name, project), message)
 
 
 @PAGES.post("/settings/{kind}/delete")
 async def delete(view: View) -> Response:
     """Show the consequences of deleting a resource, and then delete it."""
-    kind = (await _find_kind(view)).name
+    summary = await _find_kind(view)
+    kind = summary.name
     project, name = split_name(view["name"])
     is_preview = not view.form.get("confirmed")
     deletion = api.ResourceDeletion(kind, name, view.number("version"), dry_run=is_preview, project=project)
     result = await view.api.call(api.delete_resource, deletion)
 
-    title = f"{kind} {deletion.qualified_name}"
+    title = f"{summary.title} {deletion.qualified_name}"
     back = f"/settings/{kind}/resources/{deletion.qualified_name}"
     effects = ["The change takes effect in every region at once.", *result.warnings, *result.notes]
     question = view.confirm(f"Delete {title}?", "Delete", back, effects, result.impact)
@@ -133,30 +162,53 @@ def _list_path(kind: str, project: str) -> str:
     """Return the page that lists a resource."""
     if not project:
         return f"/settings/{kind}"
-    tabs = {"RoleBinding": "", "Robot": "/robots", "WorkloadIdentity": "/robots", "Webhook": "/webhooks"}
+    tabs = {"RoleBinding": "/members", "Robot": "/robots", "WorkloadIdentity": "/robots", "Webhook": "/webhooks"}
     return f"/projects/{quote(project)}{tabs.get(kind, '/rules')}"
 
 
-async def _fields(
-    view: View, kind: api.KindSummary, project: str, current: ResourceDocument | None
-) -> list[forms.FormField]:
-    """Return the fields of the form. In a project, `repositories` defaults to all of the project."""
+def _fields(kind: api.KindSummary, project: str, current: ResourceDocument | None) -> list[FormField]:
+    """Return the fields of the form. Those that people should not set appear only if they have a value."""
     fields = []
-    for field in forms.fields_of(kind.schema, current.spec if current else {}):
-        if field.name == "repositories" and project and kind.name != "Robot":
-            examples = (f"{project}/app", repositories_of(project))
-            description = f"{field.description} Leave it empty for the whole project."
-            fields.append(replace(field, is_required=False, description=description, examples=examples))
-        elif field.name == "role" and kind.name == "RoleBinding":
-            fields.append(replace(field, suggestions=await _role_names(view), examples=()))
-        else:
-            fields.append(field)
+    for field in fields_of(kind.schema):
+        is_set = current is not None and field.name in current.spec
+        if not is_set and (field.schema.get("deprecated") or field.name == ORIGIN_FIELD):
+            continue
+        fields.append(_repositories_field(field, kind, project) if field.name == "repositories" else field)
     return fields
 
 
-async def _role_names(view: View) -> tuple[str, ...]:
-    custom = await view.api.call(api.list_resources, api.ResourcesQuery(kind="Role"))
-    return (*BUILT_IN_ROLES, *(role.name for role in custom.items))
+def _repositories_field(field: FormField, kind: api.KindSummary, project: str) -> FormField:
+    """Offer the projects in a cluster-wide resource. In a project, the field defaults to all of the project."""
+    if not project:
+        return replace(field, schema={"x-choices": "repositories", **field.schema})
+    if kind.name == "Robot":
+        return field
+
+    description = f"{field.schema.get('description', '')} Leave it empty for the whole project."
+    schema = {**field.schema, "description": description, "examples": [f"{project}/app", repositories_of(project)]}
+    return replace(field, is_required=False, schema=schema)
+
+
+async def find_choices(view: View, project: str = "") -> dict[str, tuple[str, ...]]:
+    """Return the values for the pickers of a form, by the keyword `x-choices`. There are none if the API refuses."""
+    if not view.can("inspect", "grant"):
+        return {}
+    try:
+        choices = await view.api.call(get_choices, ProjectRequest(project=project))
+    except Refusal:  # The form must still appear, for example to correct the name of the project.
+        return {}
+    return msgspec.structs.asdict(choices) | {"repositories": tuple(map(repositories_of, choices.projects))}
+
+
+async def _kinds_by_group(view: View) -> dict[KindGroup, list[api.KindSummary]]:
+    """Return the groups that have kinds. A maintainer sees only the kinds that can concern a project."""
+    kinds = (await view.api.call(api.list_kinds, ApiRequest())).items
+    if not view.can("inspect"):
+        kinds = tuple(kind for kind in kinds if view.can("grant") and (kind.max_per_project or kind.name in RULE_KINDS))
+
+    by_title = sorted(kinds, key=lambda kind: kind.title.lower())
+    groups = {group: [kind for kind in by_title if kind.group == group] for group in KindGroup}
+    return {group: members for group, members in groups.items() if members}
 
 
 async def _find_kind(view: View) -> api.KindSummary:

@@ -10,11 +10,11 @@ from consensus.model.projects import PROJECT_KIND
 from consensus.system.tasks import task_group
 from node.auth.kinds import ROBOT, ROLE_BINDING
 from node.console.client import Refusal
+from node.console.fields import fields_of
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api as resources
-from node.features.content.resources.documents import describe_spec
 from node.features.identity.access import keys
 from node.features.identity.access.pages import create_robot
 from node.features.identity.projects import api
@@ -111,7 +111,8 @@ async def show_rules(view: View) -> Response:
         kinds=[kind for kind in kinds if kind.max_per_project and kind.name not in _KINDS_WITH_OWN_PAGE],
         own=[rule for rule in rules if not rule.read_only],
         cluster_wide=[rule for rule in rules if rule.read_only],
-        describe=describe_spec,
+        titles={kind.name: kind.title for kind in kinds},
+        fields={kind.name: fields_of(kind.schema) for kind in kinds},
     )
 
 

@@ -15,7 +15,6 @@ class NavigationSection(NamedTuple):
 
 
 SECTIONS = {  # The key is the first segment of a path below /ui.
-    "": NavigationSection("Overview", ("inspect",)),
     "projects": NavigationSection("Projects"),
     "repositories": NavigationSection("Repositories"),
     "activity": NavigationSection("Activity"),
@@ -97,4 +96,4 @@ class Navigation:
 
 def _section_of(path: str) -> str:
     segment = path.split("/")[1]
-    return "repositories" if segment == "images" else segment
+    return {"": "projects", "images": "repositories"}.get(segment, segment)

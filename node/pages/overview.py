@@ -26,7 +26,7 @@ HEIGHT = 360
 MAX_FULL_MESH = 5  # With more regions, the diagram shows only the links of the region that serves the page.
 _TONES = {"Healthy": "good", "Drained": "warn", "Degraded": "warn", "Unhealthy": "bad", "Unreachable": "bad"}
 
-PAGES = PageGroup(__file__, Tab("Overview", "/", position=10))
+PAGES = PageGroup(__file__, Tab("Overview", "/operations/overview", position=5))
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +85,9 @@ class RegionLink:
     is_busy: bool
 
 
-@PAGES.get("/")
+@PAGES.get("/operations/overview")
 async def show_overview(view: View) -> Response:
-    """Show the cluster as this member sees it. A user who may not inspect the cluster starts at the repositories."""
-    if not view.can("inspect"):
-        return view.redirect("/repositories")
-
+    """Show the cluster as this member sees it."""
     replies = await view.soon(
         asyncio.gather(
             view.api.call(list_regions, ApiRequest()),

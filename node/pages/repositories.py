@@ -10,6 +10,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
+from node.features.identity.projects.pages import find_project
 from node.features.placement.replication.api import LocationsQuery, locate_images
 from node.features.placement.replication.placement import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
@@ -78,11 +79,21 @@ async def show_repositories(view: View) -> Response:
     found = None
     tags = None
     if view.can("pull") and ":" not in text:
-        query = search.SortedQuery(text, view["after"], **_order(view, "name"))
+        query = search.RepositorySearch(text, view["after"], **_order(view, "name"))
         found = await view.api.call(search.search_repositories, query)
     if view.can("pull") and text:
         tags = await view.api.call(search.search_tags, search.SearchQuery(text, view["tags_after"]))
     return view.render("repositories", repositories=found, tags=tags, order=_order(view, "name"))
+
+
+@PAGES.get("/projects/{project}")
+async def show_project(view: View) -> Response:
+    """List the repositories of a project."""
+    project = await find_project(view)
+    order = _order(view, "name")
+    query = search.RepositorySearch(view["q"].strip(), view["after"], project=project.name, **order)
+    found = await view.api.call(search.search_repositories, query) if view.can("pull") else None
+    return view.render("repositories", project=project, repositories=found, tags=None, order=order)
 
 
 @PAGES.get("/repositories/{repository:path}")

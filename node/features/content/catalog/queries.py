@@ -15,6 +15,7 @@ from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepos
 from consensus.state.view import ReadTxn
 
 _REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
+_REPOSITORY_SORT_COLUMNS = {"updated": "updated_ms", "size": "size_bytes"}
 _SELECT_TAGS = (
     "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {set_index}, {source_ms} FROM tags t"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
@@ -93,11 +94,17 @@ def manifest_bytes(txn: ReadTxn, content: int, max_bytes: int) -> bytes | None:
 
 def find_repositories(txn: ReadTxn, text: str, sort: SortKey, *, descending: bool) -> list[FoundRepository]:
     """Return the id and name of each repository that has manifests and whose name contains `text`. This scans all."""
-    sort_columns = {"updated": "updated_ms", "size": "size_bytes"}
-    order = _order(sort_columns.get(sort), "name", descending)
+    order = _order(_REPOSITORY_SORT_COLUMNS.get(sort), "name", descending)
     return _scan(
         txn, list[FoundRepository], "id, name", f"repositories WHERE manifests > 0 AND instr(name, ?) {order}", text
     )
+
+
+def find_project_repositories(txn: ReadTxn, project: str, sort: SortKey, *, descending: bool) -> list[FoundRepository]:
+    """Return the id and name of each repository of a project that has manifests. This reads no others."""
+    order = _order(_REPOSITORY_SORT_COLUMNS.get(sort), "name", descending)
+    source = f"repositories WHERE manifests > 0 AND name > ? AND name < ? {order}"
+    return _scan(txn, list[FoundRepository], "id, name", source, f"{project}/", f"{project}0")  # "0" follows "/".
 
 
 def get_repository(txn: ReadTxn, repository: int) -> ListedRepository:

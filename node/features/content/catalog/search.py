@@ -8,10 +8,12 @@ from typing import Annotated, Literal, TypeVar
 
 from msgspec import Meta
 
+from consensus.model.projects import OptionalProject
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary
+from node.features.content.resources.visibility import can_match_project
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -46,6 +48,12 @@ class SortedQuery(SearchQuery, frozen=True):
     descending: bool = False
 
 
+class RepositorySearch(SortedQuery, frozen=True):
+    """A search for repositories."""
+
+    project: Annotated[OptionalProject, Meta(description="Search only this project.")] = ""
+
+
 class TagMatch(Schema, frozen=True):
     """A tag that a search has found."""
 
@@ -54,13 +62,11 @@ class TagMatch(Schema, frozen=True):
 
 
 @operation("GET", "/search/repositories", Action.PULL, delegated=Action.PULL)
-async def search_repositories(services: Services, query: SortedQuery) -> Page[RepositorySummary]:
+async def search_repositories(services: Services, query: RepositorySearch) -> Page[RepositorySummary]:
     """Find the repositories that the caller may pull and whose names contain a text."""
 
     def read(txn: ReadTxn) -> list[RepositorySummary]:
-        visible = visible_repositories(
-            txn, services.caller, query.text.lower(), query.sort, descending=query.descending
-        )
+        visible = _find_repositories(txn, services.caller, query)
         page = islice(visible, query.offset, query.offset + query.limit + 1)
         return [repository_summary(queries.get_repository(txn, repository.id)) for repository in page]
 
@@ -89,6 +95,17 @@ def visible_repositories(
     return [
         repository for repository in rows if caller.allows(Action.PULL, repository.name) and text in repository.name
     ]
+
+
+def _find_repositories(txn: ReadTxn, caller: Caller, query: RepositorySearch) -> list[queries.FoundRepository]:
+    text = query.text.lower()
+    if not query.project:
+        return visible_repositories(txn, caller, text, query.sort, descending=query.descending)
+    if not any(can_match_project(glob, query.project) for glob in caller.granted_globs(Action.PULL)):
+        return []  # The time of a query would reveal the size of the project.
+
+    rows = queries.find_project_repositories(txn, query.project, query.sort, descending=query.descending)
+    return [row for row in rows if caller.allows(Action.PULL, row.name) and text in row.name]
 
 
 def _find_tags(caller: Caller, query: SearchQuery, txn: ReadTxn) -> list[TagMatch]:

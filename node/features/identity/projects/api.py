@@ -23,7 +23,15 @@ from consensus.state import catalog
 from consensus.state.resources import Section, StoredResource, get_resource, list_resources, list_section
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
-from node.auth.kinds import BUILT_IN_ROLES, PROJECT, REPOSITORY_ACTIONS, ROLE_BINDING, Description, Subject
+from node.auth.kinds import (
+    BUILT_IN_ROLES,
+    PROJECT,
+    READ_ACTIONS,
+    REPOSITORY_ACTIONS,
+    ROLE_BINDING,
+    Description,
+    Subject,
+)
 from node.auth.state import AccessState
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.content.resources.choices import grantable_roles
@@ -37,6 +45,7 @@ from node.schemas.base import Schema
 from node.schemas.resources import MANUAL_OWNER, ApplyRequest, ApplyResult, ResourceDocument
 
 MAINTAINER = "maintainer"
+_MEMBER_ACTIONS = REPOSITORY_ACTIONS - READ_ACTIONS  # The actions that a public project does not give to everyone.
 
 Public = Annotated[bool, Meta(description="Whether anyone can list and pull the images without logging in.")]
 
@@ -46,6 +55,10 @@ class ProjectsQuery(ApiRequest, frozen=True):
 
     after: NameCursor = ""
     limit: Limit = 100
+    text: Annotated[str, Meta(max_length=400, description="A text in the name or description. Case is ignored.")] = ""
+    only_own: Annotated[bool, Meta(description="Whether to omit public projects that the caller can only read.")] = (
+        False
+    )
 
 
 class ProjectQuery(ApiRequest, frozen=True):
@@ -120,7 +133,7 @@ async def list_projects(services: Services, query: ProjectsQuery) -> Page[Projec
     """List the projects in which the caller has a role and the public ones, or all with the permission inspect."""
 
     def read(txn: ReadTxn) -> list[StoredResource]:
-        return list(islice(_visible_projects(txn, services.caller, query.after), query.limit + 1))
+        return list(islice(_visible_projects(txn, services.caller, query), query.limit + 1))
 
     found = await read_in_background(services, read)
     summaries = [_summary(services.caller, stored) async for stored in services.paced(found)]
@@ -264,24 +277,37 @@ def _granted_globs(caller: Caller) -> defaultdict[str, set[str]]:
 
 def _is_visible(caller: Caller, project: str, granted: Iterable[str]) -> bool:
     """Return whether the caller can do anything in a project. `granted` has the caller's globs that name it."""
+    sees_all = caller.allows(Action.INSPECT) or caller.allows(Action.MANAGE)
+    return sees_all or _has_action(caller, project, granted, REPOSITORY_ACTIONS)
+
+
+def _has_action(caller: Caller, project: str, granted: Iterable[str], actions: frozenset[Action]) -> bool:
     # A deny rule for a single repository refuses a whole glob, so each glob is represented by a name that matches it.
     names = {re.sub("[*?]", "0", glob) for glob in (repositories_of(project), *granted) if "/" in glob}
-    has_access = any(caller.allows(action, name) for name in names for action in REPOSITORY_ACTIONS)
-    return has_access or caller.allows(Action.INSPECT) or caller.allows(Action.MANAGE)
+    return any(caller.allows(action, name) for name in names for action in actions)
 
 
-def _visible_projects(txn: ReadTxn, caller: Caller, after: str) -> Iterator[StoredResource]:
+def _visible_projects(txn: ReadTxn, caller: Caller, query: ProjectsQuery) -> Iterator[StoredResource]:
     """Yield projects in order. Only a caller whose grants can cover any project causes a read of all of them."""
     granted = _granted_globs(caller)
     has_wildcard = any(globs.literal_prefix(name) != name for name in granted)
     candidates: Iterable[StoredResource | None]
     if has_wildcard or caller.allows(Action.INSPECT) or caller.allows(Action.MANAGE):
-        candidates = list_resources(txn, PROJECT_KIND, after)
+        candidates = list_resources(txn, PROJECT_KIND, query.after)
     else:
-        candidates = (get_resource(txn, PROJECT_KIND, name) for name in sorted(granted) if name > after)
+        candidates = (get_resource(txn, PROJECT_KIND, name) for name in sorted(granted) if name > query.after)
 
     for stored in candidates:
-        if stored and _is_visible(caller, stored.name, granted[stored.name]):
+        if stored is None or not _is_visible(caller, stored.name, granted[stored.name]):
+            continue
+        spec = msgspec.json.decode(stored.spec, type=PROJECT.spec_type)
+        if (
+            query.only_own
+            and spec.public
+            and not _has_action(caller, stored.name, granted[stored.name], _MEMBER_ACTIONS)
+        ):
+            continue
+        if query.text.lower() in f"{stored.name} {spec.description}".lower():
             yield stored
 
 

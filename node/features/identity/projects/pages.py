@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from consensus.model.projects import PROJECT_KIND
@@ -15,6 +16,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api as resources
+from node.features.content.resources.pages import find_choices
 from node.features.identity.access import keys
 from node.features.identity.access.pages import create_robot
 from node.features.identity.projects import api
@@ -22,6 +24,7 @@ from node.features.identity.projects.members import parse_subject
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest, Page
 from node.schemas.resources import ApplyResult, ResourceDocument
 
+PROJECTS_PER_PAGE = 24
 ROBOTS_PER_PAGE = 25  # The page makes one request for the keys of each robot.
 
 _PROJECT = "/projects/{project}"
@@ -30,13 +33,27 @@ _KINDS_WITH_OWN_PAGE = (PROJECT_KIND, ROLE_BINDING.name, ROBOT.name, "WorkloadId
 PAGES = PageGroup(__file__, Tab("Projects", "/projects", position=10))
 
 
+@PAGES.get("/")
 @PAGES.get("/projects")
 async def show_projects(view: View) -> Response:
-    """List the user's projects and the public ones."""
-    return view.render("projects", projects=await view.api.call(api.list_projects, api.ProjectsQuery(view["after"])))
+    """List the user's projects. The other public ones are added on request, in a search, or if the user has none."""
+    text = view["q"].strip()
+    only_own = not (text or view["show"] == "all" or view.can("inspect", "manage"))
+    query = api.ProjectsQuery(view["after"], PROJECTS_PER_PAGE, text, only_own)
+    projects = await view.api.call(api.list_projects, query)
+    if only_own and not projects.items:
+        query = replace(query, only_own=False)
+        projects = await view.api.call(api.list_projects, query)
+    return view.render("projects", projects=projects, only_own=query.only_own)
 
 
-@PAGES.post("/projects")
+@PAGES.get("/projects/-/new")  # No project can have the name "-".
+async def show_project_form(view: View) -> Response:
+    """Show the form for a new project."""
+    return view.render("new_project", choices=await find_choices(view))
+
+
+@PAGES.post("/projects/-/new")
 async def create_project(view: View) -> Response:
     """Create a project with its first maintainer."""
     name = view["name"].strip()
@@ -47,17 +64,18 @@ async def create_project(view: View) -> Response:
     return view.redirect(f"/projects/{name}", _message(f"Created the project {name}.", result))
 
 
-@PAGES.get(_PROJECT)
+@PAGES.get(f"{_PROJECT}/members")
 async def show_members(view: View) -> Response:
     """Show a project with its members."""
-    return view.render("project_members", project=await find_project(view))
+    project = await find_project(view)
+    return view.render("project_members", project=project, choices=await find_choices(view, project.name))
 
 
-@PAGES.post(_PROJECT)
+@PAGES.post(f"{_PROJECT}/members")
 async def change_member(view: View) -> Response:
     """Add a member, change its role or remove it."""
     project = view["project"]
-    path = f"/projects/{project}"
+    path = f"/projects/{project}/members"
     subject = parse_subject(view["subject"].strip())
     if not view["remove"]:
         result = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))

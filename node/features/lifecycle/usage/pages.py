@@ -12,7 +12,8 @@ from starlette.responses import Response
 from node.console.client import Refusal
 from node.console.navigation import Tab
 from node.console.routing import PageGroup
-from node.console.view import View
+from node.console.view import PREFIX, View
+from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.usage import api
 from node.features.lifecycle.usage.export import usage_csv
 from node.features.lifecycle.usage.periods import parse_month
@@ -50,13 +51,18 @@ async def show_usage(view: View) -> Response:
     return view.render("usage", period=period, rows=rows[:MAX_LISTED_PROJECTS], count=len(rows))
 
 
+@PAGES.get("/projects/{project}/usage")
 @PAGES.get("/activity/usage/{project}")
 async def show_project_usage(view: View) -> Response:
     """Show the charts and tables of a project, or send its CSV."""
     days = _chosen_days(view)
     report = await view.api.call(api.get_project_usage, api.ProjectUsageQuery(view["project"], *days))
     if view["format"] != "csv":
-        return view.render("project_usage", report=report, period=report.period, totals=_totals(report.total))
+        is_project_tab = view.request.scope["path"].startswith(f"{PREFIX}/projects/")
+        project = await find_project(view) if is_project_tab else None
+        return view.render(
+            "project_usage", project=project, report=report, period=report.period, totals=_totals(report.total)
+        )
 
     query = api.ProjectPullsQuery(view["project"], *days, limit=MAX_PAGE_SIZE)
     repositories = await _all_pulls(view, query)

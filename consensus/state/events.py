@@ -27,6 +27,7 @@ from consensus.system.clock import MAX_CLOCK_SKEW_MS
 _MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
 MAX_SCANNED = 5000  # Rows examined for one filtered page, which takes a few milliseconds.
 PROMOTED_FROM = "promoted from "  # The detail of a promotion's events, before the name of its source.
+_NOTABLE_TYPES = ("tag.", "manifest.deleted", "vulnerability.", "activity.", "signature.rejected", "scan.failed")
 
 _COLUMNS = (
     "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail, hash"
@@ -226,7 +227,16 @@ def upcoming_repositories(txn: ReadTxn, after: int | None) -> tuple[list[str], i
     return list(dict.fromkeys(name for (name,) in rows)), until
 
 
-def recent_events(
+def is_routine(event_type: str, actor: str) -> bool:
+    """Return whether an event is the cluster's own routine work, such as a checkpoint, a scan or a copy.
+
+    A change to a tag, a deletion and an alert are never routine. Neither is an operator's request on a node's socket.
+    """
+    is_system = not actor or (actor.startswith("system:") and actor != "system:socket")
+    return is_system and not event_type.startswith(_NOTABLE_TYPES)
+
+
+def recent_events(  # noqa: PLR0913
     txn: ReadTxn,
     before: int | None,
     limit: int,
@@ -236,6 +246,7 @@ def recent_events(
     actor: str,
     is_visible: Callable[[str], bool],
     is_own_resource: Callable[[str], bool] = lambda _: False,
+    hide_routine: bool = False,
 ) -> tuple[list[Event], int | None]:
     """Return up to `limit` events that precede the cursor `before`, newest first, and the next value of `before`.
 
@@ -258,6 +269,7 @@ def recent_events(
             for cursor, name, type_, event_actor, resource in rows
             if is_wanted(name) or (type_.startswith("resource.") and is_wanted_resource(resource))
             if actor in ("", event_actor) and _matches(types, type_)
+            if not (hide_routine and is_routine(type_, event_actor))
         )
         selected += islice(matches, limit + 1)
         upto = start

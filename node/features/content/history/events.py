@@ -65,6 +65,9 @@ class RecentEventQuery(ApiRequest, frozen=True):
     actor: Annotated[_Filter, Meta(description="The event's actor, such as `user:alice`.")] = ""
     after: NumberCursor = ""
     limit: Limit = 100
+    hide_system: Annotated[
+        bool, Meta(description="Whether to omit the cluster's routine work, such as checkpoints, scans and copies.")
+    ] = False
 
 
 class TagHistoryQuery(ApiRequest, frozen=True):
@@ -158,6 +161,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         repositories=query.repositories,
         types=query.types,
         actor=query.actor,
+        hide_routine=query.hide_system,
         is_visible=partial(_is_visible, services.caller),
         is_own_resource=partial(_is_own_resource, services),
     )

@@ -38,6 +38,7 @@ RegionName = Annotated[
     str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
 ]
 Hour = Annotated[int, Meta(ge=0, le=24)]
+DailyPeriod = tuple[Annotated[Hour, Meta(title="From hour")], Annotated[Hour, Meta(title="Until hour")]]
 Regions = Annotated[tuple[RegionName, ...], Meta(max_length=MAX_REGIONS)]
 PlatformName = Annotated[str, Meta(max_length=64, examples=["linux/amd64", "linux/arm/v7"])]
 TrafficClass = Literal["demand", "policy", "repair"]
@@ -61,12 +62,12 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     repositories: Repositories
     regions: Annotated[Regions, Meta(min_length=1)]
     tags: Patterns = ()
-    types: Patterns = ()
+    types: Annotated[Patterns, Meta(title="Media or artifact types")] = ()
     platforms: Annotated[tuple[PlatformName, ...], Meta(max_length=MAX_PATTERNS), since(PLATFORMS_VERSION)] = ()
     copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)] | None = None
     priority: Annotated[int, Meta(ge=-100, le=100)] = 0
     deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None = None
-    slo: Annotated[float, Meta(gt=0, lt=1)] | None = None
+    slo: Annotated[Annotated[float, Meta(gt=0, lt=1)] | None, Meta(title="Fraction that must meet the deadline")] = None
 
     def __post_init__(self) -> None:
         _require_distinct(self.regions)
@@ -105,6 +106,7 @@ class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
     regions: Annotated[
         Regions,
         Meta(description="The older name of `denied_regions`.", extra_json_schema={"deprecated": True}),
+        Meta(title="Denied regions (older field)"),
     ] = ()
 
     def __post_init__(self) -> None:
@@ -142,11 +144,11 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
     all of them apply.
     """
 
-    bytes_per_second: Annotated[int, Meta(ge=MIN_BYTES_PER_SECOND, lt=1 << 48)]
-    sources: Regions = ()
-    targets: Regions = ()
-    hours: tuple[Hour, Hour] | None = None
-    classes: Annotated[tuple[TrafficClass, ...], Meta(max_length=3)] = ()
+    bytes_per_second: Annotated[int, Meta(ge=MIN_BYTES_PER_SECOND, lt=1 << 48), Meta(title="Maximum rate")]
+    sources: Annotated[Regions, Meta(title="Source regions")] = ()
+    targets: Annotated[Regions, Meta(title="Target regions")] = ()
+    hours: DailyPeriod | None = None
+    classes: Annotated[tuple[TrafficClass, ...], Meta(max_length=3), Meta(title="Kinds of traffic")] = ()
 
     def applies_at(self, hour: int) -> bool:
         """Return whether the limit applies during the given hour of the day."""

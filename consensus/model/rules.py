@@ -80,12 +80,17 @@ class TagNamingRule(ScopedSpec, frozen=True):
     except from the globs in `deny` that start with `sha256-`.
     """
 
-    allow: Annotated[TagGlobs, Meta(description="Globs of the allowed tags. Other tags are refused.")] = ()
+    allow: Annotated[
+        TagGlobs, Meta(description="Globs of the allowed tags. Other tags are refused."), Meta(title="Allowed tags")
+    ] = ()
     allow_versions: Annotated[
         bool,
         Meta(description="Whether to allow semantic versions, such as v1.2.3 and 1.2.3-rc.1. Other tags are refused."),
+        Meta(title="Allow semantic versions"),
     ] = False
-    deny: Annotated[TagGlobs, Meta(description="Globs of the tags to refuse, even if they are allowed.")] = ()
+    deny: Annotated[
+        TagGlobs, Meta(description="Globs of the tags to refuse, even if they are allowed."), Meta(title="Refused tags")
+    ] = ()
 
     def __post_init__(self) -> None:
         if not (self.allow or self.allow_versions or self.deny):
@@ -109,6 +114,7 @@ _Limit = Annotated[int, Meta(ge=0, le=MAX_INTEGER)]
 MaxBytes = Annotated[
     _Limit | None,
     Meta(description="The limit on the size of all manifests and their blobs. Shared content counts once."),
+    Meta(title="Maximum size"),
 ]
 MaxTags = Annotated[_Limit | None, Meta(description="The limit on the number of tags.")]
 MaxRepositories = Annotated[
@@ -124,6 +130,7 @@ MaxMetadataBytes = Annotated[
         description="The limit on the space in every member's database. It replaces a project's built-in limit of "
         "1 GiB. Without it, `max_bytes` implies a limit of twice its value plus 4 MiB."
     ),
+    Meta(title="Maximum size of metadata"),
 ]
 
 

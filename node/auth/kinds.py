@@ -95,7 +95,9 @@ class Robot(ResourceSpec, frozen=True):
     description: Description = ""
     disabled: Disabled = False
     expires: Annotated[
-        Annotated[datetime, Meta(tz=True)] | None, Meta(description="The time from which the robot is refused.")
+        Annotated[datetime, Meta(tz=True)] | None,
+        Meta(description="The time from which the robot is refused."),
+        Meta(title="Expiry time"),
     ] = None
     repositories: Annotated[
         Repositories,
@@ -171,6 +173,7 @@ class RateLimit(ResourceSpec, frozen=True):
             description="What has an allowance of its own. A project's robots and CI identities have one together. "
             "Anonymous requests are always counted per address."
         ),
+        Meta(title="Count requests per"),
     ] = "principal"
 
     def needed_version(self) -> int:

@@ -48,6 +48,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
             description="The time after which garbage collection deletes a blob that no manifest references. "
             "0 disables garbage collection."
         ),
+        Meta(title="Delay of garbage collection"),
     ] = None
     default_quota: Annotated[
         DefaultQuota | None,

@@ -115,15 +115,26 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
             max_length=16,
             description="Each claim must match one of its globs. Write a nested claim as `/outer/inner` (RFC 6901).",
         ),
+        Meta(title="Required claims"),
     ] = msgspec.field(default_factory=dict)
     session_seconds: Annotated[
-        int, Meta(ge=60, le=86_400, description="How long a login lasts, even if the workload's token expires sooner.")
+        int,
+        Meta(ge=60, le=86_400, description="How long a login lasts, even if the workload's token expires sooner."),
+        Meta(title="Length of a login"),
     ] = DEFAULT_SESSION_SECONDS
     jwks: Annotated[
-        str, Meta(max_length=16_384, description="The issuer's public keys as a JSON Web Key Set. Nothing is fetched.")
+        str,
+        Meta(max_length=16_384, description="The issuer's public keys as a JSON Web Key Set. Nothing is fetched."),
+        Meta(title="Public keys of the issuer"),
     ] = ""
-    jwks_url: Annotated[_Url, Meta(description="The URL of the key set. By default, discovery provides it.")] = ""
-    jwks_bearer_token: Annotated[Secret, Meta(description="A token that is sent to `jwks_url`.")] = ""
+    jwks_url: Annotated[
+        _Url,
+        Meta(description="The URL of the key set. By default, discovery provides it."),
+        Meta(title="URL of the public keys"),
+    ] = ""
+    jwks_bearer_token: Annotated[
+        Secret, Meta(description="A token that is sent to `jwks_url`."), Meta(title="Token for that URL")
+    ] = ""
     ca_certificate: _CaCertificate = ""
 
     def __post_init__(self) -> None:

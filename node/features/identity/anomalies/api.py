@@ -19,12 +19,15 @@ class AnomalyPolicy(ResourceSpec, frozen=True):
 
     enabled: Annotated[bool, Meta(description="Whether to learn from activity and report what is unusual.")] = True
     learning_seconds: Annotated[
-        int, Meta(ge=0, le=90 * 86_400, description="How long activity is observed before it counts as normal.")
+        int,
+        Meta(ge=0, le=90 * 86_400, description="How long activity is observed before it counts as normal."),
+        Meta(title="Learning period"),
     ] = 7 * 86_400
     ignored_principals: Annotated[
         tuple[str, ...],
         Meta(max_length=256, description="Principals that are never reported, such as `robot:mirror`."),
         choices_from("subjects"),
+        Meta(title="Ignored accounts"),
     ] = ()
 
 

@@ -37,7 +37,9 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     """
 
     tags: Annotated[TagGlobs, Meta(description="Globs of the tags that the policy selects. It can be empty.")] = ("*",)
-    keep_tags: Annotated[TagGlobs, Meta(description="Globs of the tags that no policy may remove.")] = ()
+    keep_tags: Annotated[
+        TagGlobs, Meta(description="Globs of the tags that no policy may remove."), Meta(title="Always keep these tags")
+    ] = ()
     except_tags: Annotated[
         TagGlobs,
         since(TAG_ORDER_VERSION),
@@ -50,19 +52,34 @@ class RetentionPolicy(ScopedSpec, frozen=True):
             description="Whether to judge images instead of tags. `keep_last` then counts images, an image is as new "
             "as its newest tag, and its tags stay as long as one of them stays or it belongs to another image."
         ),
+        Meta(title="Count images instead of tags"),
     ] = False
-    keep_last: Annotated[_Count, Meta(description="Keep this many of the most recently set tags per repository.")] = (
-        None
-    )
+    keep_last: Annotated[
+        _Count,
+        Meta(description="Keep this many of the most recently set tags per repository."),
+        Meta(title="Newest tags to keep"),
+    ] = None
     keep_younger_than_seconds: Annotated[_Seconds, Meta(description="Keep the tags that were set this recently.")] = (
         None
     )
     keep_pulled_within_seconds: Annotated[
         _Seconds, Meta(description="Keep the tags and images that were pulled in any region, or set, this recently.")
     ] = None
-    keep_majors: Annotated[_Count, Meta(description="Keep only this many of the highest major versions.")] = None
-    keep_minors: Annotated[_Count, Meta(description="Keep only this many minor versions of each major version.")] = None
-    keep_patches: Annotated[_Count, Meta(description="Keep only this many patches of each minor version.")] = None
+    keep_majors: Annotated[
+        _Count,
+        Meta(description="Keep only this many of the highest major versions."),
+        Meta(title="Major versions to keep"),
+    ] = None
+    keep_minors: Annotated[
+        _Count,
+        Meta(description="Keep only this many minor versions of each major version."),
+        Meta(title="Minor versions to keep"),
+    ] = None
+    keep_patches: Annotated[
+        _Count,
+        Meta(description="Keep only this many patches of each minor version."),
+        Meta(title="Patch versions to keep"),
+    ] = None
     undated_tags: Annotated[
         Literal["keep", "oldest"],
         since(TAG_ORDER_VERSION),
@@ -86,6 +103,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         int,
         Meta(ge=0, le=100),
         Meta(description="The share of a repository above which a run needs confirmation. With 100 it never does."),
+        Meta(title="Ask before removing more than (%)"),
     ] = 50
     interval_seconds: Annotated[
         int,
@@ -93,6 +111,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         Meta(
             description="The time from a change or run of the policy to its next run. With 0 it runs only on request."
         ),
+        Meta(title="Run every"),
     ] = DAY_SECONDS
 
     def __post_init__(self) -> None:

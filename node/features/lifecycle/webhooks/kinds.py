@@ -62,8 +62,16 @@ class Webhook(ResourceSpec, frozen=True):
         tuple[RepositoryGlob, ...], Meta(max_length=32, description="If set, only events of these repositories match.")
     ] = ()
     tags: Annotated[tuple[Glob, ...], Meta(max_length=32, description="If set, only events of these tags match.")] = ()
-    secret: Annotated[Secret, Meta(description="The signing key: `whsec_` followed by base64, or any other text.")] = ""
-    authorization: Annotated[Secret, Meta(description="The Authorization header, such as `Bearer <token>`.")] = ""
+    secret: Annotated[
+        Secret,
+        Meta(description="The signing key: `whsec_` followed by base64, or any other text."),
+        Meta(title="Signing secret"),
+    ] = ""
+    authorization: Annotated[
+        Secret,
+        Meta(description="The Authorization header, such as `Bearer <token>`."),
+        Meta(title="Authorization header"),
+    ] = ""
     ca_certificate: Annotated[
         str, Meta(max_length=16_384, description="PEM certificates to trust instead of the system's authorities.")
     ] = ""
@@ -72,6 +80,7 @@ class Webhook(ResourceSpec, frozen=True):
     max_backoff_seconds: Annotated[
         float,
         Meta(ge=0.05, le=3600, description="The longest pause between two attempts. In a project it is at least 5 s."),
+        Meta(title="Longest pause between attempts"),
     ] = 60
 
     def __post_init__(self) -> None:

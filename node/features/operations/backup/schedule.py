@@ -59,7 +59,12 @@ class BackupSchedule(ResourceSpec, frozen=True):
     interval_seconds: Annotated[
         int, Meta(ge=60, le=MAX_SECONDS), Meta(description="The time between the starts of two backups.")
     ] = DAY_SECONDS
-    keep: Annotated[int, Meta(ge=1, le=1000), Meta(description="The number of this schedule's backups to keep.")] = 7
+    keep: Annotated[
+        int,
+        Meta(ge=1, le=1000),
+        Meta(description="The number of this schedule's backups to keep."),
+        Meta(title="Backups to keep"),
+    ] = 7
     region: Annotated[
         RegionName | None,
         Meta(description="The region of the destination, for residency rules. By default, the leader's region."),

@@ -39,6 +39,7 @@ class UpgradePolicy(ResourceSpec, frozen=True):
     hold: Annotated[
         bool,
         Meta(description="Whether to keep the current cluster version, so that upgraded members can be rolled back."),
+        Meta(title="Hold the cluster version"),
     ] = False
 
 

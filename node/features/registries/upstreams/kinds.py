@@ -45,10 +45,14 @@ class Upstream(RemoteRegistry, frozen=True, kw_only=True):
         Meta(max_length=64, description="If set, only these repositories are fetched. The names are the upstream's."),
     ] = ()
     tag_ttl_seconds: Annotated[
-        float, Meta(ge=0, le=1e9, description="How long a tag is served without asking the upstream about it.")
+        float,
+        Meta(ge=0, le=1e9, description="How long a tag is served without asking the upstream about it."),
+        Meta(title="Check tags again after"),
     ] = 300
     default: Annotated[
-        bool, Meta(description="Whether pulls of unknown repositories go to this upstream, as Docker's mirrors need.")
+        bool,
+        Meta(description="Whether pulls of unknown repositories go to this upstream, as Docker's mirrors need."),
+        Meta(title="Use for unknown repositories"),
     ] = False
     hosts: Annotated[
         tuple[Host, ...],

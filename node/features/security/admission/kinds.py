@@ -34,18 +34,37 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
     """A limit on an image's vulnerabilities. An image whose scan has failed always breaks it."""
 
     deny_severity: Annotated[
-        Literal["low", "medium", "high", "critical"], Meta(description="The lowest severity that blocks an image.")
+        Literal["low", "medium", "high", "critical"],
+        Meta(description="The lowest severity that blocks an image."),
+        Meta(title="Lowest blocked severity"),
     ] = "critical"
-    unknown_severity: Annotated[_Choice, Meta(description="What to do with a finding that has no severity.")] = "deny"
-    unscanned: Annotated[_Choice, Meta(description="What to do with an image until it has been scanned.")] = "deny"
-    not_covered: Annotated[_Choice, Meta(description="What to do with content that the scanner cannot judge.")] = "deny"
-    only_fixable: Annotated[bool, Meta(description="Whether to ignore findings for which no fix exists.")] = False
+    unknown_severity: Annotated[
+        _Choice,
+        Meta(description="What to do with a finding that has no severity."),
+        Meta(title="Findings without a severity"),
+    ] = "deny"
+    unscanned: Annotated[
+        _Choice,
+        Meta(description="What to do with an image until it has been scanned."),
+        Meta(title="Images that are not scanned yet"),
+    ] = "deny"
+    not_covered: Annotated[
+        _Choice,
+        Meta(description="What to do with content that the scanner cannot judge."),
+        Meta(title="Content that cannot be scanned"),
+    ] = "deny"
+    only_fixable: Annotated[
+        bool,
+        Meta(description="Whether to ignore findings for which no fix exists."),
+        Meta(title="Only findings with a fix"),
+    ] = False
     grace_period_seconds: Annotated[
         int, Meta(ge=0, le=10**9, description="How long to ignore a finding that became known after the image's push.")
     ] = 0
     third_party: Annotated[
         _Choice,
         Meta(description="What to do with programs without a package manager, and with OS packages of other vendors."),
+        Meta(title="Third-party software"),
     ] = "allow"
 
     def denies(self, severity: Severity) -> bool:
@@ -72,9 +91,19 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     mode: Annotated[
         Literal["enforce", "warn"], Meta(description="Whether to refuse the request, or only to warn the client.")
     ] = "enforce"
-    require_signature: Annotated[Signers | None, Meta(description="The signers, one of which must have signed.")] = None
-    require_provenance: Annotated[ProvenanceRule | None, Meta(description="The required build provenance.")] = None
-    vulnerabilities: Annotated[VulnerabilityRule | None, Meta(description="The limit on vulnerabilities.")] = None
+    require_signature: Annotated[
+        Signers | None,
+        Meta(description="The signers, one of which must have signed."),
+        Meta(title="Require a signature"),
+    ] = None
+    require_provenance: Annotated[
+        ProvenanceRule | None,
+        Meta(description="The required build provenance."),
+        Meta(title="Require build provenance"),
+    ] = None
+    vulnerabilities: Annotated[
+        VulnerabilityRule | None, Meta(description="The limit on vulnerabilities."), Meta(title="Limit vulnerabilities")
+    ] = None
     blocked_digests: Annotated[
         tuple[DigestText, ...], Meta(max_length=1000, description="The images and indexes to refuse.")
     ] = ()
@@ -83,6 +112,7 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         Meta(
             max_length=4096, description="A CEL expression that must be true. Only cluster-wide policies can have one."
         ),
+        Meta(title="Custom condition"),
     ] = ""
     message: Annotated[
         str, Meta(max_length=200, description="A text to add to each refusal, such as whom to contact.")

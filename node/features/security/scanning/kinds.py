@@ -51,7 +51,9 @@ class ScanPolicy(ResourceSpec, frozen=True):
         int, Meta(ge=GIB // 4, le=1024 * GIB, description="The memory limit of the scanning process.")
     ] = 2 * GIB
     max_unpacked_bytes: Annotated[
-        int, Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer.")
+        int,
+        Meta(ge=1024, le=2**50, description="The limit on the uncompressed size of one layer."),
+        Meta(title="Maximum size of an unpacked layer"),
     ] = 20 * GIB
     max_advisory_age_seconds: Annotated[
         int,
@@ -81,7 +83,9 @@ class ExternalScanner(ScopedSpec, frozen=True):
     ] = ""
     timeout_seconds: Annotated[float, Meta(ge=1, le=86_400, description="The time limit for one image.")] = 900
     rescan_seconds: Annotated[
-        int, Meta(ge=3600, le=10**9, description="The age at which an image's findings are requested again.")
+        int,
+        Meta(ge=3600, le=10**9, description="The age at which an image's findings are requested again."),
+        Meta(title="Scan again after"),
     ] = 86_400
 
     def __post_init__(self) -> None:
@@ -131,9 +135,20 @@ class VulnerabilityException(ScopedSpec, frozen=True):
 class Signers(ResourceSpec, frozen=True):
     """A set of trusted signers. A signature by any one of them is enough."""
 
-    public_keys: Annotated[tuple[Pem, ...], Meta(max_length=32, description="cosign public keys, in PEM format.")] = ()
-    keyless: Annotated[tuple[KeylessSigner, ...], Meta(max_length=32, description="Sigstore identities.")] = ()
-    notation: Annotated[tuple[NotationSigner, ...], Meta(max_length=32, description="Notation authorities.")] = ()
+    public_keys: Annotated[
+        tuple[Annotated[Pem, Meta(title="Public key")], ...],
+        Meta(max_length=32, description="cosign public keys, in PEM format."),
+    ] = ()
+    keyless: Annotated[
+        tuple[KeylessSigner, ...],
+        Meta(max_length=32, description="Sigstore identities."),
+        Meta(title="Keyless signers"),
+    ] = ()
+    notation: Annotated[
+        tuple[NotationSigner, ...],
+        Meta(max_length=32, description="Notation authorities."),
+        Meta(title="Notation signers"),
+    ] = ()
 
     def check(self, field: str) -> None:
         """Raise ValueError, with a message that starts with `field`, if a signer is unusable or there is none."""

@@ -199,20 +199,65 @@ def test_form_on_another_origin_cannot_post(page: Page, site: Site) -> None:
     assert site.digest("eu", "forged/app", "1") == manifest.digest
 
 
+def test_admission_policy_is_written_without_json(page: Page, site: Site) -> None:
+    site.open(page, "/settings/AdmissionPolicy/new")
+    page.get_by_label("Name", exact=True).fill("signed")
+    page.get_by_label("Find repositories").fill("signed/**")
+    button(page, "Add to Repositories").click()
+    expect(page.get_by_label("Repositories", exact=True)).to_have_value("signed/**")
+
+    page.get_by_role("checkbox", name="Require a signature").check()
+    signers = page.get_by_role("group", name="Keyless signers")
+    for identity in ("mistake", "ci@example.com"):
+        button(signers, "Add to Keyless signers").click()
+        signers.get_by_label("Issuer").last.fill("https://id.example")
+        signers.get_by_label("Identity").last.fill(identity)
+    button(signers, "Remove").first.click()
+
+    page.get_by_role("checkbox", name="Limit vulnerabilities").check()
+    page.get_by_label("Grace period", exact=True).fill("2")
+    page.get_by_label("Unit of Grace period").select_option(label="hours")
+    submit(page, "Show YAML")
+    expect(page.locator("#yaml")).to_contain_text("grace_period_seconds: 7200")
+    assert not accessibility_problems(page, [NARROW])
+
+    submit(page, "Apply")
+    assert call(site.cluster["us"], "GET", "/resources/AdmissionPolicy/signed")["spec"] == {
+        "repositories": ["signed/**"],
+        "require_signature": {"keyless": [{"issuer": "https://id.example", "identity": "ci@example.com"}]},
+        "vulnerabilities": {"grace_period_seconds": 7200},
+    }
+
+
+def test_regions_are_picked_and_an_unedited_time_is_kept(page: Page, site: Site) -> None:
+    site.open(page, "/settings/ResidencyRule/new")
+    page.get_by_label("Name", exact=True).fill("picked")
+    page.get_by_label("Repositories", exact=True).fill("picked/**")
+    page.get_by_role("group", name="Allowed regions").get_by_label("us", exact=True).check()
+    expect(page.get_by_text("older field")).to_have_count(0)
+    submit(page, "Show YAML")
+    expect(page.locator("#yaml")).to_contain_text("allowed_regions: - us")
+
+    site.cluster["eu"].apply({"kind": "Robot", "name": "timed", "spec": {"expires": "2099-01-01T10:00:00.5+02:00"}})
+    page.goto(site.url("/settings/Robot/resources/timed"))
+    submit(page, "Preview the change")
+    expect(page.locator("#preview")).to_contain_text("Nothing would change")
+
+
 def test_main_pages_are_accessible_and_fit_a_phone(page: Page, site: Site) -> None:
     site.push_samples("demo/shop/web")
     page.goto(site.url("/"))
     problems = accessibility_problems(page, [NARROW])
     log_in(page, site.admin)
-    paths = ("/", "/repositories", "/repositories/demo/shop/web", "/images/demo/shop/web:latest")
+    paths = ("/operations/overview", "/repositories", "/repositories/demo/shop/web", "/images/demo/shop/web:latest")
     for path in (*paths, "/activity?repositories=demo/**", "/access/robots", "/operations"):
         page.goto(site.url(path))
-        problems += accessibility_problems(page, [WIDE, NARROW] if path == "/" else [NARROW])
+        problems += accessibility_problems(page, [WIDE, NARROW] if path == paths[0] else [NARROW])
     assert not problems
 
 
 def test_overview_follows_the_loss_and_return_of_regions(page: Page, site: Site) -> None:
-    site.open(page, "/")
+    site.open(page, "/operations/overview")
     card = page.locator("[data-region=ap]")
     shape = page.get_by_role("img", name="The regions").locator("g", has=page.get_by_text("ap", exact=True))
     outline = shape.locator("rect").first

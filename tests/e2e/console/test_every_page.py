@@ -36,10 +36,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 WITHOUT_HTML = {"/static/{name}", "/login/sso", "/login/callback"}  # The last two redirect, or show the error page.
 PATHS = {
-    "overview": "/",
+    "start": "/",
+    "overview": "/operations/overview",
     "single-copies": "/single-copies",
     "projects": "/projects",
-    "project-members": "/projects/demo",
+    "new-project": "/projects/-/new",
+    "project": "/projects/demo",
+    "project-usage-tab": "/projects/demo/usage",
+    "project-members": "/projects/demo/members",
     "project-robots": "/projects/demo/robots",
     "project-rules": "/projects/demo/rules",
     "project-webhooks": "/projects/demo/webhooks",
@@ -62,6 +66,7 @@ PATHS = {
     "users": "/access/users",
     "bindings": "/access/bindings",
     "kinds": "/settings",
+    "replication": "/settings/groups/replication",
     "resources": "/settings/ReplicationRule",
     "new-resource": "/settings/ReplicationRule/new",
     "editor": "/settings/ReplicationRule/resources/demo/web",
@@ -131,8 +136,8 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
     for name, start, fields, action, proof in (
         ("confirmation", "image", {}, "Delete tag", "Delete the tag"),
         ("secret", "tokens", {"Name": "laptop"}, "Create token", "Store the secret now"),
-        ("preview", "editor", {"priority": "5"}, "Preview the change", "priority: 5"),
-        ("invalid-form", "editor", {"priority": "high"}, "Preview the change", "priority:"),
+        ("preview", "editor", {"Priority": "5"}, "Preview the change", "priority: 5"),
+        ("invalid-form", "editor", {"Priority": "high"}, "Preview the change", "priority:"),
     ):
         page.goto(site.url(PATHS[start]))
         for label, value in fields.items():
@@ -202,7 +207,7 @@ def test_resource_changes_only_when_its_preview_is_applied(page: Page, site: Sit
     site.cluster["eu"].apply({"kind": "Robot", "name": "edited", "spec": {"description": "old"}})
     site.open(page, "/settings/Robot/resources/edited")
     for text in ("draft", "new"):
-        page.get_by_role("textbox", name=re.compile("^description")).fill(text)
+        page.get_by_role("textbox", name=re.compile("^Description")).fill(text)
         expect(button(page, "Apply")).to_be_hidden()  # An edit removes the preview of the draft.
         submit(page, "Preview the change")
         expect(page.locator("#preview")).to_contain_text(

@@ -35,7 +35,7 @@ def check_page(page: Page, name: str) -> None:
 def add_member(page: Page, subject: str, role: str) -> None:
     follow(page, "Members")
     page.get_by_label("User, group or robot").fill(subject)
-    page.get_by_role("combobox").select_option(role)
+    page.locator("select[name=role]").select_option(role)
     submit(page, "Add member")
     expect(row(page, subject).first).to_contain_text(role)
 
@@ -54,6 +54,8 @@ def shown_key(page: Page) -> Credentials:
 
 def create_resource(page: Page, link: str, fields: Mapping[str, str]) -> None:
     follow(page, link)
+    if link == "New CI identity":
+        page.get_by_role("button", name="Add to Required claims").click()
     for name, value in fields.items():
         page.locator(f'[name="{name}"]').fill(value)
     submit(page, "Preview the change")
@@ -63,7 +65,8 @@ def create_resource(page: Page, link: str, fields: Mapping[str, str]) -> None:
 
 
 def add_members(page: Page) -> None:
-    assert page.get_by_role("option").all_inner_texts() == ["reader", "writer", "maintainer"]
+    follow(page, "Members")
+    assert page.locator("select[name=role] option").all_inner_texts() == ["reader", "writer", "maintainer"]
     add_member(page, "bob", "writer")
     add_member(page, "group:corp/payments", "reader")
     add_member(page, "bobb", "reader")
@@ -78,7 +81,7 @@ def add_members(page: Page) -> None:
 def create_robot_and_build(page: Page, company: Company) -> Credentials:
     follow(page, "Robots")
     page.get_by_label("Name").fill("ci")
-    page.get_by_role("combobox").select_option("writer")
+    page.locator("select[name=role]").select_option("writer")
     submit(page, "Create robot")
     first = shown_key(page)
     company.build(first[1])
@@ -95,7 +98,8 @@ def create_robot_and_build(page: Page, company: Company) -> Credentials:
 
 
 def add_ci_identity(page: Page, company: Company) -> None:
-    fields = {"spec.issuer": company.issuer.url, "spec.audience": HOST, "spec.claims": '{"project_id": ["7654321"]}'}
+    fields = {"spec.issuer": company.issuer.url, "spec.audience": HOST}
+    fields |= {"spec.claims[0].name": "project_id", "spec.claims[0].value": "7654321"}
     create_resource(page, "New CI identity", {"name": "gitlab", **fields})
     add_member(page, "workload:payments/gitlab", "writer")
     assert company.can_pull(company.ci_job())
@@ -103,8 +107,8 @@ def add_ci_identity(page: Page, company: Company) -> None:
 
 def set_rules(page: Page, company: Company) -> None:
     follow(page, "Rules")
-    create_resource(page, "New RetentionPolicy", {"name": "ci-builds", "spec.tags": "ci-*", "spec.keep_last": "10"})
-    create_resource(page, "New ImmutabilityRule", {"name": "releases", "spec.tags": "v*"})
+    create_resource(page, "New retention policy", {"name": "ci-builds", "spec.tags": "ci-*", "spec.keep_last": "10"})
+    create_resource(page, "New immutability rule", {"name": "releases", "spec.tags": "v*"})
     assert not company.can_delete_release()
     check_page(page, "rules")
 
@@ -146,9 +150,12 @@ def share_images(page: Page, company: Company) -> None:
 def test_lead_follows_the_guide_alone(page: Page, company: Company) -> None:
     succeeds(company.node.directory, "project", "create", "payments", "--maintainer", "carol")
 
-    page.goto(f"http://{company.node.address}/ui/projects")
+    page.goto(f"http://{company.node.address}/ui/")
     log_in(page, company.users["carol"])
-    expect(page.get_by_role("row").get_by_role("link")).to_have_text(["base", "payments"])
+    projects = page.get_by_role("list", name="Projects").get_by_role("link")
+    expect(projects).to_have_text(["payments"])
+    follow(page, "Show public projects too")
+    expect(projects).to_have_text(["base", "payments"])
     check_page(page, "list")
     follow(page, "payments")
 

@@ -9,6 +9,7 @@ import pytest
 
 from chaos.harness.access import binding
 from node.console import forms
+from node.console.fields import fields_of
 from tests.support.access import Credentials, SecuredNode
 from tests.support.console.client import Browser, Document, console_node
 from tests.support.management import document
@@ -147,8 +148,8 @@ async def test_pages_point_out_anonymous_access_and_forbidden_regions(tmp_path: 
 
 def test_a_carriage_return_survives_in_a_field_that_was_not_edited() -> None:
     spec = {"description": "a\rb"}
-    fields = forms.fields_of({"properties": {"description": {"type": "string"}}}, spec)
-    assert fields[0].control == "long_text"
+    fields = fields_of({"properties": {"description": {"type": "string"}}}, spec)
+    assert forms.form_from(fields, spec) == {"spec.description": "a\nb"}
     assert forms.spec_from(fields, {"spec.description": "a\nb"}, spec) == spec
 
 

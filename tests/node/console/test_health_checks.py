@@ -18,4 +18,4 @@ async def test_members_page_and_overview_show_a_failed_check(tmp_path: Path) -> 
         members = Document(await browser.get("/ui/operations")).text
         assert "The bucket <b>images</b> is down." in members
         assert "Start the S3 server." in members
-        assert "Degraded" in Document(await browser.get("/ui/")).text
+        assert "Degraded" in Document(await browser.get("/ui/operations/overview")).text

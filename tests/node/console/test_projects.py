@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.support.access import SecuredNode
 from tests.support.console.client import Browser, Document
 from tests.support.management import document
 
 
 async def test_administrator_creates_and_deletes_a_project(secured: SecuredNode, admin: Browser) -> None:
-    created = await admin.submit("/ui/projects", "Create project", name="pay", maintainer="carol")
+    created = await admin.submit("/ui/projects/-/new", "Create project", name="pay", maintainer="carol")
     assert "there is no such user" in (await admin.get(created.headers["location"])).text
-    taken = await admin.submit("/ui/projects", "Create project", name="pay")
+    taken = await admin.submit("/ui/projects/-/new", "Create project", name="pay")
     assert (taken.status_code, "name is taken" in taken.text) == (409, True)
 
     await secured.admin.node.push_image("pay/app", "v1")
@@ -36,7 +38,52 @@ async def test_editor_keeps_resources_with_the_same_name_apart(secured: SecuredN
 async def test_reader_gets_no_members_and_no_forms(secured: SecuredNode) -> None:
     await secured.admin.post("/projects", name="pay", public=True, maintainers=["user:carol"])
     browser = await Browser(secured).log_in(await secured.user("bob"))
-    for tab in ("", "/robots", "/rules", "/webhooks", "/settings"):
+    for tab in ("", "/members", "/robots", "/rules", "/webhooks", "/settings"):
         response = await browser.get(f"/ui/projects/pay{tab}")
         assert response.status_code in (200, 403)
         assert ("carol" in response.text, [form.button for form in Document(response).forms]) == (False, ["Log out"])
+
+
+async def test_start_page_lists_own_projects_and_searches_the_visible_ones(
+    secured: SecuredNode, admin: Browser
+) -> None:
+    async def listed(browser: Browser, query: str = "") -> list[str]:
+        return re.findall(r'href="/ui/projects/([\w-]+)"', (await browser.get(f"/ui/?{query}")).text)
+
+    public = [f"base-{number:02}" for number in range(30)]
+    await secured.admin.apply(*(document("Project", name, {"public": True}) for name in public))
+    await secured.admin.post("/projects", name="pay", description="Card team", public=True, maintainers=["user:carol"])
+    await secured.admin.post("/projects", name="cards")
+    carol = await Browser(secured).log_in(await secured.user("carol"))
+
+    assert await listed(carol) == ["pay"]
+    assert await listed(carol, "q=CARD") == ["pay"]
+    assert await listed(admin, "q=CARD") == ["cards", "pay"]
+    assert await listed(carol, "show=all") == public[:24]
+    assert await listed(carol, f"show=all&after={public[23]}") == [*public[24:], "pay"]
+
+
+async def test_project_lists_only_its_repositories_that_the_user_can_pull(secured: SecuredNode) -> None:
+    await secured.admin.post("/projects", name="pay")
+    for repository in ("pay/app", "pay/secret", "pay-b/app", "pay0/app", "repay/app"):
+        await secured.admin.node.push_image(repository, "v1")
+    browser = await Browser(secured).log_in(await secured.user("bob", "reader", "pay/app", "*/app"))
+    assert re.findall('href="/ui/repositories/(.*?)"', (await browser.get("/ui/projects/pay")).text) == ["pay/app"]
+
+
+async def test_pickers_offer_a_maintainer_nothing_of_other_projects(secured: SecuredNode, admin: Browser) -> None:
+    async def offered(browser: Browser, project: str) -> set[str]:
+        page = Document(await browser.get(f"/ui/settings/RoleBinding/new?project={project}"))
+        return {attributes.get("value", "") for tag, attributes in page.elements if tag == "option"}
+
+    for project, lead in (("pay", "user:carol"), ("hidden", "user:dave")):
+        await secured.admin.post("/projects", name=project, maintainers=[lead])
+        await secured.admin.apply(document("Robot", "ci") | {"project": project})
+    carol = await Browser(secured).log_in(await secured.user("carol"))
+
+    forbidden = {"hidden", "user:dave", "user:root", "robot:hidden/ci", "admin"}
+    assert forbidden <= await offered(admin, "hidden")
+    for project in ("", "pay", "hidden"):
+        values = await offered(carol, project)
+        assert values >= {"pay", "user:carol", "robot:pay/ci", "writer"}
+        assert not values & forbidden

@@ -114,8 +114,9 @@ async def test_an_error_marks_its_field_and_keeps_the_input(api: ManagedNode, br
 
 async def test_nested_fields_are_described_and_accept_pasted_pem_text(api: ManagedNode, browser: Browser) -> None:
     editor = await browser.get("/ui/settings/AdmissionPolicy/new")
-    assert "keyless[].issuer The URL of the OIDC issuer." in Document(editor).text
-    fields = {"spec.repositories": "**", "spec.require_signature": f'{{"public_keys": [\n"{PUBLIC_KEY}"\n]}}'}
+    assert "The URL of the OIDC issuer." in Document(editor).text
+    key = "spec.require_signature.public_keys[3]"
+    fields = {"spec.repositories": "**", "spec.require_signature": "on", f"{key}:row": "on", key: PUBLIC_KEY}
     assert (await browser.submit(editor, "Preview", name="a", apply="yes", **fields)).status_code == 303
     assert (await api.get("/resources/AdmissionPolicy/a"))["spec"]["require_signature"]["public_keys"] == [PUBLIC_KEY]
 
@@ -137,10 +138,34 @@ async def test_a_secret_is_kept_replaced_and_removed(api: ManagedNode, browser: 
         return not result["changes"][0].get("changed_secrets")
 
     await api.apply(document("Hook", "a", {"url": URL, "token": SECRET}))
-    steps = [({"spec.retries": "1"}, SECRET), ({"spec.token": "replaced"}, "replaced"), ({"clear.token": "on"}, "")]
+    steps = [
+        ({"spec.retries": "1"}, SECRET),
+        ({"spec.token": "replaced"}, "replaced"),
+        ({"spec.token:clear": "on"}, ""),
+    ]
     for change, expected in steps:
         preview = await browser.submit(HOOK_PAGE, "Preview", **change)
         assert ("the secret changes" in preview.text) == (expected != SECRET)
         assert (await browser.submit(preview, "Preview", apply="yes")).status_code == 303
         assert (await is_stored(expected), await is_stored("another")) == (True, False)
         assert not expected or expected not in Document(preview).text + (await browser.get(HOOK_PAGE)).text
+
+
+async def test_kinds_are_grouped_and_the_replication_kinds_share_a_page(browser: Browser) -> None:
+    for group, count in (("replication", 7), ("other", 2)):
+        assert (await browser.get(f"/ui/settings/groups/{group}")).text.count('/new"') == count
+
+
+async def test_yaml_of_a_draft_has_no_secrets(browser: Browser) -> None:
+    fields = {"spec.url": f"{URL}/credential", "spec.format": "slack", "spec.secret": SECRET}
+    page = Document(await browser.submit("/ui/settings/Webhook/new", "Preview", name="a", **fields))
+    (copied,) = [attributes["data-copy"] for _, attributes in page.elements if "data-copy" in attributes]
+    assert copied == f"kind: Webhook\nname: a\nspec:\n  format: slack\n  url: {URL}\n"
+
+
+async def test_a_claim_cannot_silently_replace_another(browser: Browser) -> None:
+    fields = {"spec.issuer": URL, "spec.audience": "a"}
+    for row in ("spec.claims[0]", "spec.claims[1]"):
+        fields |= {f"{row}:row": "on", f"{row}.name": "sub", f"{row}.value": row}
+    response = await browser.submit("/ui/settings/WorkloadIdentity/new", "Preview", name="a", **fields)
+    assert (response.status_code, "no other entry" in response.text) == (400, True)

@@ -24,7 +24,7 @@ console_node = partial(secured_node, auth={"mode": "rbac"}, outbound={"allowed_n
 
 @dataclass
 class Form:
-    """The target of a form, the values that a browser would send, and the text of its first button."""
+    """The target of a form, the values that a browser would send, and the text of its first submit button."""
 
     action: str
     values: dict[str, str] = field(default_factory=dict)
@@ -39,11 +39,15 @@ class Document(HTMLParser):
         self.elements: list[tuple[str, dict[str, str]]] = []
         self.forms: list[Form] = []
         self.text, self._url, self._form, self._open, self._name = "", response.url, Form(""), "", ""
+        self._in_template = False
         self.feed(response.text)
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         attributes = {name: value or "" for name, value in attrs}
         self.elements.append((tag, attributes))
+        self._in_template = self._in_template or tag == "template"
+        if self._in_template:
+            return
         self._open, self._name = tag if tag != "option" else "", attributes.get("name", self._name)
         if tag == "form":
             self._form = Form(str(self._url.join(attributes.get("action", ""))))
@@ -57,6 +61,7 @@ class Document(HTMLParser):
 
     def handle_endtag(self, tag: str) -> None:
         self._open = ""
+        self._in_template = self._in_template and tag != "template"
 
     def handle_data(self, data: str) -> None:
         self.text += data
@@ -64,7 +69,7 @@ class Document(HTMLParser):
             self._form.values[self._name] = data.removeprefix("\n").replace("\n", "\r\n")
         elif self._open == "option" and "value" not in self.elements[-1][1]:
             self._form.values[self._name] = data
-        elif self._open == "button":
+        elif self._open == "button" and self.elements[-1][1].get("type") != "button":
             self._form.button = self._form.button or data
 
 
@@ -99,6 +104,7 @@ def paths(method: str, **values: list[str]) -> list[str]:
     """Return the path of every page with this method, with each combination of the values of its parameters."""
     known = {"name": ["team/app:v1", "ci"], "repository": ["team/app"], "kind": ["Robot"], "id": ["1"]} | values
     known.setdefault("webhook", ["deploy"])
+    known.setdefault("group", ["replication"])
     known.setdefault("project", ["team"])
     return [
         "/ui" + re.sub(r"\{.*?\}", "{}", each.path).format(*chosen)

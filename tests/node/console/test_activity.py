@@ -1,0 +1,34 @@
+"""The system events on the activity page."""
+
+from __future__ import annotations
+
+import pytest
+
+from consensus.proposer import Actor, current_actor
+from consensus.state.events import is_routine
+from node.schemas.resources import ApplyRequest, ResourceDocument
+from tests.support.access import SecuredNode
+from tests.support.console.client import Browser
+
+
+async def test_system_events_are_hidden_without_an_empty_page(
+    secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await secured.robot("by-a-person")
+    documents = tuple(ResourceDocument("Robot", f"routine-{number}", {}) for number in range(60))
+    token = current_actor.set(Actor("system:test"))
+    await secured.services.resources.apply(ApplyRequest(documents), caller=secured.services.caller)
+    current_actor.reset(token)
+    monkeypatch.setattr("consensus.state.events.MAX_SCANNED", 2)
+
+    page = await admin.get("/ui/activity")
+    assert "by-a-person" in page.text
+    assert "routine-" not in page.text
+    for query in ("system=on", "actor=system:test"):
+        assert "routine-" in (await admin.get(f"/ui/activity?{query}")).text
+
+
+def test_deletions_alerts_and_operators_are_never_hidden() -> None:
+    assert not is_routine("tag.deleted", "system:retention")
+    assert not is_routine("vulnerability.found", "system:scanning")
+    assert not is_routine("resource.applied", "system:socket")

@@ -43,7 +43,7 @@ def spec_from(fields: Sequence[FormField], form: Form, current: Mapping[str, Any
     spec = dict(current)
     for field in fields:
         value = _read(field, f"{key}.{field.name}", form, current.get(field.name))
-        is_default = field.name not in current and field.control != "secret" and _is_default(field, value)
+        is_default = field.name not in current and _is_default(field, value)
         if value is None or is_default:
             spec.pop(field.name, None)
         else:
@@ -119,7 +119,10 @@ def summarize(fields: Sequence[FormField], spec: Mapping[str, Any]) -> list[str]
 
 
 def _is_default(field: FormField, value: Any) -> bool:
-    return msgspec.json.encode(value) == msgspec.json.encode(field.default)
+    if field.default is None or field.control == "secret":
+        return False
+    unedited = _read(field, field.name, inputs_of(field, field.name, field.default), None)
+    return bool(value == unedited)
 
 
 def _as_rows(value: Any) -> list[Any]:

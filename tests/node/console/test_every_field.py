@@ -31,6 +31,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "expires": "2099-01-01T10:20:30Z",
     "expression": "true",
     "copies": 2,
+    "gc_grace_seconds": 3600.5,
     "hours": [22, 0],
     "jwks": json.dumps({"keys": [{"kty": "EC"}]}),
     "public_keys": [SigningKey().public_pem, SigningKey().public_pem],

@@ -148,7 +148,7 @@ async def test_pages_point_out_anonymous_access_and_forbidden_regions(tmp_path: 
 
 def test_a_carriage_return_survives_in_a_field_that_was_not_edited() -> None:
     spec = {"description": "a\rb"}
-    fields = fields_of({"properties": {"description": {"type": "string"}}}, spec)
+    fields = fields_of({"properties": {"description": {"type": "string"}}})
     assert forms.form_from(fields, spec) == {"spec.description": "a\nb"}
     assert forms.spec_from(fields, {"spec.description": "a\nb"}, spec) == spec
 

@@ -160,7 +160,7 @@ async def test_yaml_of_a_draft_has_no_secrets(browser: Browser) -> None:
     fields = {"spec.url": f"{URL}/credential", "spec.format": "slack", "spec.secret": SECRET}
     page = Document(await browser.submit("/ui/settings/Webhook/new", "Preview", name="a", **fields))
     (copied,) = [attributes["data-copy"] for _, attributes in page.elements if "data-copy" in attributes]
-    assert copied == f"kind: Webhook\nname: a\nspec:\n  format: slack\n  url: {URL}\n"
+    assert copied == f"kind: Webhook\nname: a\nspec:\n  url: {URL}\n  format: slack\n"
 
 
 async def test_a_claim_cannot_silently_replace_another(browser: Browser) -> None:

@@ -200,6 +200,7 @@ def test_form_on_another_origin_cannot_post(page: Page, site: Site) -> None:
 
 
 def test_admission_policy_is_written_without_json(page: Page, site: Site) -> None:
+    site.cluster["eu"].apply({"kind": "Project", "name": "signed", "spec": {}})
     site.open(page, "/settings/AdmissionPolicy/new")
     page.get_by_label("Name", exact=True).fill("signed")
     page.get_by_label("Find repositories").fill("signed/**")

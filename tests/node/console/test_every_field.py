@@ -8,6 +8,8 @@ from importlib.metadata import files
 from pathlib import Path
 from typing import Any
 
+from node.console.fields import fields_of
+from node.console.forms import spec_from
 from node.features.loaded import KINDS
 from node.pki.ca import CertificateAuthority
 from node.resources.kinds import ResourceKind
@@ -104,15 +106,12 @@ async def test_a_fully_populated_resource_of_every_kind_survives_its_form(data_d
             assert SECRET not in editor.text + preview.text
             assert (await browser.submit(preview, "Preview", apply="yes")).status_code == 303, kind.name
             assert await api.get(path) == before
-            (await api.client.delete(path)).raise_for_status()
 
-            # Without a stored resource, every value must come from the inputs.
-            if any(kind.schema["properties"][name].get("deprecated") for name in spec):
-                continue
-            form = Document(editor).forms[-1].values | {"name": "default", "version": "0", "apply": "yes"}
-            form |= {f"spec.{name}": SECRET for name in kind.secret_fields if name in spec}
-            created = await browser.post(f"/ui/settings/{kind.name}/new", data=form)
-            assert created.status_code == 303, Document(created).text
-            before["spec"].pop("origin", None)
-            assert (await api.get(path))["spec"] == before["spec"]
-            (await api.client.delete(path)).raise_for_status()
+            # Without the stored spec, every value must come from the inputs.
+            form = {name: text.replace("\r\n", "\n") for name, text in Document(editor).forms[-1].values.items()}
+            rebuilt = spec_from(fields_of(kind.schema), form, {})
+            await api.apply(document(kind.name, "default", rebuilt))
+            assert await api.get(path) == before
+
+            if not kind.singleton:
+                (await api.client.delete(path)).raise_for_status()

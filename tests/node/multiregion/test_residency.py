@@ -32,7 +32,7 @@ OTHER = "hr/payroll"
 
 def deny_in_eu(*repositories: str, copies: int = 1, **fields: object) -> ReplicationPolicy:
     """Return a policy that denies these repositories in `eu` and requires `copies` regions for every push."""
-    residency = (ResidencyRule(repositories=repositories, regions=("eu",)),)
+    residency = (ResidencyRule(repositories=repositories, allowed_regions=("us", "ap")),)
     durable = (DurabilityRule(repositories=("**",), copies=copies, deadline_seconds=1),) if copies > 1 else ()
     return ReplicationPolicy(residency=residency, durability=durable, **fields)  # type: ignore[arg-type]
 

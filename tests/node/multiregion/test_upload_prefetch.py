@@ -238,6 +238,7 @@ async def test_upload_is_not_prefetched_without_rule_or_to_denied_region(cluster
             headers = [(REGION_HEADER, region), ("range", f"bytes={start}-")]
             statuses.append(await peer_get_status(us, path, headers))
         assert statuses == [403, 400]
+        assert await peer_get_status(us, path, [(REGION_HEADER, ""), ("range", "bytes=0-")]) == 403
 
 
 async def peer_get_status(region: ClusterNode, path: str, headers: list[tuple[str, str]]) -> int:

@@ -105,6 +105,8 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
         assert await (await free).read(0, 4) == b"free"
         with pytest.raises(RegionDenied):
             await denied
+        with pytest.raises(RegionDenied, match="has no region"):
+            await registry.open_local(typed_digest(b"denied"), "")
         monkeypatch.setattr("node.registry.service.LINK_WAIT_SECONDS", 0.05)
         with pytest.raises(RegionDenied):
             await registry.open_local(typed_digest(b"in no repository"), "us")

@@ -213,14 +213,15 @@ async def test_manifest_fails_with_the_reason_for_a_refused_record(
     assert not is_linked(cluster, layer)
 
 
+@pytest.mark.parametrize("regions", [{"regions": ["eu"]}, {"allowed_regions": ["ap", "eu", "us"]}])
 async def test_pending_mount_does_not_escape_a_new_residency_rule(
-    cluster: SharedLogCluster, ap: SharedLogMember
+    cluster: SharedLogCluster, ap: SharedLogMember, regions: dict[str, list[str]]
 ) -> None:
     await ap.upload("hr/payroll", b"{}")
     secret = await ap.upload("hr/payroll", b"secret")
     assert (await put_image(ap, secret, repository="hr/payroll")).status_code == 201
     assert (await ap.send(oci.mount_blob(APP, secret, "hr/payroll"))).status_code == 201
-    await cluster.direct.propose(resource(RESIDENCY_KIND, "hr", repositories=["hr/**"], regions=["eu"]))
+    await cluster.direct.propose(resource(RESIDENCY_KIND, "hr", repositories=["hr/**"], **regions))
 
     response = await put_image(ap, secret)
     assert response.status_code == 403

@@ -73,8 +73,9 @@ class TotalsReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LagReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Replication lag: the time from a blob's acknowledged push until it was stored on this node.
+    """Replication lag: the time for which this node needed a blob until it was stored.
 
+    It starts with the push if a rule required the blob then, and otherwise with the later rule, tag or request.
     The percentiles cover at most the last 1000 fetched blobs.
     """
 

@@ -16,6 +16,7 @@ import sqlite3
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -191,16 +192,17 @@ class PlacementController:
             self._adopt_policy(result.policy)
         is_finished = result.cursor == self._cursor
         self._cursor = result.cursor
+        needed_ms = self._scanned_until_ms  # Lag starts when a deadline does.
         self._update_slos(result, caught_up_ms)
 
         if result.fetches:  # They may be more urgent than the queued fetches.
             self._backlog.requeue(request.digest for request in self._ready)
             self._ready.clear()
             # Add them before any await, because the cursor has already moved past them.
-            self._backlog.add(result.fetches, clock.monotonic())
+            self._backlog.add([replace(fetch, needed_ms=needed_ms) for fetch in result.fetches], clock.monotonic())
 
         prefetches = await self._prefetcher.plan(read, result.policy, result.applied)
-        self._backlog.add(prefetches, clock.monotonic())
+        self._backlog.add([replace(fetch, needed_ms=needed_ms) for fetch in prefetches], clock.monotonic())
         # Drop prefetches of replaced images, so that they do not displace other entries.
         self._backlog.retain(PREFETCH_PRIORITY, prefetches)
 
@@ -331,13 +333,14 @@ class PlacementController:
 
     def _build_requests(self, planned: list[PlannedFetch], txn: ReadTxn) -> dict[Digest, BlobRequest]:
         local_store = self._blobs.store_id
-        return {
-            fetch.digest: build_blob_request(
-                txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY, repository=fetch.repository
-            )
-            for fetch in planned
-            if txn.repositories_with(fetch.digest, 1)
-        }
+        requests = {}
+        for fetch in planned:
+            if txn.repositories_with(fetch.digest, 1):
+                request = build_blob_request(
+                    txn, fetch.digest, fetch.size_bytes, local_store, Priority.POLICY, repository=fetch.repository
+                )
+                requests[fetch.digest] = replace(request, needed_ms=fetch.needed_ms or txn.policy().set_ms)
+        return requests
 
 
 def _read_policy(state_dir: Path) -> ReplicationPolicy:

@@ -275,7 +275,7 @@ class Metrics:
         )
         self.lag_seconds: Histogram = Histogram(
             "meridian_replication_lag_seconds",
-            "Seconds from the acknowledgement of a blob's push until the blob was stored on this node.",
+            "Seconds from the push, rule or request that made this node need a blob until the blob was stored.",
             buckets=LAG_BUCKETS,
         )
 

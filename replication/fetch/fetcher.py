@@ -528,7 +528,7 @@ class Fetcher:
         self._work_source.on_finished(request.digest, stored=True)
 
     def _record_stored(self, request: BlobRequest) -> float | None:
-        """Announce and count a stored blob, and return the seconds since its push, if they are known."""
+        """Announce and count a stored blob, and return its lag in seconds, if that is known."""
         lag_seconds = _lag_seconds(request)
         self._cache_index.record_stored(request.digest)
         self._stats.record_stored(request.digest, lag_seconds)
@@ -577,5 +577,6 @@ def _next_to_preempt(transfers: Collection[Transfer]) -> Transfer | None:
 
 
 def _lag_seconds(request: BlobRequest) -> float | None:
-    """Return the time since the blob was pushed, or None if unknown. Clock skew never makes it negative."""
-    return max(0, clock.cluster_ms() - request.pushed_ms) / 1000 if request.pushed_ms else None
+    """Return for how long this node has needed the blob, or None if its push is unknown. It is never negative."""
+    started_ms = max(request.pushed_ms, request.needed_ms)
+    return max(0, clock.cluster_ms() - started_ms) / 1000 if request.pushed_ms else None

@@ -20,8 +20,8 @@ class TransferRecord:
     - "suspended": the transfer had no readers and made way for others.
     - The name that `failure_outcome` returns for the error.
 
-    `source_errors` counts the failed range requests by cause. `lag_seconds` is the time from the blob's acknowledged
-    push until it was stored here, if both times are known.
+    `source_errors` counts the failed range requests by cause. `lag_seconds` is the lag of a stored blob, as
+    `LagReport` defines it.
     """
 
     outcome: str

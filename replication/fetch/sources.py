@@ -19,7 +19,7 @@ from enum import IntEnum
 from typing import Protocol
 
 from consensus.model.names import Digest, StoreId
-from consensus.system import tracing
+from consensus.system import clock, tracing
 from replication.fetch.verify import PartDigests
 from replication.peers.directory import PeerProtocolError
 
@@ -146,6 +146,7 @@ class BlobRequest:
     `traceparent` names the span in which the request was created. A transfer belongs to the trace that started it.
     `is_for_cache` means that only the pulls of clients need the blob here. `project` is the project for which the
     blob is fetched, and to which the bytes are accounted. It is empty for a copy that serves all of its projects.
+    `needed_ms` is the time since which this node has needed the blob. Lag starts then, but not before the push.
     """
 
     digest: Digest
@@ -157,6 +158,7 @@ class BlobRequest:
     is_for_cache: bool = False
     traceparent: str = field(default_factory=tracing.traceparent, compare=False)
     project: str = field(default="", compare=False)
+    needed_ms: int = field(default_factory=clock.cluster_ms, compare=False)
 
     @property
     def part_digests(self) -> PartDigests | None:

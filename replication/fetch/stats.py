@@ -100,7 +100,7 @@ class FetchStats:
         self._received_bytes += size_bytes
 
     def record_stored(self, digest: Digest, lag_seconds: float | None) -> None:
-        """Count a stored blob. `lag_seconds` is the time since its push, if known."""
+        """Count a stored blob. `lag_seconds` is the time since this node needed it, if known."""
         self._stored += 1
         self._failures.pop(digest, None)
         if lag_seconds is not None:

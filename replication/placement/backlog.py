@@ -27,6 +27,7 @@ class PlannedFetch:
     """A blob that has to be fetched for a repository.
 
     `pushed_ms` is the time of the push, and `due_ms` is the deadline, if there is one. Both use the log's clock.
+    The region did not need the blob before `needed_ms`, which is 0 if that is unknown.
     """
 
     digest: Digest
@@ -35,6 +36,7 @@ class PlannedFetch:
     pushed_ms: int = 0
     due_ms: int | None = None
     repository: str = ""
+    needed_ms: int = 0
 
     def is_late(self, now_ms: int) -> bool:
         """Return whether the deadline has passed, or there is no deadline."""
@@ -106,6 +108,7 @@ def merge_fetches(fetches: Iterable[PlannedFetch]) -> list[PlannedFetch]:
             pushed_ms=newest.pushed_ms,
             due_ms=min(deadlines, default=None),
             repository=newest.repository,
+            needed_ms=min(known.needed_ms, fetch.needed_ms),
         )
     return [*merged.values()]
 

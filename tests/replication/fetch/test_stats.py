@@ -87,7 +87,7 @@ async def test_report_shows_running_and_finished_transfers(
     monkeypatch.setattr(clock, "wall_ms", lambda: NOW_MS)
     gate = GatedSource()
     async with running_fetcher(store, gate) as (fetcher, records):
-        request = replace(gate.add(b"x" * 100_000, STORE), pushed_ms=clock.wall_ms() - 5000)
+        request = replace(gate.add(b"x" * 100_000, STORE), pushed_ms=clock.wall_ms() - 5000, needed_ms=0)
         prefetched = [gate.add(b"ahead %d" % number, OTHER) for number in range(4)]
         reader = asyncio.create_task(follow(fetcher, request))
         await asyncio.sleep(0)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from contextlib import closing, contextmanager, suppress
 from dataclasses import astuple
 from pathlib import Path
@@ -106,6 +107,13 @@ class InventoryReader:
         query = "SELECT 1 FROM local_blobs WHERE digest = ? AND present"
         return {digest for digest in digests if self._connection.execute(query, (digest.packed,)).fetchone()}
 
+    def advertised_by(self, stores: AbstractSet[str], digests: Sequence[Digest]) -> set[Digest]:
+        """Return those of the blobs that one of `stores` advertises. This node's store can be among them."""
+        with _transaction(self._connection, "DEFERRED"):
+            (own_store,) = self._connection.execute("SELECT store FROM meta").fetchone()
+            found = self.advertised(digests) if own_store in stores else set()
+            return found | {digest for digest in digests if not stores.isdisjoint(self.locations(digest))}
+
     def locations(self, digest: Digest) -> tuple[StoreId, ...]:
         """Return the stores whose nodes advertise a copy of the blob."""
         rows = self._connection.execute(_SELECT_LOCATIONS, (digest.packed,)).fetchall()
@@ -127,6 +135,15 @@ def advertised_locations(file: Path, digest: Digest) -> tuple[StoreId, ...]:
     with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
         return reader.locations(digest)
     return ()
+
+
+def advertised_by(config: Config, stores: AbstractSet[str], digests: Sequence[Digest]) -> set[Digest]:
+    """Return the blobs that one of `stores` advertises, or none if the running node's inventory cannot be read."""
+    pattern = inventory_file(config, "*")  # The replicator deletes the files of earlier starts.
+    for file in pattern.parent.glob(pattern.name):
+        with suppress(sqlite3.Error), closing(InventoryReader(file)) as reader:
+            return reader.advertised_by(stores, digests)
+    return set()
 
 
 def advertised_anywhere(file: Path, digests: Sequence[Digest]) -> set[Digest]:

@@ -88,7 +88,8 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
             (cached,) = push_layers(client, "v1", b"cached", repository="scratch/cached")
         with ap.client() as client:
             assert client.get(f"/v2/scratch/cached/blobs/{cached}").content == b"cached"
-        eventually(lambda: safety(us)["single_copy_blobs"] == 5 and cached in blobs_at(ap))
+        eventually(lambda: safety(us)["single_copy_blobs"] == 4 and cached in blobs_at(ap))
+        eventually(lambda: copied in blobs_at(us) | blobs_at(ap))
         assert len(blobs_at(us)) + len(blobs_at(ap)) == 2
 
         eu.kill()

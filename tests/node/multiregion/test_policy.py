@@ -24,6 +24,7 @@ from consensus.model.policy import (
     ResidencyRule,
 )
 from consensus.state.commands import BlobDescriptor
+from consensus.system import clock
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster, two_regions
@@ -324,3 +325,52 @@ async def test_unlinked_blob_is_not_reported_as_denied(cluster: InProcessCluster
             assert "a residency rule" in (await explain_blob(client, digest))["us"]["reason"]
             assert (await eu.client.delete(f"/v2/{REPOSITORY}/blobs/{digest}")).status_code == 202
             assert "a residency rule" not in (await explain_blob(client, digest))["us"]["reason"]
+
+
+@pytest.mark.parametrize("cause", ["pre-warming", "pull", "new rule"])
+@on_uvloop
+async def test_age_of_an_older_image_is_not_lag(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    wall_ms = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() - 3_600_000)
+    async with two_regions(cluster) as (eu, us):
+        digest = await eu.push(EMPTY)
+        await us.record_blob(EMPTY, eu.store_id)
+        await push_manifest(us, image(), "v1")
+        monkeypatch.setattr(clock, "wall_ms", wall_ms)
+
+        if cause == "pre-warming":
+            await us.services.this_member.request_fetch([Digest.parse(digest)])
+        elif cause == "pull":
+            await us.client.get(f"/v2/{REPOSITORY}/blobs/{digest}")
+        else:
+            rule = ReplicationRule(name="all", repositories=("**",), regions=("us",))
+            await set_policy([us], ReplicationPolicy(rules=(rule,)))
+        assert await us.wait_for_blob(digest)
+        await until_idle(us.fetcher)
+
+        report = (await us.services.this_member.status()).replication
+        assert report
+        assert report.lag.p99_seconds is not None
+        assert report.lag.p99_seconds < 600
+
+
+@on_uvloop
+async def test_blob_that_a_rule_has_replicated_is_no_single_copy(cluster: InProcessCluster) -> None:
+    """The log records only the push, as it does under a CopyRule with one copy."""
+    async with two_regions(cluster) as (eu, us), management_client(eu) as at_eu, management_client(us) as at_us:
+        for content in (EMPTY, b"only in eu"):
+            await eu.push(content)
+            await us.record_blob(content, eu.store_id)
+        await push_manifest(us, image(), "v1")
+        rule = ReplicationRule(name="all", repositories=("**",), regions=("us",))
+        await set_policy([us], ReplicationPolicy(rules=(rule,)))
+        assert await us.wait_for_blob(digest_of(EMPTY))
+
+        async with asyncio.timeout(20):
+            for client in (at_eu, at_us):
+                single_bytes = None
+                while single_bytes != len(b"only in eu"):
+                    await asyncio.sleep(0.05)
+                    single_bytes = (await client.get("/api/v1/cluster/blobs")).json()["single_copy_bytes"]

@@ -23,6 +23,7 @@ from node.features.placement.copies.counts import BlobCounts, current_counts
 from node.features.placement.copies.plan import Blob, Layout
 from node.features.placement.copies.queries import blob_ids, load_blobs
 from node.features.placement.copies.survey import survey_layout
+from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.operation import operation
 from node.management.services import Services
 from node.metadata.background_reads import BackgroundReader
@@ -36,7 +37,7 @@ MAX_EXAMINED_BLOBS = 10_000  # Further blobs without a reachable store are count
 
 
 class MemberBlobs(Schema, frozen=True):
-    """The blobs whose only recorded copy is in one member's store. Members that share a store show the same blobs.
+    """The blobs whose only copy is in one member's store. Members that share a store show the same blobs.
 
     `oldest_seconds` is the time since the oldest of them was pushed, or null if there are none.
     """
@@ -95,6 +96,7 @@ async def get_blob_safety(services: Services, _: ApiRequest) -> BlobSafety:
         survey_layout(services.config, services.cluster, services.read), _repair_reports(services.cluster)
     )
     counts = await current_counts(services.config, services.this_member.read)
+    counts = await without_copied_blobs(services.config, services.this_member.read, layout, counts)
     return await assess(services.this_member.read, services.cluster, layout, counts, repairs)
 
 

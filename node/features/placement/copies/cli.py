@@ -21,7 +21,8 @@ def blobs(client: ApiClient, as_json: bool) -> None:
     """Show the blobs that have only one copy, and the images that cannot be pulled.
 
     For each member, the table shows the blobs that would be lost with its store, and the age of the oldest one. The
-    line below it shows the value of default_copies that is in effect.
+    line below it shows the value of default_copies that is in effect. A copy that a replication rule or a pull has
+    made counts too, but only about 50,000 blobs are checked for those, newest first.
 
     Exits with code 3 if a blob of an image is lost, or is only on unreachable members.
 

@@ -25,6 +25,7 @@ from node.features.placement.copies.metrics import SINGLE_COPY_AGE_SECONDS, SING
 from node.features.placement.copies.plan import COPY_RULE, Layout
 from node.features.placement.copies.queries import changed_blobs, last_blob_change
 from node.features.placement.copies.survey import Replies, read_layout, record_stores, survey
+from node.features.placement.copies.unrecorded import without_copied_blobs
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import MEMBERSHIP
 from node.telemetry import metrics
@@ -111,7 +112,8 @@ class _Reporter:
     async def _set_gauges(self, layout: Layout) -> None:
         # Every member reports, so asking all members about every missing blob grows with the square of their number.
         inventory = self._context.inventory if self.peers > MAX_FULLY_QUERIED_PEERS else None
-        safety = await assess(self._context.read, self._context.cluster, layout, self._counts, inventory=inventory)
+        counts = await without_copied_blobs(self._context.config, self._context.read, layout, self._counts)
+        safety = await assess(self._context.read, self._context.cluster, layout, counts, inventory=inventory)
         if safety.lost_blobs > self._lost_blobs:
             log.error("images_lost", extra={"blobs": safety.lost_blobs, "images": len(safety.images)})
         self._lost_blobs = safety.lost_blobs

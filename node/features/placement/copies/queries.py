@@ -90,6 +90,12 @@ def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
     return [blob_id for (blob_id,) in rows]
 
 
+def sizes_and_times(txn: ReadTxn, ids: Sequence[int]) -> dict[Digest, tuple[int, int]]:
+    """Return the size in bytes and the time of the push of each blob with one of these row ids."""
+    rows = txn.rows_in("SELECT digest, size_bytes, pushed_ms FROM blobs WHERE id IN", ids)
+    return {Digest.from_bytes(packed): (size_bytes, pushed_ms) for packed, size_bytes, pushed_ms in rows}
+
+
 def changed_blobs(txn: ReadTxn, after: int, limit: int) -> tuple[int, list[tuple[int, str]]]:
     """Return the applied index, and the ids and projects of blobs that have changed since the log index `after`.
 

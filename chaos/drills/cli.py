@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 import click
 
 from chaos.drills.spec import ClusterNotReady, InvalidDrill, built_in_files, find_drill, load_drill, with_overrides
-from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
 from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, RequestFailed
@@ -174,6 +173,7 @@ def _target_options(command: Callable[..., None]) -> Callable[..., None]:
 
 def _open_target(kind: str | None, work: Path | None, server: str | None, ca: str | None, **live: Any) -> Target:
     from chaos.drills.targets import LabTarget, LiveOptions, LocalTarget, Target
+    from chaos.lab.directory import DEFAULT_LAB_DIR, LabDirectory
     from node.local.cluster import LocalCluster
 
     cluster = LocalCluster.from_environment(environment())

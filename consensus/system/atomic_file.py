@@ -6,6 +6,7 @@ Even after a power loss, it has either the old or the new content.
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 
 from consensus.system import disk
@@ -25,10 +26,9 @@ def put(path: Path, content: bytes, *, mode: int = 0o600) -> None:
         OSError: the write failed. The file then has either the old or the new content.
     """
     temp_path = temporary_path(path)
-    descriptor = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-    with open(descriptor, "wb") as file:
+    with open(temp_path, "wb", opener=partial(os.open, mode=mode)) as file:
         file.write(content)
         file.flush()
-        disk.sync_file(descriptor)
-    temp_path.rename(path)
+        disk.sync_file(file.fileno())
+    temp_path.replace(path)
     disk.sync_directory(path.parent)

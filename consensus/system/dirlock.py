@@ -5,13 +5,13 @@ The kernel releases it when the process exits, for whatever reason.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import threading
 from pathlib import Path
 
 from consensus.errors import LogUnavailable
 from consensus.system import clock
+from consensus.system.locks import flock
 
 _POLL_SECONDS = 0.02
 
@@ -28,7 +28,7 @@ def lock_directory(directory: Path, timeout_seconds: float) -> int:
     sleeper = threading.Event()
     while True:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            flock(descriptor, wait=False)
         except BlockingIOError:
             if clock.monotonic() >= deadline:
                 os.close(descriptor)

@@ -15,6 +15,8 @@ from typing import NamedTuple
 WRITEBACK_CHUNK_BYTES = 4 * 1024 * 1024  # How much of a large file to write between calls to `writeback`.
 FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 SPARE_INODES = 256  # With fewer free inodes, a volume counts as full. A small volume keeps an eighth of its inodes.
+# The flags for opening a node's own files. Windows lacks them, and the CLI imports their users there.
+SAFE_OPEN_FLAGS: int = getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_NOFOLLOW", 0)
 
 _AT_FDCWD = -100
 _STATX_BTIME = 0x800
@@ -70,7 +72,9 @@ def sync_file(descriptor: int) -> None:
 
 def sync_directory(path: Path) -> None:
     """Sync a directory, making created, renamed and removed entries durable. Raises OSError on failure."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    if not hasattr(os, "O_DIRECTORY"):  # Windows, where only the CLI runs, cannot open a directory.
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
     finally:

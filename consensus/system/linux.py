@@ -9,6 +9,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+from functools import cache
 
 _PIDFD_SEND_SIGNAL = 424  # These system call numbers are the same on every architecture.
 _PIDFD_OPEN = 434
@@ -17,12 +18,16 @@ _RWF_NOWAIT = 8
 _PYTHON_HAS_NOWAIT = hasattr(os, "RWF_NOWAIT")
 _IoVector = ctypes.c_size_t * 2  # struct iovec: address, length
 
-_libc = ctypes.CDLL(None, use_errno=True)
+
+@cache
+def libc() -> ctypes.CDLL:
+    """Return the C library. It is loaded on first use, because the CLI imports this module on other systems too."""
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def memfd_create(name: str) -> int:
     """Create an anonymous file in memory, and return a descriptor that is closed on exec."""
-    return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+    return _checked(libc().memfd_create(os.fsencode(name), _MFD_CLOEXEC))
 
 
 def pidfd_open(pid: int) -> int:
@@ -37,9 +42,9 @@ def pidfd_send_signal(descriptor: int, signum: int) -> None:
 
 def tgkill(pid: int, thread_id: int, signum: int) -> None:
     """Send a signal to one thread of a process (glibc 2.30)."""
-    if not hasattr(_libc, "tgkill"):
+    if not hasattr(libc(), "tgkill"):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    _checked(_libc.tgkill(pid, thread_id, signum))
+    _checked(libc().tgkill(pid, thread_id, signum))
 
 
 def read_nowait(descriptor: int, buffer: memoryview, offset: int) -> int:
@@ -50,18 +55,18 @@ def read_nowait(descriptor: int, buffer: memoryview, offset: int) -> int:
     """
     if _PYTHON_HAS_NOWAIT:  # Every pull of a small blob gets here, and ctypes is slower.
         return os.preadv(descriptor, (buffer,), offset, _RWF_NOWAIT)
-    if not hasattr(_libc, "preadv64v2"):
+    if not hasattr(libc(), "preadv64v2"):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
     if not buffer:
         return 0
 
     address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
     vector = _IoVector(address, buffer.nbytes)
-    return _checked(_libc.preadv64v2(descriptor, vector, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
+    return _checked(libc().preadv64v2(descriptor, vector, 1, ctypes.c_int64(offset), _RWF_NOWAIT))
 
 
 def _syscall(*arguments: int) -> int:
-    return _checked(_libc.syscall(*map(ctypes.c_long, arguments)))
+    return _checked(libc().syscall(*map(ctypes.c_long, arguments)))
 
 
 def _checked(result: int) -> int:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from node.cli.platforms import LINUX_COMMANDS, unavailable_command
 from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
 from node.features import enabled
 from node.features.declaration import CliCommand
@@ -83,6 +85,10 @@ class CommandGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a subcommand, importing its module if necessary."""
+        path = f"{self._path} {cmd_name}".strip()
+        if path in LINUX_COMMANDS and sys.platform != "linux":
+            return unavailable_command(path)
+
         command = self.commands.get(cmd_name)
         if cmd_name in self._declared:
             module, _, attribute = self._declared[cmd_name].location.partition(":")
@@ -92,7 +98,7 @@ class CommandGroup(click.Group):
 
         return CommandGroup(
             cmd_name,
-            path=f"{self._path} {cmd_name}".strip(),
+            path=path,
             commands=command.commands,
             callback=command.callback,
             params=command.params,

@@ -186,6 +186,9 @@ def _as_address(url: str) -> str:
 
 def _socket_url(config: Config) -> str | None:
     """Return the URL of a node's Unix socket, if this user can access it."""
+    if not hasattr(os, "geteuid"):  # Windows runs no node.
+        return None
+
     from node.runtime.launch import API_SOCKET
     from node.supervisor.handles import runtime_directory
 

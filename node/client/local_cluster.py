@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import time
@@ -15,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from consensus.system import atomic_file, clock
+from consensus.system.locks import flock
 
 DEFAULT_DATA = "./.meridian"
 ADMIN = "admin"
@@ -106,7 +106,7 @@ class RegionDirectory:
 
 def _try_lock(descriptor: int) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        flock(descriptor, wait=False)
     except BlockingIOError:
         return False
     return True

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -13,9 +12,11 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import atomic_file
+from consensus.system.locks import portable_lock
 from node.config.addresses import parse_ip
 from node.config.loader import environment
 
+LOCK_SECONDS = 300.0  # Each command that is ahead may hold the lock for one request to a server.
 DOCKER_PREFIX = "docker:"  # With a host, it forms the name of the login that `docker login` saves.
 
 
@@ -114,8 +115,7 @@ def edit_logins() -> Iterator[SavedLogins]:
     """Yield the logins under a lock, and write them back atomically unless the block raises an exception."""
     path = logins_file()
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with path.with_suffix(".lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with portable_lock(path.with_suffix(".lock"), LOCK_SECONDS):
         logins = read_logins()
         yield logins
         atomic_file.put(path, msgspec.json.format(msgspec.json.encode(logins)) + b"\n")

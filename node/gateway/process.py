@@ -53,8 +53,9 @@ from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime import malloc
 from node.runtime.alarm import client_refusal
 from node.runtime.identity import IdentityError, NodeIdentity
-from node.runtime.launch import ACTIVITY_FILE, SUPERSEDED_SIGNAL, ProcessSpec
+from node.runtime.launch import ACTIVITY_FILE, ProcessSpec
 from node.runtime.service import unless_stopped
+from node.runtime.signals import SUPERSEDED_SIGNAL
 from node.storage.base import NodeStore
 from node.storage.disk_probe import DiskProbe
 from node.storage.factory import apply_store_limits, open_store, open_uploads, url_presigner

@@ -9,7 +9,6 @@ node can have that kind too, and its gateways keep serving what they can read.
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, HaltKind
 from consensus.system import atomic_file, clock
 from consensus.system.directories import remove_file
+from consensus.system.locks import flock
 
 ALARM_FILE = "alarm"
 
@@ -112,7 +112,7 @@ def _locked(data_dir: Path) -> Iterator[None]:
     """Lock the alarm, because several threads and processes can notice the same cause at once."""
     descriptor = os.open(data_dir, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        flock(descriptor)
         yield
     finally:
         os.close(descriptor)

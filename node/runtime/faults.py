@@ -6,7 +6,6 @@ ends on time without a timer or a quorum. The supervisor deletes the file when t
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.system import clock
+from consensus.system.locks import flock
 from consensus.transport.faults import CUT
 
 FAULT_FILE = "fault"
@@ -94,7 +94,7 @@ class FaultFile:
         """Exclude other writers, and yield the stored fault. Raises OSError on failure."""
         descriptor = os.open(self._path.parent, os.O_RDONLY)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            flock(descriptor)
             yield self.read()
         finally:
             os.close(descriptor)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 from pathlib import Path
 
 import msgspec
@@ -30,13 +29,6 @@ THROTTLE_FILE = "rate-limits"
 BLOB_COUNTS_FILE = "blob-counts"
 ACTIVITY_FILE = "last-client"
 METRICS_DIRECTORY = "metrics"
-# Sent to a gateway that has been replaced by a reload. It stops as on SIGTERM, but the node keeps running.
-SUPERSEDED_SIGNAL = signal.SIGUSR1
-# Makes a process write the stacks of its threads and die. Unlike SIGABRT, it leaves no core dump with secrets.
-HUNG_SIGNAL = signal.SIGALRM
-# Makes one thread write its own stack. If both signals are pending, this handler runs first, because Linux nests the
-# handler of the higher number inside the other.
-OWN_STACK_SIGNAL = signal.SIGVTALRM
 # The reports that a process writes to its `ready_descriptor`. FAILED is the last one, and the reason follows it.
 STARTED = b"0"
 READY = b"1"

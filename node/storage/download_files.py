@@ -14,7 +14,7 @@ from pathlib import Path
 
 from consensus.model.names import Digest
 from consensus.model.parts import PART_DIGEST_BYTES, part_start
-from consensus.system.disk import sync_file
+from consensus.system.disk import SAFE_OPEN_FLAGS, sync_file
 from node.storage.base import NodeStore, disk_errors
 from node.storage.download_state import HEADER_BYTES, DownloadStateHeader, checksum_parts, read_entries, write_entry
 from node.storage.hashing import new_hash, restore_hash
@@ -26,7 +26,7 @@ from replication.pieces import Pieces
 from replication.stores import DigestMismatch, StoreError, StoreFailed
 
 _READ_BYTES = 1024 * 1024
-_DATA_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+_DATA_OPEN_FLAGS = os.O_RDWR | SAFE_OPEN_FLAGS
 
 
 class LockedDownload:

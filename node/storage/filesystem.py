@@ -8,7 +8,6 @@ directory.
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import logging
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
@@ -23,7 +22,8 @@ from consensus.errors import InvalidName
 from consensus.model.names import Digest, StoreId
 from consensus.system import atomic_file, clock, disk
 from consensus.system.directories import remove_file
-from consensus.system.disk import sync_directory
+from consensus.system.disk import SAFE_OPEN_FLAGS, sync_directory
+from consensus.system.locks import flock
 from node.runtime import threads
 from node.storage.base import (
     ERASE_DELAY_SECONDS,
@@ -48,7 +48,7 @@ _LIST_BATCH_SIZE = 1000
 _MAX_LOCK_SECONDS = 0.005  # How long a removal keeps a shard locked. Pushes to that shard wait meanwhile.
 _MAX_UNREADABLE_SHARDS = 8  # If more directories than this cannot be listed, the disk itself is considered faulty.
 _GC_CHECKPOINT_FILE = "gc-checkpoint"
-_BLOB_OPEN_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
+_BLOB_OPEN_FLAGS = os.O_RDONLY | SAFE_OPEN_FLAGS
 
 T = TypeVar("T")
 
@@ -430,7 +430,7 @@ class FilesystemStore(NodeStore):
         """Lock a shard, so that only one commit or delete runs in it at a time on the whole node."""
         descriptor = self._with_directory(str(shard), _open_directory)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            flock(descriptor)
             yield
         finally:
             os.close(descriptor)

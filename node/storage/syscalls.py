@@ -10,8 +10,10 @@ import errno
 import mmap
 import os
 import struct
+from functools import cache
 
 from consensus.system.disk import writeback
+from consensus.system.linux import libc
 
 _OPENAT2 = ctypes.c_long(437)  # These system call numbers are the same on every architecture.
 _CACHESTAT = ctypes.c_long(451)
@@ -29,12 +31,14 @@ _StatFs = ctypes.c_uint32 * 64  # Larger than struct statfs. The first field is 
 # FUSE, NFS, CIFS, SMB2, Ceph, 9P and Lustre (see statfs(2)).
 _SERVED_FILE_SYSTEMS = {0x65735546, 0x6969, 0xFF534D42, 0xFE534D42, 0x00C36400, 0x01021997, 0x0BD00BD0}
 
-_libc = ctypes.CDLL(None, use_errno=True)
-_syscall = _libc.syscall
-_syscall.restype = ctypes.c_long
-_has_write_back = hasattr(_libc, "sync_file_range")  # musl omits it on some architectures.
-if _has_write_back:
-    _libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+
+@cache
+def _has_write_back() -> bool:
+    """Return whether the C library has sync_file_range, which musl omits on some architectures, and declare it."""
+    if not hasattr(libc(), "sync_file_range"):
+        return False
+    libc().sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    return True
 
 
 def has_file_server(path: str) -> bool:
@@ -43,7 +47,7 @@ def has_file_server(path: str) -> bool:
     There, even opening or closing a cached file can wait for the server.
     """
     result = _StatFs()
-    failed = _libc.statfs(os.fsencode(path), result)
+    failed = libc().statfs(os.fsencode(path), result)
     return bool(failed) or result[0] in _SERVED_FILE_SYSTEMS
 
 
@@ -52,7 +56,7 @@ def open_cached(path: str, flags: int) -> int | None:
 
     This never waits for a local disk. It returns None on any failure. Call `os.open` in a thread to find the reason.
     """
-    descriptor: int = _syscall(
+    descriptor: int = libc().syscall(
         _OPENAT2, _AT_FDCWD, os.fsencode(path), _OPEN_HOW.pack(flags, 0, _RESOLVE_CACHED), _OPEN_HOW_BYTES
     )
     return descriptor if descriptor >= 0 else None
@@ -61,7 +65,7 @@ def open_cached(path: str, flags: int) -> int | None:
 def is_cached(descriptor: int, offset: int, length: int) -> bool:
     """Return whether a whole byte range is in the page cache (cachestat, Linux 6.5)."""
     stats = _CacheStat()
-    failed = _syscall(_CACHESTAT, descriptor, _RANGE.pack(offset, length), stats, 0)
+    failed = libc().syscall(_CACHESTAT, descriptor, _RANGE.pack(offset, length), stats, 0)
     pages = (offset + length - 1) // mmap.PAGESIZE - offset // mmap.PAGESIZE + 1
     return not failed and stats[0] >= pages
 
@@ -72,8 +76,8 @@ def start_write_back(descriptor: int, offset: int, length: int) -> None:
     This does not guarantee durability. It reports no errors and does not consume an error that a later sync would
     report.
     """
-    if _has_write_back:
-        _libc.sync_file_range(descriptor, offset, length, _SYNC_FILE_RANGE_WRITE)
+    if _has_write_back():
+        libc().sync_file_range(descriptor, offset, length, _SYNC_FILE_RANGE_WRITE)
 
 
 def check_write_back(descriptor: int) -> None:
@@ -85,8 +89,8 @@ def check_write_back(descriptor: int) -> None:
     Raises:
         OSError: writeback failed.
     """
-    if _has_write_back:
-        if not _libc.sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WAIT_BEFORE):
+    if _has_write_back():
+        if not libc().sync_file_range(descriptor, 0, 0, _SYNC_FILE_RANGE_WAIT_BEFORE):
             return
         if (number := ctypes.get_errno()) not in _UNSUPPORTED_ERRNOS:
             raise OSError(number, os.strerror(number))

@@ -9,7 +9,6 @@ releases when the process exits, so the death of a gateway frees its uploads.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator, Sequence
@@ -22,7 +21,8 @@ from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_count, valid_part_digests
 from consensus.state.commands import BlobDescriptor
 from consensus.system import clock
-from consensus.system.disk import sync_file
+from consensus.system.disk import SAFE_OPEN_FLAGS, sync_file
+from consensus.system.locks import flock
 from node.storage.base import NodeStore, disk_errors
 from node.storage.hashing import RunningHash, new_hash, restore_hash
 from node.storage.syscalls import start_write_back
@@ -43,8 +43,7 @@ _MAX_IOVECS = 512  # Chunks per system call. The kernel's limit is 1,024.
 _WRITE_BACK_BYTES = 8 * 1024 * 1024
 _FILE_SERVER_SKEW_MS = 3_600_000  # On a network file system, the times of files come from another clock.
 _CONTENDED_MS = 1000
-_DIRECTORY_OPEN_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW
-_DATA_OPEN_FLAGS = os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
+_DATA_OPEN_FLAGS = os.O_RDWR | SAFE_OPEN_FLAGS
 
 
 def lock_directory(directory: Path) -> int:
@@ -57,11 +56,11 @@ def lock_directory(directory: Path) -> int:
     """
     with disk_errors("locking an upload"):
         try:
-            lock = os.open(directory, _DIRECTORY_OPEN_FLAGS)
+            lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | SAFE_OPEN_FLAGS)
         except (FileNotFoundError, NotADirectoryError):
             raise UploadNotFound(directory.name) from None
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            flock(lock, wait=False)
         except BlockingIOError:
             os.close(lock)
             raise UploadBusy(directory.name) from None

@@ -19,7 +19,8 @@ from consensus.system import clock, linux
 from consensus.system.backoff import Backoff
 from consensus.system.heartbeats import HEARTBEAT_BYTES, Heartbeat, Pace, read_heartbeats
 from node.config.schema import SupervisorConfig
-from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, OWN_STACK_SIGNAL, READY
+from node.runtime.launch import FAILED, MAX_REPORT_BYTES, READY
+from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
 from node.supervisor import silence
 from node.supervisor.forkserver import ForkServer, Program, describe_exit
 from node.supervisor.handles import shared_memory

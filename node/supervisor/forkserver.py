@@ -36,8 +36,9 @@ from setproctitle import setproctitle
 
 from consensus.system import clock, heartbeats
 from consensus.system.heartbeats import Heartbeat, Pace
-from node.runtime.launch import FAILED, HUNG_SIGNAL, MAX_REPORT_BYTES, OWN_STACK_SIGNAL, ProcessSpec, failure_report
+from node.runtime.launch import FAILED, MAX_REPORT_BYTES, ProcessSpec, failure_report
 from node.runtime.majority_time import MajorityTimeFile
+from node.runtime.signals import HUNG_SIGNAL, OWN_STACK_SIGNAL
 from node.supervisor import silence
 from node.supervisor.silence import Silence, SilenceMeter, sample_process
 from node.telemetry.logs import divert_native_output

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import os
 import shutil
@@ -22,6 +21,7 @@ from consensus.errors import StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
 from consensus.system import clock, disk, linux
 from consensus.system.directories import make_directory
+from consensus.system.locks import flock
 from node.config.addresses import split_address
 from node.config.loader import check_exposure
 from node.config.schema import Config
@@ -219,7 +219,7 @@ def _open_lock_file(path: Path) -> int:
 
 def _try_lock(descriptor: int) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        flock(descriptor, wait=False)
     except BlockingIOError:
         return False
     return True

@@ -44,7 +44,8 @@ from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.disk_space import fit_to_volume
 from node.runtime.identity import IdentityError
-from node.runtime.launch import SUPERSEDED_SIGNAL, ProcessSpec
+from node.runtime.launch import ProcessSpec
+from node.runtime.signals import SUPERSEDED_SIGNAL
 from node.supervisor import systemd
 from node.supervisor.children import Supervised
 from node.supervisor.forkserver import ForkServer, Program

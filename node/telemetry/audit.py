@@ -7,7 +7,6 @@ file while they hold a lock on the directory. The files are not synced, so a pow
 
 from __future__ import annotations
 
-import fcntl
 import os
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ import msgspec
 
 from consensus.model.shares import account_group
 from consensus.system import clock, disk
+from consensus.system.locks import flock
 from node.access import ANONYMOUS
 from node.config.schema import Config
 from node.schemas.api import Time
@@ -281,7 +281,7 @@ def _append(config: Config, category: str, lines: bytes) -> int:
 
     lock = os.open(directory, os.O_RDONLY)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        flock(lock)
         descriptor = os.open(_current_file(config, directory), os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o600)
         with open(descriptor, "ab", buffering=0) as file:
             if file.tell() and os.pread(descriptor, 1, file.tell() - 1) != b"\n":

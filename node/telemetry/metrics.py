@@ -13,7 +13,6 @@ are created in `node.telemetry.tracing`.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
 import math
 import os
@@ -26,6 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from consensus.system import clock
+from consensus.system.locks import flock
 from node.config import loader
 from replication.placement.slo import SloTracker
 from replication.reports import BacklogReport
@@ -464,7 +464,7 @@ def child_ended(pid: int) -> None:
         for file in directory.glob(f"gauge_*_{pid}.db"):
             file.unlink()
 
-    with contextlib.suppress(OSError, struct.error, RuntimeError), _try_lock(directory, fcntl.LOCK_EX, 0) as is_locked:
+    with contextlib.suppress(OSError, struct.error, RuntimeError), _try_lock(directory, 0, shared=False) as is_locked:
         for file in directory.glob("*.db") if is_locked else ():
             prefix, _, owner = file.stem.rpartition("_")
             if int(owner) == _EXITED_PID or Path("/proc", owner).exists():
@@ -488,7 +488,7 @@ def render_metrics() -> tuple[bytes, str]:
     class SharedCollector:
         def collect(self) -> Any:
             # The lock only keeps a merge from being counted twice, so a stopped supervisor is not waited for.
-            with _try_lock(directory, fcntl.LOCK_SH, _LOCK_SECONDS):
+            with _try_lock(directory, _LOCK_SECONDS, shared=True):
                 files = [str(file) for file in _current_files(directory)]
                 merged = MultiProcessCollector.merge(files)  # type: ignore[no-untyped-call]
 
@@ -555,21 +555,21 @@ def _merge_into(file: Path, totals_file: Path) -> None:
 
 
 @contextlib.contextmanager
-def _try_lock(directory: Path, mode: int, seconds: float) -> Iterator[bool]:
+def _try_lock(directory: Path, seconds: float, *, shared: bool) -> Iterator[bool]:
     """Yield whether the directory was locked within `seconds`. The holder of the lock may be stopped for good."""
     deadline = clock.monotonic() + seconds
     descriptor = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)  # A lock file could not be created on a full disk.
     try:
-        while not (is_locked := _flock(descriptor, mode)) and clock.monotonic() < deadline:
+        while not (is_locked := _flock(descriptor, shared=shared)) and clock.monotonic() < deadline:
             time.sleep(_LOCK_POLL_SECONDS)
         yield is_locked
     finally:
         os.close(descriptor)
 
 
-def _flock(descriptor: int, mode: int) -> bool:
+def _flock(descriptor: int, *, shared: bool) -> bool:
     try:
-        fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
+        flock(descriptor, shared=shared, wait=False)
     except BlockingIOError:
         return False
     return True

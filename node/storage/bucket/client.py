@@ -28,8 +28,6 @@ from email.utils import parsedate_to_datetime
 from threading import Lock, Thread
 from typing import Any, ClassVar, NamedTuple, Self, TypeVar
 
-import uvloop
-
 from node.config.buckets import BucketConfig
 from node.telemetry import metrics
 from replication.stores import StoreFailed, StoreUnavailable
@@ -103,6 +101,8 @@ class BucketClient(ABC):
         self.settings = settings
         self.injected_outage: Callable[[], str] = lambda: ""
         self.is_for_backups = False  # Unlike the keys of data objects, those of a backup may have several writers.
+        import uvloop  # The CLI imports this module on systems that lack it.
+
         self._loop = uvloop.new_event_loop()
         self._thread = Thread(target=self._loop.run_forever, name="bucket", daemon=True)
         self._close_lock = Lock()

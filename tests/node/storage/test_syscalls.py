@@ -14,7 +14,8 @@ from node.storage.syscalls import check_write_back
 def test_check_write_back_succeeds_on_a_file_and_raises_os_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, knows_ranges: bool
 ) -> None:
-    monkeypatch.setattr(syscalls, "_has_write_back", knows_ranges and syscalls._has_write_back)
+    if not knows_ranges:
+        monkeypatch.setattr(syscalls, "_has_write_back", lambda: False)
     with (tmp_path / "data").open("wb") as file:
         file.write(b"content" * 100_000)
         check_write_back(file.fileno())

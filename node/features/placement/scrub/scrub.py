@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import hashlib
 import logging
 import mmap
@@ -23,6 +22,7 @@ import msgspec
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
 from consensus.system import clock
+from consensus.system.disk import SAFE_OPEN_FLAGS
 from node.features.placement.scrub.metrics import CORRUPT_BLOBS, SCRUBBED_BYTES
 from node.management.controllers import Controller, ControllerContext
 from node.schemas.scrub import MAX_LISTED, CorruptBlob, read_scrub_report, scrub_file
@@ -42,8 +42,8 @@ MAX_CONSECUTIVE_FAILURES = 8  # More failures in a row indicate a faulty disk or
 CLOSE_TIMEOUT_SECONDS = 2.0
 
 _CHUNK_BYTES = 1024 * 1024
-_CORRUPTION_ERRNOS = {errno.EIO, errno.EUCLEAN, errno.EBADMSG}
-_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
+_CORRUPTION_ERRNOS = {errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)}  # Only Linux has EUCLEAN.
+_FLAGS = os.O_RDONLY | SAFE_OPEN_FLAGS
 
 log = logging.getLogger(__name__)
 
@@ -223,6 +223,8 @@ class Scrub:
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise
+        import fcntl  # The CLI imports this module on systems that lack it.
+
         fcntl.fcntl(descriptor, fcntl.F_SETFL, 0)  # This file system does not support O_DIRECT reads.
         return os.preadv(descriptor, (self._buffer,), offset)
 

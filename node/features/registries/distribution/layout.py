@@ -7,13 +7,12 @@ entry without a name. A layout is not trusted: all content is verified, and no f
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import hashlib
 import os
 import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -25,6 +24,7 @@ from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_
 from consensus.model.tag_order import UNDATED, TagAge
 from consensus.system import atomic_file, disk
 from consensus.system.directories import make_directory
+from consensus.system.locks import flock, has_flock, portable_lock
 from node.features.registries.distribution.client import RemoteManifest
 from node.features.registries.distribution.session import RemoteError
 from node.features.registries.distribution.tag_times import RecordedTag, format_time
@@ -214,7 +214,7 @@ class LayoutWriter(LayoutReader):
                         await asyncio.to_thread(file.write, chunk)
                     await asyncio.to_thread(_flush_and_sync, file)
                 path.parent.mkdir(parents=True, exist_ok=True)
-                temporary.rename(path)
+                temporary.replace(path)
             finally:
                 temporary.unlink(missing_ok=True)
 
@@ -274,10 +274,14 @@ def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
     """Create or open a layout, lock it, and save its index at the end, even after an error. Raises RemoteError."""
     check_export_directory(directory)
     make_directory(directory, mode=0o777)
-    lock = os.open(directory, os.O_RDONLY)
-    try:
+    with ExitStack() as stack:
         with _translated_errors("be locked, because another export may be running"):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if has_flock():  # This leaves no extra file in the layout.
+                descriptor = os.open(directory, os.O_RDONLY)
+                stack.callback(os.close, descriptor)
+                flock(descriptor, wait=False)
+            else:
+                stack.enter_context(portable_lock(directory / ".lock", wait_seconds=0))
 
         for leftover in directory.glob("*.new"):
             leftover.unlink()
@@ -287,8 +291,6 @@ def writing_layout(directory: Path) -> Iterator[LayoutWriter]:
             yield writer
         finally:
             writer.save()
-    finally:
-        os.close(lock)
 
 
 def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None]:

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import aiohttp
 import click
 import msgspec
-import uvloop
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
@@ -284,7 +283,7 @@ async def _show_bars(bulk: BulkCopy) -> None:
 
 
 def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
-    report = uvloop.run(run)
+    report = asyncio.run(run)
     if options.as_json:
         show_json(report)
     else:

@@ -27,7 +27,6 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 
 _MAIN = "from node.features.security.inspection.child import main; main()"
-_CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV, signal.SIGXFSZ)
 
 
 class InspectionFailed(Exception):
@@ -133,7 +132,8 @@ async def _run_process(target: str, directory: Path, limits: ProcessLimits, stre
 
 
 def _read_result(directory: Path, status: int, result_type: type[R]) -> R:
-    if -status in _CRASH_SIGNALS:
+    crash_signals = (signal.SIGABRT, signal.SIGBUS, signal.SIGSEGV, signal.SIGXFSZ)
+    if -status in crash_signals:
         raise InspectionFailed(f"the inspecting process crashed with status {status}, possibly for lack of memory")
     if status:
         raise OSError(f"the inspecting process was killed or ran out of disk space (status {status})")

@@ -1,0 +1,49 @@
+"""Locks between processes. The CLI imports this module on every system, so `fcntl` is imported only when it is used."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+
+def flock(descriptor: int, *, shared: bool = False, wait: bool = True) -> None:
+    """Lock an open file or directory until it is closed (flock(2)).
+
+    Raises:
+        BlockingIOError: the lock is taken, and `wait` is false.
+        ImportError: the system has no such locks, as on Windows.
+    """
+    import fcntl
+
+    mode = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+    fcntl.flock(descriptor, mode if wait else mode | fcntl.LOCK_NB)
+
+
+def has_flock() -> bool:
+    """Return whether `flock` works on this system."""
+    try:
+        import fcntl  # noqa: F401
+    except ImportError:
+        return False
+    return True
+
+
+@contextmanager
+def portable_lock(file: Path, wait_seconds: float) -> Iterator[None]:
+    """Hold an exclusive lock on an empty file, which is created if necessary. A crash releases the lock.
+
+    SQLite takes the lock, because it is the only part of the standard library that can do so on every system.
+
+    Raises:
+        OSError: the file cannot be opened, or is still locked after `wait_seconds`.
+    """
+    import sqlite3
+
+    try:
+        with closing(sqlite3.connect(file, timeout=wait_seconds, isolation_level=None)) as connection:
+            connection.execute("PRAGMA journal_mode = OFF")
+            connection.execute("BEGIN EXCLUSIVE")
+            yield
+    except sqlite3.Error as error:
+        raise OSError(f"cannot lock {file}: {error}") from error

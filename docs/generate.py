@@ -10,8 +10,7 @@ import html
 import inspect
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator
 
 import click
 
@@ -22,6 +21,7 @@ from node.cli.main import cli
 from node.config.editing import format_toml
 from node.config.loader import describe_accepted_values, key_types, section_types
 from node.config.schema import Config
+from node.features.content.resources.fields import FieldHelp, describe_fields
 from node.features.loaded import KINDS, OPERATIONS
 from node.gateway.initial_metrics import create_collectors
 from node.management.operation import PREFIX
@@ -30,12 +30,6 @@ from node.supervisor import reload
 HELP_COLUMNS = 88
 MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
 ROLELESS = {Action.PUBLIC: "None", Action.CONNECT: "Any login"}
-BOUNDS = {  # JSON Schema keywords, and their descriptions.
-    "minimum": "at least {}",
-    "exclusiveMinimum": "above {}",
-    "maximum": "at most {}",
-    "exclusiveMaximum": "below {}",
-}
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
@@ -93,12 +87,7 @@ def kinds_reference() -> Iterator[str]:
         requirement = f"This kind needs cluster version {kind.since}. " if kind.since > INITIAL_CLUSTER_VERSION else ""
         yield f"{requirement}A cluster can have {count}.\n"
         yield "| Field | Default | Description |\n| --- | --- | --- |"
-        for name, schema in kind.schema["properties"].items():
-            default = "required" if name in kind.schema["required"] else f"`{json.dumps(schema.get('default'))}`"
-            sentences = [schema.get("description", ""), f"Accepts {_describe_schema(schema)}."]
-            sentences += ["This field is secret."] if name in kind.secret_fields else []
-            sentences += [f"It needs cluster version {schema['x-since']}."] if "x-since" in schema else []
-            yield f"| `{name}` | {default} | {' '.join(sentences).strip()} |"
+        yield from _field_rows(describe_fields(kind.schema))
         yield ""
 
 
@@ -115,20 +104,14 @@ def operations_reference() -> Iterator[str]:
         yield f"| `{operation.method} {operation.path.removeprefix(PREFIX)}` | {permission} | {summary}{details} |"
 
 
-def _describe_schema(schema: Mapping[str, Any]) -> str:
-    """Describe the values that a JSON Schema accepts, as a noun phrase."""
-    if "anyOf" in schema:
-        return " or ".join(_describe_schema(each) for each in schema["anyOf"] if each.get("type") != "null")
-    if "enum" in schema:
-        return " or ".join(f"`{value}`" for value in schema["enum"])
-    if schema.get("type") == "array":
-        low, high = schema.get("minItems", 0), schema.get("maxItems")
-        count = "" if high is None else f"{high} " if low == high else f"{low} to {high} "
-        return f"a list of {count}items, each {_describe_schema(schema['items'] or schema['prefixItems'][0])}"
-    nouns = {"string": "a string", "integer": "an integer", "number": "a number", "boolean": "`true` or `false`"}
-    bounds = " and ".join(text.format(f"{schema[key]:,}") for key, text in BOUNDS.items() if key in schema)
-    example = f" such as `{schema['examples'][-1]}`" if "examples" in schema else ""
-    return nouns.get(schema.get("type", ""), "an object") + example + (f" that is {bounds}" if bounds else "")
+def _field_rows(fields: list[FieldHelp], prefix: str = "") -> Iterator[str]:
+    for field in fields:
+        default = "required" if field.required else f"`{json.dumps(field.default)}`"
+        sentences = [field.description, f"Accepts {field.accepts}."]
+        sentences += ["This field is secret."] if field.secret else []
+        sentences += [f"It needs cluster version {field.since}."] if field.since else []
+        yield f"| `{prefix}{field.name}` | {default} | {' '.join(sentences).strip()} |"
+        yield from _field_rows(field.fields, f"{prefix}{field.name}.")
 
 
 def _reload_behaviour(restarts: frozenset[str]) -> str:

@@ -28,6 +28,9 @@ FEATURE = Feature(
     commands=(
         CliCommand("apply", f"{__package__}.cli:apply", "Create or replace resources from files.", "Resources"),
         CliCommand("get", f"{__package__}.cli:get", "Show resources, or list the kinds.", "Resources"),
+        CliCommand(
+            "explain", f"{__package__}.explain:explain", "Describe the fields of a kind of resource.", "Resources"
+        ),
         CliCommand("delete", f"{__package__}.cli:delete", "Delete a resource.", "Resources"),
         CliCommand(
             "export", f"{__package__}.cli:export", "Print all resources as input for `meridian apply`.", "Resources"

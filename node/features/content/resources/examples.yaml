@@ -1,0 +1,122 @@
+# One example of each kind, which `meridian explain` prints.
+AdmissionPolicy:
+  name: production
+  spec: {repositories: [prod/**], mode: warn, vulnerabilities: {deny_severity: critical, grace_period_seconds: 7d}}
+AdvisorySource:
+  name: pypi
+  spec: {url: "https://osv-vulnerabilities.storage.googleapis.com/PyPI/all.zip", interval_seconds: 6h}
+AnomalyPolicy:
+  name: default
+  spec: {ignored_principals: ["robot:mirror"]}
+BackupSchedule:
+  name: daily
+  spec: {destination: "s3://backups/meridian", interval_seconds: 1d, keep: 14, region: eu, passphrase: replace-this-passphrase}
+BandwidthLimit:
+  name: us-daytime
+  spec: {targets: [us], bytes_per_second: 25MB/s, hours: [6, 22], classes: [policy, repair]}
+ClusterSettings:
+  name: default
+  spec: {default_copies: 2, default_quota: {max_bytes: 100GiB}}
+CopyRule:
+  name: production
+  spec: {repositories: [prod/**], copies: 3}
+DurabilityRule:
+  name: production
+  spec: {repositories: [prod/**], copies: 2, deadline_seconds: 2m}
+ExternalScanner:
+  name: trivy
+  spec: {repositories: [prod/**], url: "https://trivy.example.com", registry_url: "https://registry.example.com"}
+Group:
+  name: developers
+  spec: {members: ["user:alice", "user:bob"]}
+HistoryPolicy:
+  name: default
+  spec: {rollback_window_seconds: 30d, event_retention_seconds: 365d}
+ImmutabilityRule:
+  name: releases
+  spec: {repositories: [team/**], tags: [v*]}
+LdapProvider:
+  name: company
+  spec: {url: "ldaps://ldap.example.com", user_base_dn: "ou=people,dc=example,dc=com"}
+Mirror:
+  name: partner
+  spec: {url: "https://partner.example.com", repositories: [prod/**], username: meridian, password: replace-me}
+OidcProvider:
+  name: company
+  spec: {issuer: "https://login.example.com", client_id: meridian, client_secret: replace-me}
+Pin:
+  name: in-production
+  spec:
+    repository: team/app
+    digest: sha256:44136fa355b3678a1146ad16f7e8649e94fb4fc21fe77e8310c060f61caaff8a
+    expires: "2030-01-31T00:00:00Z"
+PrefetchRule:
+  name: team
+  spec: {repositories: [team/**]}
+Project:
+  name: payments
+  spec: {description: The images of the payments team}
+PullOnlyRule:
+  name: edge
+  spec: {regions: [ap]}
+Quota:
+  name: team
+  spec: {repositories: [team/**], max_bytes: 10GiB}
+RateLimit:
+  name: per-address
+  spec: {requests_per_second: 100, per: address}
+ReplicationRule:
+  name: releases
+  spec: {repositories: [team/**], tags: [v*], regions: [eu, us], deadline_seconds: 5m}
+ResidencyRule:
+  name: eu-only
+  spec: {repositories: [payments/**], allowed_regions: [eu]}
+RetentionPolicy:
+  name: ci-builds
+  spec: {repositories: [team/**], tags: [ci-*], keep_last: 10, keep_younger_than_seconds: 30d}
+Robot:
+  name: ci
+  spec: {description: The build pipeline, repositories: [team/**]}
+Role:
+  name: cleaner
+  spec: {actions: [list, pull, delete]}
+RoleBinding:
+  name: team-ci
+  spec: {subjects: ["robot:ci"], role: writer, repositories: [team/**]}
+ScanPolicy:
+  name: default
+  spec: {repositories: [prod/**, team/**]}
+TagNamingRule:
+  name: team
+  spec: {repositories: [team/**], allow: [ci-*], allow_versions: true}
+UpgradePolicy:
+  name: default
+  spec: {hold: true}
+Upstream:
+  name: docker-hub
+  spec: {url: "https://registry-1.docker.io", prefix: hub, tag_ttl_seconds: 5m}
+User:
+  name: alice
+  spec: {description: Alice of the payments team}
+VexSource:
+  name: vendor
+  spec:
+    repositories: [vendor/**]
+    signers: {keyless: [{issuer: "https://login.example.com", identity: security@example.com}]}
+VulnerabilityException:
+  name: log4shell
+  spec:
+    repositories: [team/app]
+    vulnerabilities: [CVE-2021-44228]
+    owner: alice
+    reason: The library is never loaded.
+    expires: "2030-01-31T00:00:00Z"
+Webhook:
+  name: deploy
+  spec: {url: "https://deploy.example.com/hook", events: [tag.*], repositories: [team/**], secret: replace-me}
+WorkloadIdentity:
+  name: github
+  spec:
+    issuer: https://token.actions.githubusercontent.com
+    audience: registry.example.com
+    claims: {repository: [example/app]}

@@ -13,6 +13,7 @@ from packaging.version import Version
 def select_requirements(lock: str, python: str) -> list[str]:
     """Return the requirements for a version such as "3.11", with their hashes and without their markers."""
     environment = {"python_version": python, "python_full_version": str(Version(f"{python}.0"))}
+    environment["sys_platform"] = "linux"  # The bundle is for servers, wherever it is built.
     selected = []
     for entry in lock.replace("\\\n", "").splitlines():
         requirement, separator, hashes = entry.partition(" --hash")

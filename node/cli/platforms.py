@@ -20,6 +20,7 @@ LINUX_COMMANDS = frozenset(
         "cluster join",
         "cluster recover",
         "cluster rejoin",
+        "cluster salvage",
         "drill run",
         "lab",
         "local",

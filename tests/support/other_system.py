@@ -37,6 +37,14 @@ PRELOADED = (
     "uuid",
     "zoneinfo",
 )
+# The Docker credential program, and the modules that remote commands import only when they run.
+IMPORTED_LATER = (
+    "node.client.docker",
+    "node.features.loaded",
+    "node.features.operations.dns.check",
+    "node.features.registries.harbor.migration",
+    "node.features.security.inspection.advisories.feed",
+)
 MISSING_MODULES = ("fcntl", "grp", "pty", "pwd", "resource", "syslog", "termios", "tty")
 MISSING_NAMES: dict[ModuleType, str] = {
     os: r"O_(?!RDONLY|WRONLY|RDWR|APPEND|CREAT|EXCL|TRUNC).*|(RWF|POSIX|ST|MFD|sched|posix|pidfd)_.*|[gs]ete?[ug]id"
@@ -90,7 +98,8 @@ def main() -> None:
     from node.cli.main import cli
 
     import_commands(cli)
-    importlib.import_module("node.client.docker")
+    for name in IMPORTED_LATER:
+        importlib.import_module(name)
 
     results = []
     for line in json.loads(sys.argv[1]):

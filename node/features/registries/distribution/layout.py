@@ -264,7 +264,7 @@ class LayoutWriter(LayoutReader):
 def check_export_directory(directory: Path) -> None:
     """Raise RemoteError unless a directory is absent, empty or an OCI layout."""
     with _translated_errors("be read"), suppress(FileNotFoundError):
-        names = {path.name for path in directory.iterdir()} - {"oci-layout.new"}
+        names = {path.name for path in directory.iterdir()} - {"oci-layout.new", ".lock"}
         if names and "oci-layout" not in names:
             raise RemoteError("is neither empty nor an OCI layout")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import statistics
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing, suppress
@@ -62,6 +63,9 @@ def doctor(client: ApiClient, as_json: bool) -> None:
     Example:
       meridian doctor --config /etc/meridian/meridian.toml
     """
+    if client.config and sys.platform != "linux":
+        raise click.UsageError("checking a node on this machine needs Linux; log in to a cluster, or give --server")
+
     client.timeout = SLOW_TIMEOUT_SECONDS
     findings = list(_check_node(client.config)) if client.config else []
     findings += _check_cluster(client)

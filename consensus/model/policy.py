@@ -33,7 +33,9 @@ MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's c
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
 
 Patterns = Annotated[tuple[Glob, ...], Meta(max_length=MAX_PATTERNS)]
-Repositories = Annotated[tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=MAX_PATTERNS)]
+Repositories = Annotated[
+    tuple[RepositoryGlob, ...], Meta(min_length=1, max_length=MAX_PATTERNS, description="Repository globs.")
+]
 RegionName = Annotated[
     str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu", "us-east"]), choices_from("regions")
 ]
@@ -60,14 +62,35 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     """
 
     repositories: Repositories
-    regions: Annotated[Regions, Meta(min_length=1)]
-    tags: Patterns = ()
-    types: Annotated[Patterns, Meta(title="Media or artifact types")] = ()
-    platforms: Annotated[tuple[PlatformName, ...], Meta(max_length=MAX_PATTERNS), since(PLATFORMS_VERSION)] = ()
-    copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)] | None = None
-    priority: Annotated[int, Meta(ge=-100, le=100)] = 0
-    deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None = None
-    slo: Annotated[Annotated[float, Meta(gt=0, lt=1)] | None, Meta(title="Fraction that must meet the deadline")] = None
+    regions: Annotated[Regions, Meta(min_length=1), Meta(description="The regions that must store the images.")]
+    tags: Annotated[Patterns, Meta(description="Tag globs. The default is all images, with or without a tag.")] = ()
+    types: Annotated[
+        Patterns,
+        Meta(title="Media or artifact types"),
+        Meta(description="Globs of media types or artifact types. The default is all."),
+    ] = ()
+    platforms: Annotated[
+        tuple[PlatformName, ...],
+        Meta(max_length=MAX_PATTERNS),
+        since(PLATFORMS_VERSION),
+        Meta(description="The platforms of an index to store. The default is all."),
+    ] = ()
+    copies: Annotated[
+        Annotated[int, Meta(ge=1, le=MAX_REGIONS)] | None,
+        Meta(description="How many of the regions are enough. The default is all of them."),
+    ] = None
+    priority: Annotated[
+        int, Meta(ge=-100, le=100), Meta(description="Rules with a higher priority are replicated first.")
+    ] = 0
+    deadline_seconds: Annotated[
+        Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None,
+        Meta(description="How soon after its push an image should be in the regions."),
+    ] = None
+    slo: Annotated[
+        Annotated[float, Meta(gt=0, lt=1)] | None,
+        Meta(title="Fraction that must meet the deadline"),
+        Meta(description="The fraction of images that must meet the deadline, such as 0.99."),
+    ] = None
 
     def __post_init__(self) -> None:
         _require_distinct(self.regions)
@@ -144,11 +167,28 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
     all of them apply.
     """
 
-    bytes_per_second: Annotated[int, Meta(ge=MIN_BYTES_PER_SECOND, lt=1 << 48), Meta(title="Maximum rate")]
-    sources: Annotated[Regions, Meta(title="Source regions")] = ()
-    targets: Annotated[Regions, Meta(title="Target regions")] = ()
-    hours: DailyPeriod | None = None
-    classes: Annotated[tuple[TrafficClass, ...], Meta(max_length=3), Meta(title="Kinds of traffic")] = ()
+    bytes_per_second: Annotated[
+        int,
+        Meta(ge=MIN_BYTES_PER_SECOND, lt=1 << 48),
+        Meta(title="Maximum rate"),
+        Meta(description="The limit for each receiving node, from all sources combined."),
+    ]
+    sources: Annotated[
+        Regions, Meta(title="Source regions"), Meta(description="The sending regions. The default is all.")
+    ] = ()
+    targets: Annotated[
+        Regions, Meta(title="Target regions"), Meta(description="The receiving regions. The default is all.")
+    ] = ()
+    hours: Annotated[
+        DailyPeriod | None,
+        Meta(description="The first hour and the exclusive last hour, in UTC. The default is all day."),
+    ] = None
+    classes: Annotated[
+        tuple[TrafficClass, ...],
+        Meta(max_length=3),
+        Meta(title="Kinds of traffic"),
+        Meta(description="The kinds of traffic to limit. The default is all."),
+    ] = ()
 
     def applies_at(self, hour: int) -> bool:
         """Return whether the limit applies during the given hour of the day."""
@@ -166,8 +206,16 @@ class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
     """
 
     repositories: Repositories
-    copies: Annotated[int, Meta(ge=2, le=MAX_REGIONS)]
-    deadline_seconds: Annotated[int, Meta(ge=1, le=MAX_PUSH_SECONDS)] = 60
+    copies: Annotated[
+        int,
+        Meta(ge=2, le=MAX_REGIONS),
+        Meta(description="The number of regions that must store the blobs before a push succeeds."),
+    ]
+    deadline_seconds: Annotated[
+        int,
+        Meta(ge=1, le=MAX_PUSH_SECONDS),
+        Meta(description="How long a push waits for the copies before it is rejected."),
+    ] = 60
 
 
 class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
@@ -177,7 +225,9 @@ class PullOnlyRule(ResourceSpec, frozen=True, kw_only=True):
     durability.
     """
 
-    regions: Annotated[Regions, Meta(min_length=1)]
+    regions: Annotated[
+        Regions, Meta(min_length=1), Meta(description="The regions that store only what is pulled there.")
+    ]
 
 
 class PrefetchRule(ResourceSpec, frozen=True, kw_only=True):

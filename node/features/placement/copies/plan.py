@@ -30,7 +30,9 @@ class CopyRule(ResourceSpec, frozen=True, kw_only=True):
     """
 
     repositories: Repositories
-    copies: Annotated[int, Meta(ge=1, le=MAX_REGIONS)]
+    copies: Annotated[
+        int, Meta(ge=1, le=MAX_REGIONS), Meta(description="The number of regions that should store each blob.")
+    ]
 
 
 COPY_RULE = ResourceKind("CopyRule", CopyRule, group=KindGroup.REPLICATION, max_count=MAX_RULES)

@@ -243,3 +243,26 @@ def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) 
             with node.client() as client:
                 for digest in secret - common:
                     assert pull_status(client, digest, "hr/payroll") == 200
+
+
+def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: ProcessCluster) -> None:
+    eu, ap = cluster["eu"], cluster["ap"]
+    eventually(eu.is_upgraded)
+    with eu.client() as at_eu, ap.client() as at_ap:
+        older = push_layers(at_ap, "older", b"before the rule", repository="hr/payroll")
+        set_policy(eu, residency=[{"repositories": ["hr/**"], "allowed_regions": ["eu", "us"]}])
+        push_layers(at_eu, "newer", b"after the rule", repository="hr/payroll")
+
+        for tag in ("older", "newer"):
+            refusal = at_ap.get(f"/v2/hr/payroll/manifests/{tag}")
+            assert refusal.status_code == 403
+            assert "does not allow hr/payroll in region ap (ResidencyRule" in refusal.text
+            waiting = meridian("replication", "wait", f"{eu.address}/hr/payroll:{tag}", "--json", cwd=eu.directory)
+            assert waiting.returncode == 0, waiting
+            states = {member["region"]: member["state"] for member in json.loads(waiting.stdout)["members"]}
+            assert states == {"eu": "complete", "us": "complete", "ap": "denied"}
+
+    assert blobs_at(ap) <= older
+    audit = meridian("audit", "list", "--repository", "hr/payroll", cwd=eu.directory).stdout
+    assert "request.denied" in audit
+    assert "manifest.pulled" not in audit

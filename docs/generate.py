@@ -104,14 +104,13 @@ def operations_reference() -> Iterator[str]:
         yield f"| `{operation.method} {operation.path.removeprefix(PREFIX)}` | {permission} | {summary}{details} |"
 
 
-def _field_rows(fields: list[FieldHelp], prefix: str = "") -> Iterator[str]:
+def _field_rows(fields: list[FieldHelp]) -> Iterator[str]:
     for field in fields:
         default = "required" if field.required else f"`{json.dumps(field.default)}`"
         sentences = [field.description, f"Accepts {field.accepts}."]
         sentences += ["This field is secret."] if field.secret else []
         sentences += [f"It needs cluster version {field.since}."] if field.since else []
-        yield f"| `{prefix}{field.name}` | {default} | {' '.join(sentences).strip()} |"
-        yield from _field_rows(field.fields, f"{prefix}{field.name}.")
+        yield f"| `{field.name}` | {default} | {' '.join(sentences).strip()} |"
 
 
 def _reload_behaviour(restarts: frozenset[str]) -> str:

@@ -12,8 +12,8 @@ import pytest
 
 from chaos.harness.node import NodeProcess
 from tests.clients.layouts import Layout
-from tests.support import other_system
 from tests.support.cli import MERIDIAN, clean_environment
+from tests.support.project import other_system
 from tests.support.waiting import eventually
 
 PASSWORD = "the password of alice"
@@ -43,6 +43,7 @@ def expectations(host: str, digest: str) -> list[tuple[str, int, str]]:
         (f"login {host} --username alice --password-stdin", 0, "alice"),
         ("import oci:images --prefix team/app", 0, ""),
         ("apply -f rule.yaml", 0, "Quota/team created"),
+        ("doctor", 0, "errors: 0"),
         ("cluster status", 0, ""),
         (f"tag list {image}", 0, digest[:19]),
         (f"tag history docker://{image}@{digest}", 0, "tag.set"),

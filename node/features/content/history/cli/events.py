@@ -47,18 +47,24 @@ def events(client: ApiClient, *, follow: bool, after: str, repository: str, type
     """
     repository = split_reference(client, repository).repository
     query = EventQuery(after=after, repositories=repository, types=types, limit=MAX_PAGE_SIZE)
-    closed_output = select.poll()
-    closed_output.register(sys.stdout, select.POLLERR)
 
     read_events = follow_events if follow else _past_events
     try:
         for event in read_events(client, query):
             if event:
                 click.echo(msgspec.json.encode(event) if as_json else _format(event))  # This also flushes the line.
-            elif closed_output.poll(0):  # Without this check, `| head` would not end until the next event.
+            elif _is_output_closed():  # Without this check, `| head` would not end until the next event.
                 return
     except BrokenPipeError:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes the output again at exit.
+
+
+def _is_output_closed() -> bool:
+    if not hasattr(select, "poll"):  # Windows lacks it.
+        return False
+    poller = select.poll()
+    poller.register(sys.stdout, select.POLLERR)
+    return any(flags & (select.POLLERR | select.POLLHUP) for _, flags in poller.poll(0))
 
 
 def _past_events(client: ApiClient, query: EventQuery) -> Iterator[EventRecord]:

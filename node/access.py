@@ -197,6 +197,9 @@ class Authenticator(Protocol):
     def record_request(self, caller: Caller, address: str) -> None:
         """Count a request against the rate limits."""
 
+    def check_rate_limits(self, caller: Caller, address: str) -> None:
+        """Raise RateLimited if a request would be refused now. This counts nothing."""
+
 
 class NoAuthentication:
     """The authenticator for `auth.mode = "none"`. It ignores credentials, and returns the same caller for everyone."""
@@ -215,4 +218,7 @@ class NoAuthentication:
         return self._caller
 
     def record_request(self, caller: Caller, address: str) -> None:
+        """Do nothing."""
+
+    def check_rate_limits(self, caller: Caller, address: str) -> None:
         """Do nothing."""

@@ -142,11 +142,17 @@ class RbacAuthenticator:
 
     def count(self, principal: Principal, address: str) -> None:
         """Count a request against the rate limits, or raise RateLimited."""
-        for key, rate in _allowances(principal, address):
+        self.check_rate_limits(principal, address)
+        self.record_request(principal, address)
+
+    def check_rate_limits(self, caller: Caller, address: str) -> None:
+        """Raise RateLimited if a request would be refused now. This counts nothing."""
+        if not isinstance(caller, Principal):
+            return
+        for key, rate in _allowances(caller, address):
             if seconds := self._throttle.delay(key, rate):
                 limit_name = key.split()[1]
-                raise RateLimited(f"too many requests: RateLimit {limit_name} is exceeded", seconds, principal)
-        self.record_request(principal, address)
+                raise RateLimited(f"too many requests: RateLimit {limit_name} is exceeded", seconds, caller)
 
     def anonymous(self, state: AccessState) -> Principal:
         """Return the caller of requests without credentials."""

@@ -106,7 +106,7 @@ async def assemble_gateway(inputs: GatewayInputs, stack: AsyncExitStack) -> Gate
     )
     registry = _create_registry(inputs, hooks, cluster)
     stack.push_async_callback(registry.intents.close)
-    services = _create_services(inputs, registry, cluster, probe)
+    services = _create_services(inputs, registry, cluster, probe, refusal)
 
     issue_token = None
     if launch.config.auth.mode != "none":
@@ -161,7 +161,9 @@ def _create_registry(inputs: GatewayInputs, hooks: Sequence[GatewayHooks], clust
     )
 
 
-def _create_services(inputs: GatewayInputs, registry: Registry, cluster: ClusterClient, probe: HealthProbe) -> Services:
+def _create_services(
+    inputs: GatewayInputs, registry: Registry, cluster: ClusterClient, probe: HealthProbe, refusal: Callable[[], str]
+) -> Services:
     config = inputs.launch.config
     read = inputs.consistency.read
     keyring = Keyring(KeyFiles(config), read, inputs.proposer, cluster)
@@ -194,6 +196,7 @@ def _create_services(inputs: GatewayInputs, registry: Registry, cluster: Cluster
         health_checks=inputs.health.checks,
         reported_checks=inputs.health.reported_checks,
         store_refusal=inputs.health.store_refusal,
+        client_refusal=refusal,
         activity_file=Path(inputs.launch.runtime, ACTIVITY_FILE),
         started_ms=inputs.launch.started_ms,
         audit=inputs.audit,

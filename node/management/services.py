@@ -55,6 +55,7 @@ class Services:
         health_checks: Returns the results of all health checks of this node.
         reported_checks: Returns those results that are known without calling another process.
         store_refusal: Returns the reason why this node may not use its blob store, or "".
+        client_refusal: Returns the reason why this node refuses all registry clients, or "".
         activity_file: The file that the gateways touch while they serve registry clients.
         started_ms: The Unix time at which the node's supervisor started.
         access: The compiled state of access control. Get it with `read(access.load)`.
@@ -81,6 +82,7 @@ class Services:
     health_checks: Callable[[], Awaitable[list[CheckResult]]]
     reported_checks: Callable[[], list[CheckResult]]
     store_refusal: Callable[[], str]
+    client_refusal: Callable[[], str]
     activity_file: Path | None = None
     started_ms: int | None = None
     access: StateCache = field(default_factory=StateCache)

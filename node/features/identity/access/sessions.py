@@ -10,13 +10,14 @@ from msgspec.structs import replace
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.spec import ResourceName
 from consensus.system import clock
-from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
+from node.access import ALL_REPOSITORIES, ANONYMOUS, Action, Caller
 from node.auth.credentials import Credential, new_id
 from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, REPOSITORY_ACTIONS, ActionName
 from node.auth.principal import ACCOUNT_TYPES, Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
 from node.auth.rules import Decision
+from node.auth.state import AccessState
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import Conflict, NotFound
 from node.features.identity.access.accounts import AccountChanged, change_credentials, find_account
@@ -116,10 +117,12 @@ async def check_permission(services: Services, query: PermissionQuery) -> Permis
     return PermissionAnswer(principal=query.principal or caller.name, allowed=decision.allowed, reason=decision.reason)
 
 
-async def _decide_for(services: Services, principal: str, action: Action, repositories: str) -> Decision:
-    """Authorize a question about a named principal, and answer it."""
-    caller = services.caller
-    state = await services.read(services.access.load)
+def authorize_question(caller: Caller, state: AccessState, principal: str, action: Action, repositories: str) -> bool:
+    """Authorize a question about a principal's access, and return whether the caller may also see its account.
+
+    Raises:
+        AccessDenied: the caller may not ask. That does not depend on whether the principal exists.
+    """
     account = state.accounts.get(principal)
     account_type, _, name = principal.partition(":")
     kind = next((kind for kind, prefix in ACCOUNT_TYPES.items() if prefix == account_type), "")
@@ -127,8 +130,14 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
     may_grant = action not in CLUSTER_ACTIONS and caller.allows(Action.GRANT, repositories)
     if not is_own_program and not may_grant:
         caller.authorize(Action.INSPECT)
+    return not kind or is_own_program or caller.allows(Action.INSPECT)
 
-    if kind and not is_own_program and not caller.allows(Action.INSPECT):  # Its existence is hidden from the caller.
+
+async def _decide_for(services: Services, principal: str, action: Action, repositories: str) -> Decision:
+    """Authorize a question about a named principal, and answer it."""
+    state = await services.read(services.access.load)
+    is_visible = authorize_question(services.caller, state, principal, action, repositories)
+    if not is_visible:
         subjects = {AUTHENTICATED, principal, *state.memberships.get(principal, ())}
         allowed, reason = state.policy.permissions(subjects).decide(action, repositories)
         return Decision(allowed, f"{reason}, if the account exists and its own limits allow it" if allowed else reason)

@@ -152,7 +152,7 @@ async def pending_pulls(context: MemberContext, query: PullQuery) -> PendingPull
 
     read_page = partial(queries.read_pulls, after=query.after, limit=PAGE_SIZE)
     try:
-        pulls = await _with_pulls_file(context.this_member.state_dir.parent, read_page)
+        pulls = await with_pulls_file(context.this_member.state_dir.parent, read_page)
     except sqlite3.Error:
         pulls = None
     return PendingPulls(context.this_member.member, context.this_member.region, now_ms, pulls)
@@ -190,16 +190,18 @@ async def log_pulls(context: ControllerContext) -> None:
         read_due = partial(queries.read_pulls, limit=BATCH_SIZE, cutoff_ms=cutoff_ms, future_ms=future_ms)
 
         after = ("", "")
-        while pulls := await _with_pulls_file(data_dir, partial(read_due, after=after)):
+        while pulls := await with_pulls_file(data_dir, partial(read_due, after=after)):
             last_pulls = tuple(
                 LastPull(RepositoryName(pull.repository), Digest.parse(pull.digest), pull.time_ms) for pull in pulls
             )
             await context.propose(RecordPulls(last_pulls))
-            await _with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
+            await with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
             after = pulls[-1].key
 
 
-async def _with_pulls_file(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
+async def with_pulls_file(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:
+    """Run a function in a thread, in one transaction on a member's file. Raises sqlite3.Error."""
+
     def run() -> T:
         with closing(_open(data_dir / PULLS_FILE)) as connection, connection:
             return function(connection)

@@ -7,13 +7,14 @@ acknowledged. The state machine ignores a number that it has seen, so no crash m
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 
+from consensus.model.projects import project_of
 from consensus.state.usage.commands import MAX_COUNTS, UsageCount, UsageKind
 from consensus.state.usage.handlers import add_counts
 from consensus.system import clock, entropy
@@ -44,6 +45,15 @@ class FileMark(NamedTuple):
 
     last_id: int
     time_ms: int
+
+
+class UnsentPulls(NamedTuple):
+    """Pulls of a manifest that are not in the log before it has the batch `sequence` of the file `source`."""
+
+    source: str
+    sequence: int
+    digest: str
+    pulls: int
 
 
 class UsageFile:
@@ -93,6 +103,25 @@ class UsageFile:
             " WHERE until_ms > 0 AND batch IS NULL AND NOT EXISTS (SELECT 1 FROM usage_counts)"
         )
         return self._connection.execute(update, (clock.cluster_ms(),)).rowcount > 0
+
+    def unsent_pulls(self, repository: str, digests: Collection[str], days: range) -> list[UnsentPulls]:
+        """Return the pulls of some manifests on some days, including those in a batch that is not acknowledged."""
+        query = (
+            "SELECT detail, sum(amount) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"
+            " AND kind = ? AND project = ? AND subject = ? GROUP BY detail"
+        )
+        values = (str(list(days)), UsageKind.IMAGE_PULLS, project_of(repository), repository)
+        self._connection.execute("BEGIN")
+        with self._connection as connection:
+            source, sequence, batch = connection.execute("SELECT id, sequence, batch FROM source").fetchone()
+            found = [UnsentPulls(source, sequence + 1, *row) for row in connection.execute(query, values)]
+
+        batched = msgspec.msgpack.decode(batch, type=UsageBatch).counts if batch else ()
+        for count in batched:
+            is_image = count.kind is UsageKind.IMAGE_PULLS
+            if is_image and count.subject == repository and count.day in days:
+                found.append(UnsentPulls(source, sequence, count.detail, count.amount))
+        return [pulls for pulls in found if pulls.digest in digests]
 
     def mark(self) -> FileMark:
         """Return the current end of the file."""

@@ -25,7 +25,7 @@ from node.features.security.admission.kinds import (
     admission_policies,
     check_project_policy,
 )
-from node.features.security.admission.verdict import NEVER_MS, Criteria, PolicyViolation, decide, needs_scan
+from node.features.security.admission.verdict import Criteria, PolicyViolation, decide, needs_scan
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
@@ -41,7 +41,6 @@ from node.resources.validation import validate
 from node.schemas.api import Limit
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest, ResourceDocument
-from node.telemetry.logs import timestamp
 
 PAGE_SECONDS = 1.0
 MAX_LISTED = 100
@@ -146,7 +145,6 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             trusted += [claim for claim in found.claims if trust.ids.intersection(claim.signers)]
             rejected += found.rejected
         verified = dict.fromkeys(msgspec.convert(claim, VerifiedClaim, from_attributes=True) for claim in trusted)
-        is_in_grace_period = not verdict.enforced and verdict.grace_ends_ms != NEVER_MS
         return AdmissionStatus(
             repository=repository.value,
             digest=str(digest),
@@ -156,7 +154,7 @@ async def get_admission(services: Services, query: ImageSelector) -> AdmissionSt
             verified=tuple(verified)[:MAX_LISTED],
             rejected=tuple(dict.fromkeys(rejected))[:MAX_LISTED],
             gaps=gaps,
-            admitted_until=timestamp(verdict.grace_ends_ms) if is_in_grace_period else None,
+            admitted_until=verdict.admitted_until,
         )
 
     return await read_in_background(services, read)

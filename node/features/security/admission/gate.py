@@ -95,21 +95,14 @@ class AdmissionGate:
         verdict = await self.verdict(*key)
         has_room = self._waiting[key.project] < MAX_WAITING - self._waiting.total()  # Others get as much room.
         may_wait = has_room and not is_exempt and not is_stale_request()
-        if may_wait and _is_pending(verdict):
+        if may_wait and verdict.is_pending:
             verdict = await self._wait_for_jobs(key, deadline)
 
-        if not verdict.violations:
-            return ""
-        if is_exempt or not verdict.enforced:
-            VIOLATIONS.labels("bypassed" if verdict.enforced else "warned").inc()
-            return f"{name} does not meet {_describe(verdict.violations)}"
-
-        VIOLATIONS.labels("denied").inc()
-        reason = f"{name} is blocked by {_describe(verdict.enforced).removesuffix('.')}"
-        if _is_pending(verdict):
-            raise ImageRefused(reason, "Retry shortly.", is_pending=True)
-        advice = "Nothing was promoted." if target else "See `meridian admission check`."
-        raise ImageRefused(reason, advice, is_pending=False)
+        if verdict.enforced:
+            VIOLATIONS.labels("bypassed" if is_exempt else "denied").inc()
+        elif verdict.violations:
+            VIOLATIONS.labels("warned").inc()
+        return enforce(verdict, name, is_promotion=bool(target), is_exempt=is_exempt)
 
     async def verdict(self, repository: RepositoryName, digest: Digest, target: str = "") -> Verdict:
         """Return the current verdict, and queue the jobs that it lacks."""
@@ -145,7 +138,7 @@ class AdmissionGate:
             while True:
                 verdict = await self.verdict(*key)
                 remaining_seconds = deadline - clock.monotonic()
-                if not _is_pending(verdict) or remaining_seconds <= 0 or is_stale_request():
+                if not verdict.is_pending or remaining_seconds <= 0 or is_stale_request():
                     return verdict
                 await changes.wait(remaining_seconds)
         finally:
@@ -191,9 +184,18 @@ class AdmissionGate:
             task.exception()  # Every request that waited for the task may have been cancelled.
 
 
-def _is_pending(verdict: Verdict) -> bool:
-    """Return whether the image is refused only because a scan or a verification has not finished."""
-    return bool(verdict.enforced) and all(violation.pending for violation in verdict.enforced)
+def enforce(verdict: Verdict, name: str, *, is_promotion: bool = False, is_exempt: bool = False) -> str:
+    """Return the warning for an image that messages call `name`, or "". Raises ImageRefused if it is blocked."""
+    if not verdict.violations:
+        return ""
+    if is_exempt or not verdict.enforced:
+        return f"{name} does not meet {describe_violations(verdict.violations)}"
+
+    reason = f"{name} is blocked by {describe_violations(verdict.enforced).removesuffix('.')}"
+    if verdict.is_pending:
+        raise ImageRefused(reason, "Retry shortly.", is_pending=True)
+    advice = "Nothing was promoted." if is_promotion else "See `meridian admission check`."
+    raise ImageRefused(reason, advice, is_pending=False)
 
 
 def _version(txn: ReadTxn, key: _Key, policies: Mapping[str, AdmissionPolicy]) -> int:
@@ -207,7 +209,8 @@ def _version(txn: ReadTxn, key: _Key, policies: Mapping[str, AdmissionPolicy]) -
     return version
 
 
-def _describe(violations: Sequence[PolicyViolation]) -> str:
+def describe_violations(violations: Sequence[PolicyViolation]) -> str:
+    """Return the reasons by policy as one printable line of limited length, or "" if there are none."""
     by_policy: dict[str, list[str]] = {}
     for violation in violations:
         by_policy.setdefault(violation.policy, []).append(violation.reason)

@@ -30,6 +30,7 @@ from node.features.security.scanning.vulnerability_exceptions import parse_packa
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema
+from node.telemetry.logs import timestamp
 
 NEVER_MS = 1 << 62
 AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.
@@ -63,6 +64,16 @@ class Verdict(NamedTuple):
     def enforced(self) -> list[PolicyViolation]:
         """The violations that refuse the image."""
         return [violation for violation in self.violations if violation.mode == "enforce"]
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the image is refused only because a scan or a verification has not finished."""
+        return bool(self.enforced) and all(violation.pending for violation in self.enforced)
+
+    @property
+    def admitted_until(self) -> str | None:
+        """The RFC 3339 time from which the image is refused, if only a grace period admits it."""
+        return None if self.enforced or self.grace_ends_ms == NEVER_MS else timestamp(self.grace_ends_ms)
 
 
 class Criteria(NamedTuple):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Literal, NamedTuple, TypeVar
@@ -151,6 +151,7 @@ class ReportBuilder:
     Attributes:
         missing: The jobs whose results the report lacks. `jobs` has all on which it depends.
         packages: The package URLs. `scanned_packages` omits those that only an attached SBOM lists.
+        packages_by_image: The same URLs for each image of an index.
         awaits_statements: Whether attestations that may suppress findings have yet to be verified.
         expires_ms: The time at which the first of the exceptions that it uses ends, or None.
         gaps_since_ms: For each reason, the time since which the report has had such a gap, or 0 if since the push.
@@ -168,6 +169,7 @@ class ReportBuilder:
         self.jobs: dict[Job, None] = {}
         self.missing: dict[Job, None] = {}
         self.packages: set[str] = set()
+        self.packages_by_image = defaultdict[Digest, set[str]](set)
         self.scanned_packages: set[str] = set()
         self._scanned_urls: dict[tuple[Digest, str], set[str]] = {}  # By image, and by the URL without qualifiers.
         self.expires_ms: int | None = None
@@ -395,6 +397,7 @@ class ReportBuilder:
                 continue  # See `overruled_packages`.
 
             self.packages.add(row.url)
+            self.packages_by_image[image.digest].add(row.url)
             if is_own_scan:
                 self.scanned_packages.add(row.url)
 

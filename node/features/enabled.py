@@ -25,6 +25,7 @@ PACKAGES = (
     "operations.faults",
     "placement.gc",
     "content.history",
+    "operations.images",
     "placement.intents",
     "operations.etcd",
     "registries.mirrors",

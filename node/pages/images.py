@@ -16,6 +16,7 @@ from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.lifecycle.retention.pins import PinQuery, list_pins
 from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
+from node.features.operations.images.verdicts import DigestsQuery, list_verdicts
 from node.features.placement.replication import api as replication
 from node.pages.repositories import copies_by_region
 from node.schemas.images import ImageQuery
@@ -64,7 +65,11 @@ async def show_image(view: View) -> Response:
         shown = await view.api.call(images.describe_image, ImageQuery(repository, selected))
 
     progress_query = replication.ImageProgressQuery(repository, image.summary.digest)
-    status = await view.soon(view.api.call(replication.get_image, progress_query))
+    verdicts, status = await asyncio.gather(
+        view.soon(view.api.call(list_verdicts, DigestsQuery(repository, image.summary.digest))),
+        view.soon(view.api.call(replication.get_image, progress_query)),
+    )
+    values["status"] = verdicts.items[0] if verdicts and verdicts.items else None
     copies = copies_by_region(status) if status else None
     repository_pins = await view.api.call(list_pins, PinQuery(repository))
     pins = [pin for pin in repository_pins.items if pin.digest == image.summary.digest]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, NamedTuple
 
 from starlette.responses import Response
@@ -11,6 +12,8 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
 from node.features.identity.projects.pages import find_project
+from node.features.operations.images.pulls import PullCounts, count_pulls
+from node.features.operations.images.verdicts import DigestsQuery, ImageVerdict, list_verdicts
 from node.features.placement.replication.api import LocationsQuery, locate_images
 from node.features.placement.replication.placement import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
@@ -59,6 +62,14 @@ class RegionCopy(NamedTuple):
         return self.member.state == "incomplete" and not self.member.denied and not self.member.in_flight_bytes
 
 
+class ImageColumns(NamedTuple):
+    """The slower columns of a list, by digest. A live update adds those that were not ready for the first render."""
+
+    copies: dict[str, list[RegionCopy]] | None
+    verdicts: dict[str, ImageVerdict]
+    pulls: PullCounts | None
+
+
 def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
     """Return the state of an image in each region, sorted by region."""
     worst_first = sorted(image.members, key=completeness)
@@ -105,12 +116,25 @@ async def show_repository(view: View) -> Response:
     query = images.ImagesQuery(view["q"].strip(), view["after"], repository=repository, view=listed, **order)
     found = await view.api.call(images.list_images, query)
 
-    copies = None
-    if found.items:
-        locations = LocationsQuery(repository, ",".join(image.digest for image in found.items))
-        if located := await view.soon(view.api.call(locate_images, locations)):
-            copies = {image.digest: copies_by_region(image) for image in located.items}
-    return view.render("repository", repository=repository, listed=listed, images=found, copies=copies, order=order)
+    columns = await _image_columns(view, repository, [image.digest for image in found.items])
+    return view.render("repository", repository=repository, listed=listed, images=found, columns=columns, order=order)
+
+
+async def _image_columns(view: View, repository: str, digests: list[str]) -> ImageColumns:
+    if not digests:
+        return ImageColumns(None, {}, None)
+
+    query = DigestsQuery(repository, ",".join(digests))
+    verdicts, located, pulls = await asyncio.gather(
+        view.soon(view.api.call(list_verdicts, query)),
+        view.soon(view.api.call(locate_images, LocationsQuery(repository, query.digests))),
+        view.soon(view.api.call(count_pulls, query)),
+    )
+    return ImageColumns(
+        copies={image.digest: copies_by_region(image) for image in located.items} if located else None,
+        verdicts={verdict.digest: verdict for verdict in verdicts.items} if verdicts else {},
+        pulls=pulls,
+    )
 
 
 def _order(view: View, default: str) -> dict[str, Any]:

@@ -14,12 +14,12 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         assert "DEMO-2026-0001" in machine.cli("scan", "demo/shop/web:2.0.0", "--wait")
         assert "admitted with warnings" in machine.cli("admission", "check", "demo/shop/web:2.0.0")
         machine.cli("tag", "rollback", "demo/shop/web:latest")
-        tags = machine.cli("tag", "list", "demo/shop/web", "--json")
+        tags = machine.cli("tag", "list", "demo/shop/web", "--brief", "--json")
 
         output = machine.cli("local", "demo")
 
         assert "0 pushed, 8 already present" in output
         assert "ReplicationRule/demo/web" in output
-        assert machine.cli("tag", "list", "demo/shop/web", "--json") == tags
+        assert machine.cli("tag", "list", "demo/shop/web", "--brief", "--json") == tags
         machine.cli("delete", "RoleBinding", "user-admin")
         assert "warning: the sample resources were not applied" in machine.cli("local", "demo")

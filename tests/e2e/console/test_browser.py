@@ -71,6 +71,33 @@ def test_copy_button_puts_the_pull_command_on_the_clipboard(page: Page, site: Si
     eventually(lambda: reader.evaluate("navigator.clipboard.readText()") == command)
 
 
+def test_blocked_tag_is_explained_and_compared(page: Page, site: Site) -> None:
+    site.push("gated/app", image("admitted"), "1")
+    blocked = site.push("gated/app", image("blocked"), "2")
+    spec = {"repositories": ["gated/**"], "blocked_digests": [blocked.digest]}
+    site.cluster["eu"].apply({"kind": "AdmissionPolicy", "name": "gate", "spec": spec})
+    site.digest("us", "gated/app", "1")
+    site.open(page, "/repositories/gated/app")
+    expect(page.locator("tr[data-key='1'] [data-label=pulls]")).to_contain_text(re.compile(r"^1\s*last"))
+    expect(button(page, "Copy the pull command of 1")).to_be_visible()
+    expect(page.locator("tr[data-key='2']").locator(".good, [data-copy]")).to_have_count(0)
+
+    page.get_by_role("link", name="Why?").click()
+    page.get_by_role("combobox", name="Region").select_option("ap")
+    page.get_by_label("Account or group").fill("robot:pusher")
+    submit(page, "Check")
+    expect(page.locator("#result")).to_have_text("Refused: robot:pusher cannot pull this image in region ap.")
+    expect(page.get_by_role("main")).to_contain_text(re.compile("AdmissionPolicy gate.*fetched from eu", re.DOTALL))
+
+    page.get_by_role("link", name="Compare").click()
+    page.get_by_label("Old image or tag").fill("1")
+    submit(page, "Compare")
+    expect(page.get_by_role("region", name="Layers")).to_contain_text("Added")
+    expect(page.get_by_role("region", name="Findings")).to_contain_text("unknown")
+    page.get_by_role("link", name="Packages").click()
+    expect(page.get_by_role("main")).to_contain_text("The packages are unknown.")
+
+
 def test_rollback_needs_a_confirmation_and_reaches_other_regions(page: Page, site: Site) -> None:
     good, bad = (site.push("shop/pay", image(text), "prod") for text in ("good", "bad"))
     site.open(page, "/images/shop/pay:prod")

@@ -55,6 +55,9 @@ PATHS = {
     "untagged": "/repositories/demo/shop/worker?view=untagged",
     "image": "/images/demo/shop/web:latest",
     "index": "/images/demo/shop/api:latest",
+    "packages": "/images/-/packages?image=demo/shop/api:latest",
+    "comparison": "/images/-/diff?image=demo/shop/api:latest&old=demo/shop/web:latest",
+    "pull-check": "/images/-/check?image=demo/shop/web:latest&region=ap",
     "chart": "/images/demo/charts/shop:0.3.0",
     "model": "/images/demo/models/recommender:latest",
     "activity": "/activity",
@@ -182,6 +185,10 @@ def test_region_is_drained_and_undrained(page: Page, site: Site) -> None:
     submit(page, "Drain")
     expect(page.get_by_role("row").filter(has=button(page, "Undrain ap"))).to_contain_text("Drained and safe to stop")
     eventually(lambda: call(site.cluster["us"], "GET", "/cluster/status")["drained_regions"] == ["ap"])
+    site.push("drained/app", image("drained"), "1")
+    pull = site.cluster["us"].api("/pull-checks/drained/app?reference=1&region=ap").json()
+    assert (pull["result"], "this region is drained" in str(pull["steps"])) == ("allowed", True)
+    assert site.digest("ap", "drained/app", "1")
     submit(page, "Undrain ap")
     expect(page.get_by_role("row").filter(has=button(page, "Drain ap"))).to_contain_text("Not drained")
     eventually(lambda: call(site.cluster["us"], "GET", "/cluster/status")["drained_regions"] == [])

@@ -262,6 +262,12 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     call("GET /admission-preview", 200)
     call("GET /admission-preview?name=missing", 404)
     assert call("GET /admissions/{repository}?reference=v1", 200, repository="team/app")["admitted"]
+    call("GET /tag-details/{repository}", 200, repository="team/app")
+    call("GET /verdicts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
+    call("GET /pull-counts/{repository}?digests=" + digest_of(manifest), 200, repository="team/app")
+    call("GET /packages/{repository}?reference=v1", 200, repository="team/app")
+    call("GET /comparisons/{repository}?reference=v1&old_reference=v1", 200, repository="team/app")
+    call("GET /pull-checks/{repository}?reference=v1", 200, repository="team/app")
     call("GET /scans/{repository}?reference=missing", 404, repository="team/app")
     call("POST /scans/{repository}", 200, {"reference": "v1"}, repository="team/app")
     call("GET /scans/{repository}?reference=v1", 200, repository="team/app", until=lambda each: not each["in_progress"])

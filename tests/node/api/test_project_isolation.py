@@ -168,6 +168,10 @@ def aimed_at(world: World, operation: Operation[Any, Any]) -> dict[str, list[Any
     if operation.name == "promote_images":
         pairs = [(f"{app}:v1", f"{OWN}/copy"), (f"{OWN}/app:v1", app), (f"{OWN}/app@{world.digest}", f"{OWN}/copy:v1")]
         values["images"] = [[{"source": source, "target": target}] for source, target in pairs]
+    if operation.name == "compare_images":
+        values |= {"repository": [app, f"{OWN}/app"], "old_repository": [app], "old_reference": ["v1", world.digest]}
+    if operation.name == "check_pull":
+        values |= {"repository": [app, f"{OWN}/app"], "subject": [f"robot:{VICTIM}/target", "anonymous"]}
     if operation.name == "create_personal_token":
         values["repositories"] = [[app]]
     return values

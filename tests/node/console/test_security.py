@@ -90,3 +90,32 @@ async def test_the_standard_sources_are_offered_until_they_exist(admin: Browser)
     text = await text_of(admin, path)
     assert "Debian/all.zip" in text
     assert "Set up the standard sources" not in text
+
+
+async def test_blocked_tag_is_not_green_and_its_pages_explain_why(
+    secured: SecuredNode, admin: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    speed_up(monkeypatch)
+    node = ScanningNode(secured.admin)
+    async with node.controllers():
+        await set_up_shop(node)
+    await node.push("team/app", python_image(six="1.0"), "unscanned")
+
+    for tag in ("good", "bad", "unscanned"):
+        row = (await admin.get(f"/ui/repositories/team/app?q={tag}")).text.split("tbody>")[1]
+        for markup in (row, (await admin.get(f"/ui/images/team/app:{tag}")).text):
+            assert ("status good" in markup) == ("docker pull" in markup) == (tag == "good")
+
+    assert 'href="https://nvd.nist.gov/vuln/detail/CVE-2024-2"' in (await admin.get(f"{REPORT}:bad")).text
+    for path, phrase in {
+        "packages?image=team/app:bad": "jinja 1.0 pypi 1 critical 1 low",
+        "packages?image=team/app:unscanned": "The packages are unknown",
+        "diff?image=team/app:good&old=bad": "Fixed CVE-2024-2",
+        "diff?image=team/app:unscanned&old=bad": "Findings unknown",
+        "check?image=team/app:bad": "blocked by AdmissionPolicy safe",
+        "check": "Check a pull",
+    }.items():
+        assert phrase in await text_of(admin, f"/ui/images/-/{path}")
+    for image, status in (("team/app:absent", 404), ("<xss>:1", 400)):
+        mistake = await admin.get(f"/ui/images/-/diff?image={image}&old=bad")
+        assert (mistake.status_code, 'name="old"' in mistake.text, "<xss>" in mistake.text) == (status, True, False)

@@ -41,6 +41,7 @@ WITHOUT_CONTENT = """
     pulls purge_digest put_resource quotas readiness recent_activity record_drill remove_feed remove_member
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
+    list_tag_details list_verdicts count_pulls recent_pulls list_packages check_pull check_member
     certificate-renewal hash-comparison key-uses key_uses
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
@@ -73,6 +74,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/placement/copies/copier.py": (1, "records locations, and adds nothing to a repository"),
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
+    "features/operations/images/diff.py": (1, "Purpose.DESCRIPTION"),
     "features/operations/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
     "features/registries/mirrors/transfer.py": (2, "Purpose.MIRROR"),

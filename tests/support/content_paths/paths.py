@@ -254,6 +254,12 @@ async def describe_image(site: Site) -> bool:
     return PLATFORM in (await site.call("GET", f"/images/{APP}/manifests/v1")).text
 
 
+async def compare_images(site: Site) -> bool:
+    await site.push(APP, IMAGE)
+    await site.restrict()
+    return PLATFORM in (await site.call("GET", f"/comparisons/{APP}", reference="v1", old_reference="v1")).text
+
+
 async def list_images(site: Site) -> bool:
     await site.push(APP, IMAGE)
     await site.restrict()

@@ -122,7 +122,7 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
 
 @operation("GET", "/repositories/{repository}/tags", Action.PULL, NotFound)
 async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
-    """List the tags of a repository, sorted by name."""
+    """List the tags of a repository, sorted by name. `list_tag_details` adds verdicts, findings and pulls."""
     rows = await services.read(
         lambda txn: catalog.tags(txn, require_repository(txn, query.repository), query.after, query.limit + 1)
     )

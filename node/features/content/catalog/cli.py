@@ -43,7 +43,7 @@ def list_repositories(client: ApiClient, as_json: bool) -> None:
 
 @click.group("image")
 def image() -> None:
-    """List, search, import and export images."""
+    """Inspect, compare, import and export images."""
 
 
 @image.command("list")
@@ -80,30 +80,3 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
 @click.group("tag")
 def tag() -> None:
     """Inspect tags and roll them back."""
-
-
-@tag.command("list")
-@click.argument("repository")
-@pass_client
-@json_option
-def list_tags(client: ApiClient, repository: str, as_json: bool) -> None:
-    """List the tags of a repository, sorted by name.
-
-    A tag is marked as undated if it was imported without a usable time. UPDATED is then the time of the import.
-
-    \b
-    Example:
-      meridian tag list team/app
-    """
-    repository = str(repository_of(client, repository))
-    query = api.TagQuery(repository=repository)
-    tags = list(client.items(api.list_tags, query))
-    if as_json:
-        show_json({"name": repository, "tags": [tag.name for tag in tags], "items": tags})
-        return
-
-    rows = []
-    for tag in tags:
-        updated = f"{tag.updated} (undated)" if tag.undated else tag.updated
-        rows.append(row_of(tag, tag=tag.name, size=format_size(tag.size_bytes), updated=updated))
-    show_table(["tag", "digest", "size", "updated", "updated by"], rows)

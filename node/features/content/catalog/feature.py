@@ -29,7 +29,7 @@ FEATURE = Feature(
             "Images",
         ),
         CliCommand("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
-        CliCommand("image", f"{__package__}.cli:image", "List, search, import and export images.", "Images"),
+        CliCommand("image", f"{__package__}.cli:image", "Inspect, compare, import and export images.", "Images"),
     ),
     server_parts=_server_parts,
 )

@@ -1,0 +1,1 @@
+"""The views of an image that combine several features: its status, its packages, comparisons and pull checks."""

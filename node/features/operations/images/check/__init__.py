@@ -1,0 +1,1 @@
+"""The check of whether an account can pull an image in a region."""

@@ -1,0 +1,1 @@
+"""The commands `tag list`, `image packages`, `image diff` and `image check`."""

@@ -1,0 +1,44 @@
+"""The declaration of the `images` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.operations.images import diff, packages, pages, pulls, tags, verdicts
+    from node.features.operations.images.check import api, region
+
+    return ServerParts(
+        operations=(
+            tags.list_tag_details,
+            verdicts.list_verdicts,
+            pulls.count_pulls,
+            packages.list_packages,
+            diff.compare_images,
+            api.check_pull,
+        ),
+        peer_calls=(pulls.recent_pulls, region.check_member),
+        pages=(pages.PAGES,),
+    )
+
+
+FEATURE = Feature(
+    commands=(
+        CliCommand(
+            "tag list",
+            f"{__package__}.cli.lists:list_tags",
+            "List the tags of a repository, with their verdicts, findings and pulls.",
+        ),
+        CliCommand("image packages", f"{__package__}.cli.lists:list_packages", "List the packages of an image."),
+        CliCommand(
+            "image diff",
+            f"{__package__}.cli.diff:diff",
+            "Compare two images by layers, size, configuration, packages and findings.",
+        ),
+        CliCommand(
+            "image check",
+            f"{__package__}.cli.check:check",
+            "Explain whether an account can pull an image in a region, and what would slow the pull.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

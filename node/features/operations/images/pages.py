@@ -1,0 +1,83 @@
+"""The console pages that list an image's packages, compare two images and check a pull."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from starlette.responses import Response
+
+from consensus.errors import InvalidName
+from node.access import ANONYMOUS
+from node.auth.kinds import AUTHENTICATED
+from node.console.client import Refusal
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.operations.images.check.api import PullCheckQuery, check_pull
+from node.features.operations.images.diff import ComparisonQuery, compare_images
+from node.features.operations.images.packages import ImagePackagesQuery, list_packages
+
+PAGES = PageGroup(__file__)  # No repository name starts with "-", so these paths hide no image page.
+
+
+@PAGES.get("/images/-/packages")
+async def show_packages(view: View) -> Response:
+    """List the packages of an image."""
+    query = ImagePackagesQuery(*_split(view, view["image"]), view["platform"], view["q"].strip(), view["after"])
+    return view.render("image_packages", query=query, packages=await view.api.call(list_packages, query))
+
+
+@PAGES.get("/images/-/diff")
+async def show_comparison(view: View) -> Response:
+    """Compare two images. A tag without a repository is one of the new image's repository."""
+    repository, reference = _split(view, view["image"])
+    old = view["old"].strip()
+    is_bare = old.startswith(("sha256:", "sha512:")) or not set("/:@").intersection(old)
+    old_repository, old_reference = (repository, old) if is_bare else _split(view, old)
+    query = ComparisonQuery(repository, reference, old_reference, old_repository, view["platform"].strip())
+
+    comparison = None
+    if repository and old:
+        with _keeping_form(view):
+            comparison = await view.api.call(compare_images, query)
+    return view.render("image_diff", query=query, comparison=comparison)
+
+
+@PAGES.get("/images/-/check")
+async def show_pull_check(view: View) -> Response:
+    """Explain whether an account can pull an image in a region. The user needs no access to the image."""
+    subject = view["subject"].strip()
+    is_user_name = ":" not in subject and subject not in ("", ANONYMOUS, AUTHENTICATED)
+    query = PullCheckQuery(
+        *_split(view, view["image"]),
+        subject=f"user:{subject}" if is_user_name else subject,
+        region=view["region"].strip(),
+        platform=view["platform"].strip(),
+        address=view["address"].strip(),
+    )
+
+    result = None
+    if query.repository:
+        with _keeping_form(view):
+            result = await view.api.call(check_pull, query)
+    return view.render("image_check", query=query, result=result)
+
+
+def _split(view: View, image: str) -> tuple[str, str]:
+    """Return the repository, and the digest or else the tag. The text may start with this registry's host."""
+    name, _, digest = image.strip().removeprefix(f"{view.host}/").partition("@")
+    repository, _, tag = name.partition(":")
+    return repository, digest or tag or "latest"
+
+
+@contextmanager
+def _keeping_form(view: View) -> Iterator[None]:
+    """Show a mistake in the form above that form, instead of on an error page."""
+    try:
+        yield
+    except InvalidName as error:
+        view.refusal = Refusal(400, str(error))
+    except Refusal as refusal:
+        if refusal.status == 401:
+            raise
+        view.refusal = refusal

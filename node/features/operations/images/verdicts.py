@@ -1,0 +1,197 @@
+"""The verdict, the findings and the signature of each image in a list."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Annotated, Literal, NamedTuple
+from weakref import WeakKeyDictionary
+
+from msgspec import Meta
+
+from consensus.model.caches import make_room
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.projects import project_of
+from consensus.state.resources import mod_index_for
+from consensus.state.scans.commands import FEED_KIND
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.cluster.this_member import ThisMember
+from node.errors import TooLarge
+from node.features.security.admission.gate import describe_violations
+from node.features.security.admission.kinds import admission_policies
+from node.features.security.admission.queries import last_changes
+from node.features.security.admission.verdict import Criteria, Verdict, decide
+from node.features.security.inspection.model import Severity
+from node.features.security.scanning.report import ReportBuilder, ScanReport
+from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
+from node.features.security.scanning.signatures import read_claims
+from node.management.operation import operation
+from node.management.reads import read_in_background
+from node.management.services import Services
+from node.registry.images.graph import ManifestReader
+from node.schemas.api import ApiRequest, Page, Repository, Time
+from node.schemas.base import Schema
+
+MAX_IMAGES = 100
+PAGE_SECONDS = 0.5  # After this long, a request starts on no further image.
+MAX_CACHED = 5000
+CACHE_MS = 30_000  # Advisories become stale, and signatures expire, without any change to the state.
+
+VerdictState = Literal["no_policy", "admitted", "warned", "pending", "blocked"]
+ScanState = Literal["complete", "incomplete", "not_scanned", "failed"]
+SignatureState = Literal["verified", "attested", "pending", "unverified", "none", "unknown"]
+
+
+class DigestsQuery(ApiRequest, frozen=True):
+    """A request about several images of one repository."""
+
+    repository: Repository
+    digests: Annotated[
+        str, Meta(max_length=13_600, description="The digests of up to 100 manifests, separated by commas.")
+    ]
+
+    def parse(self) -> tuple[RepositoryName, list[Digest]]:
+        """Return the repository and the distinct digests. Raises InvalidName or TooLarge."""
+        digests = [Digest.parse(text) for text in dict.fromkeys(self.digests.split(","))]
+        if len(digests) > MAX_IMAGES:
+            raise TooLarge(f"a request can name at most {MAX_IMAGES} digests")
+        return RepositoryName.parse(self.repository), digests
+
+
+class ImageVerdict(Schema, frozen=True):
+    """The admission verdict on an image, with a summary of its scan and its signatures.
+
+    Attributes:
+        verdict: "pending" if the image is refused until a scan or a verification has finished, and "warned" if it
+            breaks only policies in warn mode. `reason` names the policies.
+        admitted_until: The time from which the image is refused, if only a grace period admits it.
+        scan: Unless this is "complete", the image may have findings that `findings` does not count.
+        findings: The number of findings by severity, without zeros and without suppressed findings.
+        signature: "verified" if a signer that a policy trusts has signed the image, and "attested" if such a signer
+            made only an attestation. "unverified" if one is merely attached. "unknown" if there are too many to read.
+    """
+
+    digest: str
+    verdict: VerdictState
+    reason: str
+    admitted_until: Time | None
+    scan: ScanState
+    findings: dict[Severity, int]
+    signature: SignatureState
+
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the admission policies let clients pull the image now."""
+        return self.verdict not in ("blocked", "pending")
+
+
+class _Cached(NamedTuple):
+    version: object
+    valid_ms: range
+    summary: ImageVerdict
+
+
+# An open page asks for the same images every few seconds. Only the thread of `read_in_background` uses the entries.
+_CACHES = WeakKeyDictionary[ThisMember, dict[tuple[RepositoryName, Digest], _Cached]]()
+
+
+@operation("GET", "/verdicts/{repository}", Action.PULL, TooLarge)
+async def list_verdicts(services: Services, query: DigestsQuery) -> Page[ImageVerdict]:
+    """Get the verdicts, findings and signatures of several images. This requests no scans.
+
+    An image is left out if it does not exist, or once the request has taken half a second. Ask again for the rest.
+    """
+    repository, digests = query.parse()
+    found = await read_in_background(services, lambda txn: read_verdicts(txn, services, repository, digests))
+    return Page(items=tuple(found.values()), next=None)
+
+
+def read_verdicts(
+    txn: ReadTxn, services: Services, repository: RepositoryName, digests: Iterable[Digest]
+) -> dict[Digest, ImageVerdict]:
+    """Summarize existing images in order: at least one, and more for PAGE_SECONDS. Call it in `read_in_background`."""
+    cache = _CACHES.setdefault(services.this_member, {})
+    existing = [digest for digest in dict.fromkeys(digests) if txn.resolve(repository, digest)]
+    if not existing:
+        return {}
+
+    settings_index = mod_index_for(txn, SETTINGS_KINDS, project_of(repository.value))
+    version = (txn.generation, last_changes(txn, repository), settings_index, txn.kind_mod_index(FEED_KIND))
+    criteria = Criteria(admission_policies(txn).of(repository.value), ScanSettings(txn), clock.cluster_ms())
+    deadline = clock.monotonic() + PAGE_SECONDS
+
+    found = {}
+    for digest in existing:
+        cached = cache.get((repository, digest))
+        if cached is None or cached.version != version or criteria.now_ms not in cached.valid_ms:
+            verdict = decide(criteria, repository, digest, txn)
+            expires_ms = min(verdict.expires_ms, criteria.now_ms + CACHE_MS)
+            summary = _summarize(ManifestReader(txn, repository), digest, criteria, verdict)
+            cached = _Cached(version, range(criteria.now_ms, expires_ms), summary)
+            make_room(cache, MAX_CACHED, lambda key, _: project_of(key[0].value))
+            cache[repository, digest] = cached
+
+        found[digest] = cached.summary
+        if clock.monotonic() > deadline:
+            break
+    return found
+
+
+def scan_state(report: ScanReport) -> ScanState:
+    """Return how much of an image its report covers."""
+    if report.status == "failed":
+        return "failed"
+    if report.scanned is None:
+        return "not_scanned"
+    is_complete = report.status == "completed" and report.can_have_findings and not report.gaps
+    return "complete" if is_complete else "incomplete"
+
+
+def _summarize(reader: ManifestReader, digest: Digest, criteria: Criteria, verdict: Verdict) -> ImageVerdict:
+    signature: SignatureState = "unknown"
+    scan: ScanState = "failed"
+    findings = {}
+    with suppress(TooLarge):
+        signature = _signature_state(reader, digest, criteria)
+        report = ReportBuilder(reader, digest, criteria.settings, criteria.now_ms).build()
+        scan = scan_state(report)
+        findings = {severity: count for severity, count in report.counts.items() if count}
+
+    return ImageVerdict(
+        digest=str(digest),
+        verdict=_verdict_state(verdict) if criteria.policies else "no_policy",
+        reason=describe_violations(verdict.enforced or verdict.violations),
+        admitted_until=verdict.admitted_until,
+        scan=scan,
+        findings=findings,
+        signature=signature,
+    )
+
+
+def _verdict_state(verdict: Verdict) -> VerdictState:
+    if verdict.enforced:
+        return "pending" if verdict.is_pending else "blocked"
+    return "warned" if verdict.violations else "admitted"
+
+
+def _signature_state(reader: ManifestReader, digest: Digest, criteria: Criteria) -> SignatureState:
+    settings = criteria.settings
+    trusted_types = set[str]()
+    is_pending = False
+    for trust in (settings.trust, settings.signers.of(project_of(reader.repository.value))):
+        found = read_claims(reader, digest, trust, criteria.now_ms)
+        trusted_types.update(claim.type for claim in found.claims if trust.ids.intersection(claim.signers))
+        is_pending = is_pending or bool(found.pending)
+
+    if "signature" in trusted_types:
+        return "verified"
+    if is_pending:
+        return "pending"
+    if trusted_types:
+        return "attested"
+    for subject in reader.with_ancestors(digest):
+        if any(attachment.has_signatures for attachment in reader.attachments(subject)):
+            return "unverified"
+    return "none"

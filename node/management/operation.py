@@ -36,6 +36,8 @@ class Operation(Generic[Q, R]):
         errors: The errors that the handler raises, other than those that any request can cause.
         status: The HTTP status of a successful response.
         stream: The handler for clients that accept `text/event-stream`. It returns the chunks of the response.
+        stale_login: Whether a region without a quorum may authenticate the caller of this write from its old state.
+            Before it changes anything, the handler must call `Services.reauthenticate` or have another member check.
     """
 
     method: Method
@@ -48,6 +50,7 @@ class Operation(Generic[Q, R]):
     status: int
     stream: EventStream | None
     delegated: Action | None = None
+    stale_login: bool = False
 
     @property
     def name(self) -> str:
@@ -73,6 +76,7 @@ def operation(
     status: int = 200,
     stream: EventStream | None = None,
     delegated: Action | None = None,
+    stale_login: bool = False,
 ) -> Callable[[Callable[[Services, Q], Awaitable[R]]], Operation[Q, R]]:
     """Declare a handler as the operation at `path` below /api/v1, with the types in its annotations.
 
@@ -93,6 +97,7 @@ def operation(
             status=status,
             stream=stream,
             delegated=delegated,
+            stale_login=stale_login,
         )
 
     return declare

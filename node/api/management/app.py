@@ -63,7 +63,7 @@ from node.http.loopback import require_local
 from node.http.request import public_url
 from node.management.operation import PREFIX, Operation
 from node.management.services import Services
-from node.metadata.lease_reads import read_options
+from node.metadata.lease_reads import ReadOptions, read_options
 from node.registry.checks import REFUSALS, is_recorded
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
@@ -182,6 +182,9 @@ class ManagementApp:
         record: http.Request = request.scope[_REQUEST]
         record.route = f"api_{operation.name}"
         is_stream = operation.stream is not None and _wants_stream(request)
+        options = read_options.get()
+        if operation.stale_login:
+            read_options.set(ReadOptions(strict=False, writes=False))
         await self._authorize(operation, record, request.path_params.get("repository"))
         if operation.method != "GET" and (refusal := self._services.store_refusal()):
             raise ClientsRefused(refusal)
@@ -203,6 +206,7 @@ class ManagementApp:
         reauthenticate = partial(self._reauthenticate, operation, record)
         if (operation.has_body or has_waited) and not is_public:
             record.caller = await reauthenticate()  # A client could hold back the body until it has been revoked.
+        read_options.set(options)
         current_actor.set(Actor(record.caller.name, record.address, share=share))
         services = replace(self._services, caller=record.caller, address=record.address, reauthenticate=reauthenticate)
 

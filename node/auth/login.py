@@ -175,6 +175,21 @@ class Logins:
             granted += tokens.grant(principal, [scope])
         return self._sign(key, principal, granted, offline=offline, secret=secret)
 
+    async def issue_for_job(self, principal: Principal, seconds: int) -> str:
+        """Return an API token with which a process of this node acts for a caller whose own token may expire soon.
+
+        The token has the caller's credential and session, so their limits and their revocation apply to it. It must
+        never be given to a client.
+
+        Raises:
+            SecretUnavailable: the signing key cannot be created or decrypted now.
+        """
+        assert principal.scope is None, "the new token would cover more than the caller's"
+        key = await self._active_key(principal.state)
+        expires_ms = clock.cluster_ms() + 1000 * min(seconds, self._config.session_seconds)
+        login = Login(principal.name, principal.login.credential, principal.login.session, expires_ms)
+        return tokens.encode(key.id, key.pem, tokens.ACCESS, login, (tokens.API,))
+
     def try_issue(
         self, principal: Principal, scopes: Iterable[tokens.AccessEntry], *, offline: bool, secret: str
     ) -> IssuedTokens | None:

@@ -14,11 +14,19 @@ from urllib.parse import urlsplit
 
 import click
 
-from chaos.drills.spec import ClusterNotReady, InvalidDrill, built_in_files, find_drill, load_drill, with_overrides
+from chaos.drills.spec import (
+    CANARY_REPOSITORY,
+    ClusterNotReady,
+    InvalidDrill,
+    built_in_files,
+    find_drill,
+    load_drill,
+    with_overrides,
+)
 from consensus.errors import InvalidName
 from consensus.model.names import RepositoryName
-from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, RequestFailed
-from node.client.connection import ca_option, open_client
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, RequestFailed
+from node.client.connection import ca_option, open_client, pass_client
 from node.client.logins import is_loopback_url
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import parse_ip
@@ -160,7 +168,7 @@ _TARGET_OPTIONS = (
     _pair_option("--subnet", "subnets", metavar="REGION=CIDR", help="Probe through DNS as a client in this network."),
     _pair_option("--url", "urls", metavar="REGION=URL", help="The address of a region, if not that of its members."),
     click.option(
-        "--repository", default="meridian-drill/canary", show_default=True, help="The repository for canary images."
+        "--repository", default=CANARY_REPOSITORY, show_default=True, help="The repository for canary images."
     ),
 )
 
@@ -283,3 +291,30 @@ def clean(repository: str, **options: Any) -> None:
     with _as_click_errors(), contextlib.closing(_open_target(**options)) as target:
         count = asyncio.run(session.clean(target, RepositoryName.parse(repository).value))
     click.echo(f"deleted {count} canary images from {repository}")
+
+
+@drill.command()
+@json_option
+@pass_client
+def stop(client: ApiClient, as_json: bool) -> None:
+    """Stop the drill that is running, wherever it was started. Its runner reverts the fault within seconds."""
+    from node.features.operations.drills.api import DrillRunId, list_drill_runs, stop_drill
+    from node.schemas.api import ApiRequest
+
+    running = [run for run in client.call(list_drill_runs, ApiRequest()).items if run.state == "running"]
+    if not running:
+        raise click.ClickException("no drill is running")
+
+    stopping = client.call(stop_drill, DrillRunId(id=running[0].id))
+    if as_json:
+        show_json(stopping)
+    else:
+        click.echo(f"asked the drill {stopping.progress.drill} of {stopping.started_by} to stop")
+
+
+@drill.command(hidden=True)
+def job() -> None:
+    """Run the drill that a gateway describes on standard input."""
+    from chaos.drills.job import main
+
+    main()

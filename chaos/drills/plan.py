@@ -6,10 +6,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
+from chaos.drills.probes import INTERVAL_SECONDS, verification_seconds
 from chaos.drills.routing import ClientSite, open_clients
 from chaos.drills.spec import ClusterNotReady, Drill, Fault, InvalidDrill
 from chaos.drills.targets import Target, TargetKind
 from node.features.identity.access.sessions import PermissionQuery, check_permission
+from node.features.operations.drills.api import list_drill_runs
+from node.features.operations.drills.runs import why_busy
+from node.features.operations.drills.schemas import RUNS_VERSION
 from node.features.operations.faults.api import PARTIAL_FAILURE_VERSION, list_faults
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.features.operations.regions.api import RegionList, list_regions
@@ -55,6 +59,23 @@ class DrillPlan:
     cluster: ClusterStatus
     warnings: tuple[str, ...]
 
+    def describe_steps(self) -> list[str]:
+        """Return a phrase for each step, with its duration and the commands of a hook."""
+        leader_region = next((member.region for member in self.cluster.members if member.role == "leader"), "")
+        phrases = []
+        for step in self.steps:
+            hook = f": `{step.fault.start}`, then `{step.fault.stop}`" if step.fault.start else ""
+            leader = f" ({leader_region} has the leader)" if leader_region in step.regions else ""
+            phrases.append(f"{step.title}{leader}, for {step.fault.seconds:g} s{hook}")
+        return phrases
+
+    @property
+    def check_seconds(self) -> float:
+        """About the longest time for which a fault stays in effect after its duration, while the pushes are checked."""
+        seconds = self.drill.steady_state.seconds + sum(step.fault.seconds for step in self.steps)
+        pushes = seconds * len(self.sites) / INTERVAL_SECONDS["push"]
+        return verification_seconds(pushes, self.drill.layer_bytes)
+
     @property
     def routing(self) -> str:
         """A phrase that describes how the probe clients find a region."""
@@ -81,6 +102,10 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
 
     require_cluster_version(drill, status)
     await _require_no_fault(target)
+    if status.cluster_version >= RUNS_VERSION:
+        runs = await target.call(list_drill_runs, ApiRequest())
+        if reason := why_busy(runs.items):
+            raise ClusterNotReady(reason)
     require_healthy(status, regions)
 
     blobs = await target.call(get_blob_safety, ApiRequest())
@@ -173,15 +198,17 @@ def _title(fault: Fault, regions: Sequence[str], kind: TargetKind) -> str:
 async def _require_permissions(drill: Drill, target: Target, repository: str) -> None:
     actions = {fault.action for fault in drill.faults}
     needed = [PermissionQuery(action=action, repositories=repository) for action in ("list", "pull", "push", "delete")]
-    if actions - {"hook", "drain"}:
-        needed.append(PermissionQuery(action="drill"))
+    needed.append(PermissionQuery(action="drill"))
     if actions & {"drain", "restart"}:
         needed.append(PermissionQuery(action="manage"))
 
     for query in needed:
         answer = await target.call(check_permission, query)
         if not answer.allowed:
-            raise InvalidDrill(f"{answer.principal} lacks the permission {query.action} on {query.repositories}")
+            raise InvalidDrill(
+                f"{answer.principal} lacks the permission {query.action} on {query.repositories}, which this drill "
+                "needs. Ask an administrator for it."
+            )
 
 
 def require_healthy(status: ClusterStatus, regions: RegionList) -> None:

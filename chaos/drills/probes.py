@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import json
 import os
+import ssl
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -94,6 +95,7 @@ class Prober:
         self.clients = clients
         self.repository = repository
         self.credentials = credentials
+        self.store_tls: ssl.SSLContext | None = None  # For redirects to an object store, which has another CA.
         self.attempts: list[Attempt] = []
         self.images: list[CanaryImage] = []
         self.history: list[Operation] = []  # The requests for the shared tag.
@@ -306,7 +308,7 @@ class Prober:
                 if request.method == "GET" and status == 307:
                     # An object store gets neither the credentials nor the host name.
                     location = URL(response.headers.get("location", ""), encoded=True)
-                    async with client.session.get(location) as stored:
+                    async with client.session.get(location, ssl=self.store_tls or True) as stored:
                         content = await stored.read()
                         status = stored.status
         except TimeoutError as error:

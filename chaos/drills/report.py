@@ -11,7 +11,7 @@ import msgspec
 
 from chaos.drills.analysis import DrillReport, FaultResult, ObjectiveResult, RunRecord
 from chaos.drills.chart import MILESTONE_LABELS, render_template, timeline_svg
-from node.features.operations.drills.api import (
+from node.features.operations.drills.schemas import (
     MAX_ERROR_LENGTH,
     MAX_ERRORS,
     MAX_FAULTS,
@@ -67,6 +67,7 @@ def summarize(report: DrillReport) -> DrillSummary:
         acknowledged_pushes=report.rpo.acknowledged_pushes,
         lost_tags=report.rpo.lost_tags,
         unavailable_blobs=report.rpo.unavailable_blobs,
+        rpo_seconds=report.rpo.seconds,
         objectives=tuple(map(_summarize_objective, report.objectives)),
         faults=tuple(map(_summarize_fault, report.faults[:MAX_FAULTS])),
         errors=tuple(_without_hooks(error, report)[:MAX_ERROR_LENGTH] for error in report.errors[:MAX_ERRORS]),

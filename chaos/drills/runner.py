@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import AsyncExitStack
 from datetime import datetime
+from typing import Protocol
 
 import click
 
@@ -24,6 +25,7 @@ from consensus.system.clock import monotonic, wall_ms
 from node.client.api import ApiError
 from node.client.local_cluster import LocalClusterError
 from node.features.content.catalog.api import ManifestQuery, ManifestSummary, list_manifests
+from node.features.operations.drills.schemas import RUNS_VERSION, DrillEventType
 from node.features.operations.members.api import get_leases
 from node.features.operations.members.status import get_cluster_status
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
@@ -36,7 +38,12 @@ IDLE_SECONDS = 5.0  # A canary image that is newer than this belongs to a drill 
 CLEANUP_SECONDS = 60.0
 FAILURES = (DrillError, ProbeFailed, click.ClickException, LabError, LocalClusterError, OSError)
 
-Announce = Callable[[str], None]
+
+class Announce(Protocol):
+    """A function that is told the start of each phase."""
+
+    def __call__(self, phrase: str, event_type: DrillEventType = "phase") -> None:
+        """Show or record the phrase."""
 
 
 @contextlib.asynccontextmanager
@@ -46,6 +53,7 @@ async def open_prober(
     """Yield a prober whose routes and credentials are kept up to date. Raises ClusterNotReady without a route."""
     async with open_clients(sites, target.client.tls) as clients, AsyncExitStack() as stack:
         prober = Prober(clients, repository, layer_bytes, await asyncio.to_thread(target.client.credentials))
+        prober.store_tls = target.client.context_with_system_cas()
         for job in (*(client.follow() for client in clients), _renew_credentials(target, prober)):
             stack.callback(asyncio.create_task(job).cancel)
         yield prober
@@ -107,6 +115,11 @@ class DrillRunner:
         self._scenario: asyncio.Task[None] | None = None
         self._is_reverting = False
 
+    @property
+    def record(self) -> RunRecord:
+        """The observations so far."""
+        return self._record
+
     def abort(self, reason: str) -> None:
         """End the drill early, as a failure. The faults are still reverted, and the canary images deleted."""
         if not self._record.errors:
@@ -126,8 +139,9 @@ class DrillRunner:
         if await _list_manifests(self._target, prober.repository, canaries=False):
             raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
 
+        is_only_drill = self._plan.cluster.cluster_version >= RUNS_VERSION  # The cluster admits one run at a time.
         try:
-            await remove_canaries(self._target, prober, idle_seconds=IDLE_SECONDS)
+            await remove_canaries(self._target, prober, idle_seconds=0 if is_only_drill else IDLE_SECONDS)
         except ProbeFailed as error:
             raise ClusterNotReady(f"cannot delete the images of an earlier drill: {error}") from error
 
@@ -183,7 +197,7 @@ class DrillRunner:
         try:
             expiry = step.fault.seconds + verify_seconds + EXPIRY_MARGIN_SECONDS
             inject = await prepare_fault(step, target, prober, undo, expiry)
-            self._announce(f"fault: {step.title}")
+            self._announce(f"fault: {step.title}", "fault")
             fault = FaultRecord(step.title, step.regions, monotonic(), definition=step.fault)
             self._record.faults.append(fault)
             target.avoid = () if is_restore else step.regions
@@ -204,7 +218,7 @@ class DrillRunner:
             self._is_reverting = True  # An abort must not interrupt the reversal.
             if fault:
                 fault.end = monotonic()
-                self._announce("reverting the fault")
+                self._announce("reverting the fault", "reverted")
             with self._recording_errors("the fault may still be in effect: "):
                 await undo.aclose()
             self._is_reverting = False
@@ -314,7 +328,8 @@ async def _retry(attempt: Callable[[], Awaitable[object]], seconds: float) -> No
             await attempt()
         except (ProbeFailed, click.ClickException) as error:
             is_refusal = isinstance(error, ProbeFailed) and 400 <= error.status < 429
-            if is_refusal or monotonic() > deadline:
+            is_denied = isinstance(error, ApiError) and error.problems[0].code in ("UNAUTHORIZED", "DENIED")
+            if is_refusal or is_denied or monotonic() > deadline:
                 raise
             await asyncio.sleep(RETRY_SECONDS)
         else:

@@ -22,13 +22,16 @@ from rich.text import Text
 from chaos.drills.analysis import GAP_SECONDS, DrillReport, Recovery, analyze
 from chaos.drills.faults import prepare_cluster
 from chaos.drills.plan import DrillPlan
-from chaos.drills.probes import INTERVAL_SECONDS, KINDS, ProbeKind, Prober, verification_seconds
+from chaos.drills.probes import KINDS, ProbeKind, Prober
+from chaos.drills.publisher import RunPublisher, published_run
 from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, write_reports
 from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
 from node.client.output import show_json, show_table, warn
 from node.features.operations.drills.api import RecordDrillRequest, record_drill
+from node.features.operations.drills.runs import new_run_id
+from node.features.operations.drills.schemas import DrillEventType
 from node.features.operations.regions.api import list_regions
 from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
@@ -51,16 +54,10 @@ def show_plan(plan: DrillPlan, target: Target, repository: str) -> None:
     clients = ", ".join(site.name for site in plan.sites)
     echo(f"Clients ({clients}) push and pull {repository}, and find a region through {plan.routing}.")
 
-    leader_region = next((member.region for member in plan.cluster.members if member.role == "leader"), "")
-    for number, step in enumerate(plan.steps, 1):
-        hook = f": `{step.fault.start}`, then `{step.fault.stop}`" if step.fault.start else ""
-        leader = f" ({leader_region} has the leader)" if leader_region in step.regions else ""
-        echo(f"  {number}. {step.title}{leader}, for {step.fault.seconds:g} s{hook}")
+    for number, phrase in enumerate(plan.describe_steps(), 1):
+        echo(f"  {number}. {phrase}")
 
-    seconds = plan.drill.steady_state.seconds + sum(step.fault.seconds for step in plan.steps)
-    pushes = seconds * len(plan.sites) / INTERVAL_SECONDS["push"]
-    extra = verification_seconds(pushes, plan.drill.layer_bytes)
-    echo(f"A fault then stays in effect while the pushes are checked, which can take about {extra:.0f} s.")
+    echo(f"A fault then stays in effect while the pushes are checked, which can take about {plan.check_seconds:.0f} s.")
     for warning in plan.warnings:
         warn(warning)
 
@@ -116,30 +113,45 @@ class _Terminal:
 
 async def run_drill(plan: DrillPlan, target: Target, repository: str, directory: Path) -> DrillReport:
     """Run a drill with progress on standard error, and write its reports. A signal aborts it, with a cleanup."""
+    async with published_run(plan, target, new_run_id()) as publisher:
+        return await run_published(publisher, repository, directory)
+
+
+async def run_published(publisher: RunPublisher, repository: str, directory: Path | None) -> DrillReport:
+    """Run the drill that `publisher` has begun, and store its result in the cluster and in `directory`, if any."""
+    plan = publisher.plan
+    target = publisher.target
     console = Console(file=cast("TextIO", _Terminal(sys.stderr)))
     await prepare_cluster(plan, target)
-    started_at = monotonic()
     started = timestamp(wall_ms())
 
-    def announce(phrase: str) -> None:
-        console.out(f"{monotonic() - started_at:6.1f} s  {phrase}", highlight=False)
+    def announce(phrase: str, event_type: DrillEventType = "phase") -> None:
+        publisher.timeline.add(monotonic(), event_type, phrase)
+        console.out(f"{monotonic() - publisher.timeline.start:6.1f} s  {phrase}", highlight=False)
 
     async with open_prober(target, plan.sites, repository, plan.drill.layer_bytes) as prober:
         runner = DrillRunner(plan, target, prober, announce)
-        _on_signals(runner.abort)
+        publisher.follow(runner, prober)
+        _on_signals(publisher.interrupt)
         with Live(_LiveTable(prober), console=console, transient=True, auto_refresh=sys.stderr.isatty()):
             record = await runner.run()
 
     report = analyze(plan.drill, record, started, plan_summary(plan, target))
     _on_signals(lambda _: None)  # The result is final, and the remaining steps are short.
-    write_reports(report, record, directory)
-    if problem := await record_summary(target, report):
+    if directory:
+        write_reports(report, record, directory)
+
+    if publisher.is_supported:
+        problem = await publisher.finish(summarize(report))
+    else:
+        problem = await record_summary(target, report)
+    if problem:
         console.out(f"warning: the cluster did not record the result of the drill: {problem}", highlight=False)
     return report
 
 
 async def record_summary(target: Target, report: DrillReport) -> str:
-    """Store the summary of a report in the cluster. Return the reason why that failed, or ""."""
+    """Store the summary of a report in a cluster of version 10. Return the reason why that failed, or ""."""
     try:
         await target.call_within(RECORD_SECONDS, record_drill, RecordDrillRequest(report=summarize(report)))
     except TimeoutError:

@@ -73,6 +73,8 @@ class Target:
         self.has_external_etcd = False  # Whether the log is known to be in an etcd that no fault affects.
         self._options = options or LiveOptions()
         self._regional: list[tuple[str, ApiClient]] = []
+        if self._options.global_url:
+            client.keep_alive = False  # A connection would stay with a region that has left DNS.
 
     def close(self) -> None:
         """Close all connections."""
@@ -115,6 +117,8 @@ class Target:
         plaintext = [route for route in routes if route.url.startswith("http:") and self.name.startswith("https:")]
         if self.kind == "live" and not self._regional:
             credentials: dict[str, Any] = {"password": self.client.password, "login": self.client.login}
+            if self.name.startswith("https:"):
+                credentials["tls"] = self.client.tls
             usable = (route for route in routes if route not in plaintext)
             self._regional = [(route.region, ApiClient(route.url, self.client.ca, **credentials)) for route in usable]
 

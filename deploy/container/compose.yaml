@@ -17,6 +17,7 @@ x-node: &node
 x-settings: &settings
   MERIDIAN_NODE_GATEWAYS: "1"
   MERIDIAN_LISTEN_ALLOW_PLAINTEXT: "true"
+  MERIDIAN_ALLOW_PLAINTEXT: "1"  # A drill from the console sends its token to the other regions.
   MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE: /secrets/admin-password
   MERIDIAN_CLUSTER_ID: "00000000000000000000000000000001"
   MERIDIAN_CLUSTER_CA_KEY: /secrets/ca.key

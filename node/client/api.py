@@ -86,7 +86,8 @@ class ApiClient:
 
     `server` is an http, https or unix URL, or host:port. `ca` is a CA file to trust instead of the system's CAs.
     `config` is the node's configuration, if the server was derived from it. Set `linearizable` to get an error instead
-    of a stale response.
+    of a stale response. `tls` replaces all other settings for verifying the server. Clear `keep_alive` to resolve the
+    server's name again for each request.
 
     The client sends `password`, a user name and a secret, or else the tokens of `login`, which it renews. A client of
     the local cluster also has the region's `socket`, for the requests that need no user or that `admin` cannot make.
@@ -103,6 +104,7 @@ class ApiClient:
         password: Password | None = None,
         login: SavedLogin | None = None,
         socket: ApiClient | None = None,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         import httpx
 
@@ -114,6 +116,7 @@ class ApiClient:
         self.socket = socket
         self.timeout = REQUEST_TIMEOUT_SECONDS
         self.linearizable = False
+        self.keep_alive = True
         self._is_stale = False
         self._proxy_address = ""
 
@@ -123,8 +126,8 @@ class ApiClient:
 
         try:
             # Loading the system's CAs takes tens of milliseconds, so it is done only when they are needed.
-            self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            if scheme == "https":
+            self.tls = tls or ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            if scheme == "https" and not tls:
                 saved_ca = login.ca if login and login.ca else None
                 has_own_ca = ca or saved_ca  # The credentials are then sent only to a server that this CA vouches for.
                 self.tls = verifying_context(cafile=ca, cadata=saved_ca) if has_own_ca else network.new_client_context()
@@ -273,6 +276,8 @@ class ApiClient:
         headers = {"accept": accept}
         if self.linearizable:
             headers |= _LINEARIZABLE
+        if not self.keep_alive:
+            headers["connection"] = "close"
 
         with self._translate_errors(operation.method):
             path_values = {name: quote(fields.pop(name), "/:") for name in operation.path_parameters}

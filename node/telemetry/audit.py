@@ -65,6 +65,7 @@ class AuditType(StrEnum):
     LOGIN_FAILED = "login.failed"
     REQUEST_DENIED = "request.denied"
     API_CALLED = "api.called"
+    DRILL_STARTED = "drill.started"
     FAULT_INJECTED = "fault.injected"
     FAULT_CLEARED = "fault.cleared"
     FAULT_EXPIRED = "fault.expired"

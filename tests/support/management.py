@@ -140,6 +140,18 @@ def drill_summary(**fields: Any) -> Json:
     } | fields
 
 
+def drill_progress(**fields: Any) -> Json:
+    """Return the progress of a running drill, as `PUT /drill-runs/{id}` takes it. `fields` replace its fields."""
+    timeline = [
+        {"seconds": 8, "type": "fault", "text": "fault: kill eu"},
+        {"seconds": 8, "type": "failing", "text": "pushes of the client eu fail or hang", "probe": "eu pushes"},
+        {"seconds": 10, "type": "leader", "text": "the new leader is us-1 in region us"},
+        {"seconds": 12.5, "type": "recovered", "text": "pushes of the client eu succeed again", "probe": "eu pushes"},
+    ]
+    progress = {"drill": "region-loss", "regions": ["eu"], "seconds": 20, "probes": ["eu pushes"], "timeline": timeline}
+    return progress | fields
+
+
 def problems(response: httpx.Response, status: int = 400) -> dict[str, str]:
     """Check that a response is an error with this status, and return its messages, keyed by their fields."""
     assert (response.status_code, response.headers["content-type"]) == (status, "application/json"), response.text

@@ -21,7 +21,7 @@ from chaos.drills.routing import Move, Route
 from chaos.drills.spec import Drill, Fault, Objectives
 from chaos.drills.targets import Target
 from node.client.api import ApiClient
-from node.features.operations.drills.api import DrillFault, DrillObjective, DrillSummary
+from node.features.operations.drills.schemas import DrillFault, DrillObjective, DrillSummary
 
 pytestmark = pytest.mark.fast
 

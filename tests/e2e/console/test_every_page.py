@@ -29,7 +29,7 @@ from tests.e2e.console.conftest import (
 )
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.lifecycle.retention import policy
-from tests.support.management import drill_summary
+from tests.support.management import drill_progress, drill_summary
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -117,7 +117,7 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
         run=call(site.cluster["eu"], "POST", "/retention/runs", confirm=True)["id"],
     )
     call(site.cluster["eu"], "POST", "/pins", images=[{"repository": "demo/shop/web", "reference": "2.0.0"}])
-    drill = call(site.cluster["eu"], "POST", "/drill-reports", report=drill_summary())["id"]
+    drill = call(site.cluster["eu"], "PUT", "/drill-runs/1", progress=drill_progress(report=drill_summary()))["id"]
     problems: list[str] = []
 
     def check(name: str) -> None:

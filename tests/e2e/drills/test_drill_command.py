@@ -41,7 +41,13 @@ def shared_machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine
 @pytest.fixture
 def machine(shared_machine: Machine) -> Machine:
     eventually(lambda: all(health(shared_machine, index) == 200 for index in (1, 2, 3)), 90)
+    eventually(lambda: all(run["state"] != "running" for run in api_get(shared_machine, "/drill-runs")["items"]), 90)
     return shared_machine
+
+
+def api_get(machine: Machine, path: str) -> Any:
+    with machine.client(2) as client:
+        return client.get(f"/api/v1{path}", auth=("admin", machine.cluster.admin_password())).json()
 
 
 def health(machine: Machine, index: int) -> int:
@@ -125,9 +131,21 @@ def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(ma
     assert (result["errors"], result["anomalies"], result["rpo"]["lost_blobs"]) == ([], [], 0)
     assert min(result["rpo"]["acknowledged_pushes"], result["checked_operations"], result["failback_seconds"]) > 0
     assert (health(machine, 3), canary_tags(machine)) == (200, [])
-    with machine.client(2) as client:
-        records = client.get("/api/v1/drill-reports", auth=("admin", machine.cluster.admin_password())).json()["items"]
+    records = api_get(machine, "/drill-reports")["items"]
     assert (records[0]["report"]["started"], records[0]["report"]["passed"]) == (result["started"], False)
+    timeline = api_get(machine, f"/drill-runs/{records[0]['id']}")["progress"]["timeline"]
+    assert {event["type"] for event in timeline} >= {"fault", "failing", "moved", "recovered", "reverted"}
+
+
+@pytest.mark.slow
+def test_command_line_sees_and_stops_a_drill_that_the_api_has_started(machine: Machine) -> None:
+    with machine.client(1) as client:
+        login = ("admin", machine.cluster.admin_password())
+        response = client.post("/api/v1/drill-runs", json={"scenario": "slow-link"}, auth=login, timeout=60)
+    assert response.is_success, response.text
+    assert "asked the drill slow-link of user:admin to stop" in drill(machine, 0, "stop")
+    eventually(lambda: api_get(machine, f"/drill-runs/{response.json()['id']}")["state"] == "stopped", 90)
+    assert "no drill is running" in drill(machine, 1, "stop")
 
 
 @pytest.mark.slow

@@ -28,7 +28,7 @@ from node.http import head
 from node.management.operation import PREFIX
 from tests.support.consensus.etcd import ENGINE
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
-from tests.support.management import document, drill_summary
+from tests.support.management import document, drill_progress, drill_summary
 from tests.support.nodes import running_node, wait_until_ready
 from tests.support.oci_client import push_blob, push_image
 from tests.support.seeds import SEED, examples
@@ -400,6 +400,16 @@ def check_fault_operations(call: ValidatingClient) -> None:
     assert not call(f"DELETE {fault}", 200, region="eu")["faults"]
     record = call("POST /drill-reports", 200, {"report": drill_summary()})
     assert call("GET /drill-reports", 200)["items"] == [record]
+
+    call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
+    assert call("GET /drill-options", 200)["refusal"] == ""
+    assert call("POST /drill-runs", 200, {"scenario": "store-outage", "dry_run": True})["steps"]
+    call("PUT /drill-runs/{id}", 200, {"progress": drill_progress()}, id="1")
+    call("POST /drill-runs", 409, {"scenario": "store-outage"})
+    call("POST /drill-runs/{id}/stop", 200, {}, id="1")
+    call("PUT /drill-runs/{id}", 200, {"progress": drill_progress(error="aborted")}, id="1")
+    assert call("GET /drill-runs/{id}", 200, id="1")["state"] == "stopped"
+    call("GET /drill-runs", 200)
 
 
 def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) -> None:

@@ -26,6 +26,8 @@ WITHOUT_CONTENT = """
     change_fault check_permission clear_fault create_checkpoint create_personal_token create_robot_key
     create_tokens delete_blob delete_image delete_manifest delete_personal_token delete_resource
     delete_robot_key delete_upload delete_user drain-report drain_region explain_replication_policy
+    drill-timeout forwarded_drill_request get_drill_options get_drill_run list_drill_runs listener_certificate
+    put_drill_progress start_drill stop_drill
     external-users fault-expiry fault_state fetch_key first-admin gc get_admission get_advisory_status
     get_base get_blob get_blob_safety get_ca get_catalog get_check get_cluster_replication get_cluster_status
     get_cluster_version get_drain get_gc_status get_health get_identity get_identity get_image get_inventory

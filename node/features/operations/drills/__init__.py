@@ -1,1 +1,1 @@
-"""The results of recent failover drills. `meridian drill run` records them, and the console lists them."""
+"""Starts, records and shows failover drills (decision 67). The runner itself is in `chaos.drills`."""

@@ -1,94 +1,83 @@
-"""The operations that record and list the summaries of drill reports. The full reports stay with the runner."""
+"""The operations that record, list and stop drills. The full reports stay with the runner."""
 
 from __future__ import annotations
 
 import hashlib
 from datetime import datetime
+from functools import partial
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
+from msgspec.structs import replace
 
 from consensus.model.globs import END
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.resources import list_resources
 from node.access import Action
+from node.errors import Conflict, NotFound
+from node.features.operations.drills.forwarding import forward, has_fault
+from node.features.operations.drills.runs import (
+    MAX_RECORDS,
+    RECORD_KIND,
+    all_runs,
+    commit,
+    find_run,
+    progress_change,
+    stop_change,
+)
+from node.features.operations.drills.schemas import DrillProgress, DrillRecord, DrillRun, DrillSummary
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import ApiRequest, Page, Time
-from node.schemas.base import Schema
-
-KIND = "DrillRecord"  # An internal kind. The name of a resource is the record's id, which sorts by start time.
-MAX_RECORDS = 100
-MAX_FAULTS = 50
-MAX_ERRORS = 10
-MAX_TITLE_LENGTH = 200
-MAX_ERROR_LENGTH = 500
-
-_Label = Annotated[str, Meta(max_length=64)]
-_Seconds = Annotated[float, Meta(ge=0, le=1e9)]
-_Count = Annotated[int, Meta(ge=0, le=10**12)]
-_UTC_TIME = rf"^[1-9][0-9]{{3}}(-[0-9]{{2}}){{2}}T[0-9]{{2}}(:[0-9]{{2}}){{2}}(\.[0-9]{{1,9}})?Z{END}"
+from node.schemas.api import ApiRequest, Page
 
 
-class DrillObjective(Schema, frozen=True):
-    """The verdict on one objective. `name` is a label for people, and the values include their units."""
+class DrillRunId(ApiRequest, frozen=True):
+    """A request about one run of a drill."""
 
-    name: _Label
-    measured: _Label
-    limit: _Label
-    passed: bool
+    id: Annotated[str, Meta(pattern=rf"^[0-9A-Za-z][0-9A-Za-z.-]{{0,63}}{END}")]
 
 
-class DrillFault(Schema, frozen=True):
-    """One fault of a drill.
+class DrillProgressRequest(DrillRunId, frozen=True):
+    """A runner's progress. The runner chooses a random `id`."""
 
-    Attributes:
-        phases: The seconds of the longest outage of pulls or pushes, by the phase of the recovery. It is empty if the
-            fault caused no outage.
+    progress: DrillProgress
+
+
+@operation("GET", "/drill-runs", Action.INSPECT)
+async def list_drill_runs(services: Services, _: ApiRequest) -> Page[DrillRun]:
+    """List the last 100 drills in one page, newest first and without their timelines."""
+    runs = await services.read(all_runs)
+    items = tuple(replace(run, progress=replace(run.progress, timeline=())) for run in runs)
+    return Page(items=items, next=None)
+
+
+@operation("GET", "/drill-runs/{id}", Action.INSPECT, NotFound)
+async def get_drill_run(services: Services, request: DrillRunId) -> DrillRun:
+    """Get a drill with its timeline. A region that the drill has isolated gets it from another region."""
+    run = await forward(services, request.id, stop=False) if has_fault(services) else None
+    return run or await services.read(partial(find_run, request.id))
+
+
+@operation("PUT", "/drill-runs/{id}", Action.DRILL, Conflict)
+async def put_drill_progress(services: Services, request: DrillProgressRequest) -> DrillRun:
+    """Record a runner's progress. The first request begins the run, and is refused while another drill is running.
+
+    Only the principal that began a run can continue it. A run that has ended is returned unchanged.
     """
-
-    title: Annotated[str, Meta(max_length=MAX_TITLE_LENGTH)]
-    phases: Annotated[dict[_Label, _Seconds], Meta(max_length=8)]
-
-
-class DrillSummary(Schema, frozen=True):
-    """The result of one run of a drill.
-
-    Attributes:
-        drill: The name of the drill.
-        seconds: The duration of the run.
-        pull_rto_seconds, push_rto_seconds: The longest time in which a client could not pull or push.
-        lost_tags, unavailable_blobs: The acknowledged pushes whose tag or blob could not be pulled.
-        errors: The reasons why the drill did not complete.
-    """
-
-    drill: _Label
-    passed: bool
-    started: Annotated[Time, Meta(pattern=_UTC_TIME)]
-    seconds: _Seconds
-    pull_rto_seconds: _Seconds
-    push_rto_seconds: _Seconds
-    acknowledged_pushes: _Count
-    lost_tags: _Count
-    unavailable_blobs: _Count
-    objectives: Annotated[tuple[DrillObjective, ...], Meta(max_length=16)]
-    faults: Annotated[tuple[DrillFault, ...], Meta(max_length=MAX_FAULTS)]
-    errors: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ERROR_LENGTH)], ...], Meta(max_length=MAX_ERRORS)]
-
-    def __post_init__(self) -> None:
-        try:
-            datetime.fromisoformat(self.started)
-        except ValueError as error:
-            raise ValueError(f"started is not a valid time: {error}") from error
+    change = partial(progress_change, request.id, services.caller.name, request.progress)
+    return await commit(services, change)
 
 
-class DrillRecord(Schema, frozen=True):
-    """A stored summary. `recorded_by` is the principal that sent it."""
+@operation("POST", "/drill-runs/{id}/stop", Action.DRILL, NotFound, Conflict, stale_login=True)
+async def stop_drill(services: Services, request: DrillRunId) -> DrillRun:
+    """Ask a drill's runner to revert its fault and end. This also works in a region that the drill has isolated."""
+    run = await forward(services, request.id, stop=True) if has_fault(services) else None
+    if run:
+        return run
 
-    id: str
-    recorded_by: str
-    report: DrillSummary
+    await services.reauthenticate()
+    return await commit(services, partial(stop_change, request.id, services.caller.name))
 
 
 class RecordDrillRequest(ApiRequest, frozen=True):
@@ -99,12 +88,12 @@ class RecordDrillRequest(ApiRequest, frozen=True):
 
 @operation("POST", "/drill-reports", Action.DRILL)
 async def record_drill(services: Services, request: RecordDrillRequest) -> DrillRecord:
-    """Store the summary of a drill. The cluster keeps the 100 that started last.
+    """Store the summary of a drill that has no recorded run. The cluster keeps the 100 that started last.
 
     A summary that is already stored is returned unchanged, so the request can be retried.
     """
     record = DrillRecord(_id_of(request.report), services.caller.name, request.report)
-    resources = await services.read(lambda txn: list_resources(txn, KIND))
+    resources = await services.read(lambda txn: list_resources(txn, RECORD_KIND))
     stored = {resource.name: resource.spec for resource in resources}
     if record.id in stored:
         return msgspec.json.decode(stored[record.id], type=DrillRecord)
@@ -113,7 +102,7 @@ async def record_drill(services: Services, request: RecordDrillRequest) -> Drill
     obsolete = sorted([*stored, record.id])[:-MAX_RECORDS]
     deletions = dict.fromkeys(obsolete, None)
     specs = {record.id: msgspec.json.encode(record)} | deletions
-    writes = tuple(ResourceWrite(KIND, name, spec) for name, spec in specs.items())
+    writes = tuple(ResourceWrite(RECORD_KIND, name, spec) for name, spec in specs.items())
     await services.proposer.propose(WriteResources(writes))
     return record
 
@@ -121,8 +110,8 @@ async def record_drill(services: Services, request: RecordDrillRequest) -> Drill
 @operation("GET", "/drill-reports", Action.INSPECT)
 async def list_drill_reports(services: Services, _: ApiRequest) -> Page[DrillRecord]:
     """List the summaries of the last 100 drills in one page, newest first."""
-    stored = await services.read(lambda txn: list_resources(txn, KIND))
-    records = (msgspec.json.decode(resource.spec, type=DrillRecord) for resource in reversed(stored[-MAX_RECORDS:]))
+    runs = await services.read(all_runs)
+    records = (DrillRecord(run.id, run.started_by, run.progress.report) for run in runs if run.progress.report)
     return Page(items=tuple(records), next=None)
 
 

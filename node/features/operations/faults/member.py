@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
+from collections.abc import Collection
 from contextlib import closing
 
 from msgspec.structs import replace
 
 from consensus.system import clock
 from node.cluster.calls import peer_call
+from node.cluster.client import ClusterClient, UnreachableMember
 from node.config.schema import Config
 from node.features.operations.faults.metrics import FAULT_ACTIVE
 from node.features.operations.faults.processes import signal_sibling
@@ -65,7 +67,28 @@ async def fault_state(services: Services, request: NoArguments) -> MemberFault:
 @peer_call("faults/change")
 async def change_fault(services: Services, change: FaultChange) -> MemberFault:
     """Change the member's fault if it is in the region, and return once all of its processes have noticed."""
-    config = services.config
+    return await _change_fault(services.config, change)
+
+
+async def clear_faults_of(owner: str, regions: Collection[str], config: Config, cluster: ClusterClient) -> list[str]:
+    """Clear the faults that a principal has injected into these regions, and return their descriptions.
+
+    This needs no quorum. A member that does not respond keeps its fault until that expires.
+    """
+    cleared = set()
+    others = await cluster.call_others(fault_state, NoArguments())
+    for state in (_state(config), *others):
+        if isinstance(state, MemberFault) and state.fault and state.fault.actor == owner and state.region in regions:
+            change = FaultChange(region=state.region, fault=None, actor=owner)
+            if state.member == config.node.name:
+                await _change_fault(config, change)
+            elif isinstance(await cluster.call(state.member, change_fault, change), UnreachableMember):
+                continue
+            cleared.add(describe(state.region, state.fault))
+    return sorted(cleared)
+
+
+async def _change_fault(config: Config, change: FaultChange) -> MemberFault:
     previous = None
     problem = ""
     file = FaultFile(runtime_directory(config))

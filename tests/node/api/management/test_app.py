@@ -65,6 +65,8 @@ FIELDS: dict[str, Any] = {
     "certificate": CA["ca.crt"].decode(),
     "key": CA["ca.key"].decode(),
     "images": [{"source": "team/app:v1", "target": "team/other"}],
+    "scenario": "region-loss",
+    "progress": {"drill": "region-loss"},
     "report": drill_summary(),
     "resources": [document("UpgradePolicy", "default")],
 }

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from consensus.state.resources import list_resources
-from node.features.operations.drills import api
+from node.features.operations.drills import api, runs, schemas
 from tests.support.management import drill_summary, managed_node, problems
 
 
@@ -33,7 +33,7 @@ async def test_only_the_newest_summaries_are_kept(tmp_path: Path, monkeypatch: p
                 "/drill-reports", report=drill_summary(drill=f"d{day}", started=f"2026-01-0{day}T00:00:00Z")
             )
         assert [each["report"]["drill"] for each in await node.items("/drill-reports")] == ["d4", "d3"]
-        assert len(await node.services.read(lambda txn: list_resources(txn, api.KIND))) == 2
+        assert len(await node.services.read(lambda txn: list_resources(txn, runs.RECORD_KIND))) == 2
 
 
 async def test_malformed_or_oversized_summary_is_refused(tmp_path: Path) -> None:
@@ -41,8 +41,8 @@ async def test_malformed_or_oversized_summary_is_refused(tmp_path: Path) -> None
         {"started": "yesterday"},
         {"started": "2026-02-30T00:00:00Z"},
         {"seconds": -1},
-        {"errors": ["x" * (api.MAX_ERROR_LENGTH + 1)]},
-        {"faults": [{"title": "kill eu", "phases": {}}] * (api.MAX_FAULTS + 1)},
+        {"errors": ["x" * (schemas.MAX_ERROR_LENGTH + 1)]},
+        {"faults": [{"title": "kill eu", "phases": {}}] * (schemas.MAX_FAULTS + 1)},
     ]
     async with managed_node(tmp_path) as node:
         for fields in cases:

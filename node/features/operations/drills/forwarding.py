@@ -1,0 +1,87 @@
+"""Lets a member that has a drill's fault, and so may have no quorum, show and stop the drill through another region."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+from consensus.errors import LogError
+from consensus.proposer import current_actor
+from consensus.state.commands import Actor
+from consensus.system import clock
+from node.access import AccessDenied, Action, InvalidCredentials
+from node.auth.principal import Login, Principal
+from node.cluster.calls import peer_call
+from node.errors import ManagementError, StateUnconfirmed
+from node.features.operations.drills.runs import commit, find_run, stop_change
+from node.features.operations.drills.schemas import DrillRun
+from node.management.services import Services
+from node.runtime.faults import FaultFile
+from node.schemas.base import Schema
+from node.supervisor.handles import runtime_directory
+
+MAX_MEMBERS = 2  # The number of members that are tried.
+STOP_SECONDS = 6.0  # A write may have to wait for an election.
+
+
+class ForwardedDrillRequest(Schema, frozen=True):
+    """A request to read or stop a run. `login` has no secret, and is None for a caller that needs no login."""
+
+    id: str
+    stop: bool
+    principal: str
+    address: str
+    login: Login | None
+
+
+class ForwardedDrillReply(Schema, frozen=True):
+    """The run, or None if the member has refused the request or has no quorum either."""
+
+    member: str
+    region: str
+    run: DrillRun | None
+
+
+def has_fault(services: Services) -> bool:
+    """Return whether a fault is in effect on this member."""
+    return FaultFile(runtime_directory(services.config)).active() is not None
+
+
+async def forward(services: Services, run_id: str, *, stop: bool) -> DrillRun | None:
+    """Have a member in another region read or stop a run for the caller. Return None if none has done so."""
+    caller = services.caller
+    login = caller.login._replace(provider_token="") if isinstance(caller, Principal) else None
+    request = ForwardedDrillRequest(run_id, stop, caller.name, services.address, login)
+
+    membership = services.members.membership
+    members = membership.members if membership else ()
+    others = [member.name for member in members if member.region != services.config.node.region]
+    for name in others[:MAX_MEMBERS]:
+        reply = await services.cluster.call(name, forwarded_drill_request, request)
+        if isinstance(reply, ForwardedDrillReply) and reply.run:
+            return reply.run
+    return None
+
+
+@peer_call("faults/drill", processing_seconds=lambda request: STOP_SECONDS if request.stop else 0.0)
+async def forwarded_drill_request(services: Services, request: ForwardedDrillRequest) -> ForwardedDrillReply:
+    """Read or stop a run. Faults do not affect this path."""
+    run = None
+    with suppress(AccessDenied, ManagementError, StateUnconfirmed, LogError):
+        if request.login:
+            await _authorize(services, request, request.login)
+        if request.stop:
+            current_actor.set(Actor(request.principal, request.address))
+            run = await commit(services, partial(stop_change, request.id, request.principal))
+        else:
+            run = await services.read(partial(find_run, request.id))
+    return ForwardedDrillReply(services.config.node.name, services.config.node.region, run)
+
+
+async def _authorize(services: Services, request: ForwardedDrillRequest, login: Login) -> None:
+    """Check the caller again, because the sender may have missed a revocation."""
+    principal = Principal(await services.read(services.access.load), login)
+    if principal.expires_ms <= clock.cluster_ms():
+        raise InvalidCredentials(f"the credentials of {principal.name} have expired")
+    principal.check_address(request.address)
+    principal.authorize(Action.DRILL if request.stop else Action.INSPECT)

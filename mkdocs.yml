@@ -222,3 +222,4 @@ nav:
           - decisions/0063-the-wait-for-old-leases-counts-from-the-votes.md
           - decisions/0064-the-guard-holds-through-a-proxy.md
           - decisions/0065-one-cataloger-for-the-cluster.md
+          - decisions/0067-drills-from-the-console.md

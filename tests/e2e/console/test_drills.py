@@ -33,12 +33,13 @@ ADMIN = ("ada", "the password of ada")
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
     directory = tmp_path_factory.mktemp("drills")
-    settings = {}
+    settings: dict[str, dict[str, Any]] = {}
     for region in REGION_NAMES:
         certificate = directory / f"{region}.crt"
         key = directory / f"{region}.key"
         make_certificate(certificate, key)
         settings[region] = {**RBAC, "listen.tls_certificate": str(certificate), "listen.tls_key": str(key)}
+        settings[region]["cluster.default_copies"] = 2
 
     with running_cluster(directory, *REGION_NAMES, gateways=1, settings=settings, relayed=()) as cluster:
         apply(cluster["eu"], document("Role", "driller", {"actions": ["drill", "inspect"]}))
@@ -147,6 +148,13 @@ def test_completed_drill_shows_its_verdict_in_every_region(page: Page, cluster: 
         expect(page.get_by_role("main")).to_contain_text("The client ap now uses ap")
         expect(button(page, "Stop the drill")).to_have_count(0)
     assert accessibility_problems(page) == []
+
+
+@pytest.mark.slow
+def test_runner_survives_a_hung_process_on_its_own_member(cluster: ProcessCluster) -> None:
+    response = post(cluster, "eu", SRE, scenario="hung-process", region="eu")
+    assert response.is_success, response.text
+    assert ended(cluster, response.json()["id"])["progress"]["report"]["errors"] == []
 
 
 @pytest.mark.slow

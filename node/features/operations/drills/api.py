@@ -56,7 +56,9 @@ async def list_drill_runs(services: Services, _: ApiRequest) -> Page[DrillRun]:
 async def get_drill_run(services: Services, request: DrillRunId) -> DrillRun:
     """Get a drill with its timeline. A region that the drill has isolated gets it from another region."""
     run = await forward(services, request.id, stop=False) if has_fault(services) else None
-    return run or await services.read(partial(find_run, request.id))
+    if run:
+        return run
+    return await services.read(partial(find_run, request.id))
 
 
 @operation("PUT", "/drill-runs/{id}", Action.DRILL, Conflict)

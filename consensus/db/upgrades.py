@@ -113,6 +113,23 @@ _WRITE_INTENTS = (
 # The account that has pushed a Helm chart by digest, until the chart is pushed under a tag.
 _CHART_PUSHER = "ALTER TABLE manifests ADD COLUMN chart_pusher TEXT"
 
+# See `consensus.state.repositories`.
+_REPOSITORIES = (
+    "ALTER TABLE repositories ADD COLUMN is_removed INTEGER NOT NULL DEFAULT 0",
+    "CREATE TRIGGER repository_recreated AFTER INSERT ON manifests BEGIN UPDATE repositories"
+    " SET is_removed = 0, tags_mod_index = new.mod_index WHERE id = new.repository AND is_removed; END",
+    "CREATE TABLE repository_texts (repository INTEGER PRIMARY KEY, description TEXT NOT NULL, readme TEXT NOT NULL)"
+    " STRICT",
+    "CREATE TABLE repository_deletions (id INTEGER PRIMARY KEY, repository INTEGER NOT NULL,"
+    " last_cursor INTEGER NOT NULL, time_ms INTEGER NOT NULL, is_open INTEGER NOT NULL, tags INTEGER NOT NULL,"
+    " manifests INTEGER NOT NULL, description TEXT NOT NULL, readme TEXT NOT NULL) STRICT",
+    "CREATE INDEX deletions_by_repository ON repository_deletions (repository)",
+    "CREATE INDEX deletions_by_time ON repository_deletions (time_ms)",
+    "CREATE INDEX deleted_manifests_by_repository ON deleted_manifests (repository)",
+    "CREATE INDEX jobs_by_repository ON jobs (repository)",
+    "CREATE INDEX rename_events ON events (repository) WHERE type = 'repository.renamed'",
+)
+
 # The SQL statements that lead to each cluster version from the one before it.
 UPGRADES: dict[int, tuple[str, ...]] = {
     11: (
@@ -124,6 +141,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *_EVENT_COUNTS,
         *_RESOURCE_SECTIONS,
         *_WRITE_INTENTS,
+        *_REPOSITORIES,
         *PROJECT_USAGE,
         _JOBS_BY_PROJECT,
         _CHART_PUSHER,

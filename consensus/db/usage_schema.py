@@ -36,6 +36,7 @@ class _Charge(NamedTuple):
 
 
 _MANIFEST = f"{MANIFEST_BYTES} + (SELECT size_bytes FROM contents WHERE id = {{row}}.content)"
+_TEXTS = f"{REFERENCE_BYTES} + length(CAST({{row}}.description || {{row}}.readme AS BLOB))"
 # A deleted manifest or tag costs about as much as a live one, because it stays for the rollback window.
 _CHARGES = (
     _Charge("links", str(LINK_BYTES)),
@@ -50,6 +51,8 @@ _CHARGES = (
     ),
     _Charge("deleted_manifest_blobs", str(REFERENCE_BYTES)),
     _Charge("removed_tags", str(TAG_BYTES), ("repository", "name")),
+    _Charge("repository_texts", _TEXTS),
+    _Charge("repository_deletions", _TEXTS, ("id",)),
     _Charge("job_results", "{row}.charged_bytes", ("content", "kind", "scanner")),
     _Charge("layer_results", "{row}.charged_bytes", ("blob",)),
 )

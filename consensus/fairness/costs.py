@@ -14,6 +14,7 @@ from consensus.model.projects import PROJECT_KIND
 from consensus.state import commands
 from consensus.state.commands import Command
 from consensus.state.intents.commands import OpenIntent, RecordPendingBlob
+from consensus.state.repositories.commands import DeleteRepository
 from consensus.state.scans.commands import AssignJobs
 
 # One unit of cost is about 0.1 ms, which is the time that it takes to record a blob or to move a tag.
@@ -80,4 +81,6 @@ def can_flood_events(command: Command) -> bool:
     """
     if isinstance(command, commands.WriteResources):
         return any(write.spec is not None for write in command.writes)
-    return not isinstance(command, (*_WITHOUT_EVENTS, commands.DeleteTag, commands.DeleteManifest))
+    if isinstance(command, commands.MoveTags):
+        return not command.only_deletes
+    return not isinstance(command, (*_WITHOUT_EVENTS, commands.DeleteTag, commands.DeleteManifest, DeleteRepository))

@@ -5,6 +5,7 @@ Every member makes these decisions when it applies a command, so they must never
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +29,7 @@ NAMING_KIND = "TagNamingRule"
 QUOTA_KIND = "Quota"
 RULE_KINDS = (IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND)
 PIN_KIND = "Pin"
+AUTOMATIC_PIN_PREFIX = "auto-"  # Of the pins that were not applied as resources. Only those are deleted on expiry.
 SETTINGS_KIND = "ClusterSettings"
 RETENTION_KIND = "RetentionPolicy"
 
@@ -323,6 +325,14 @@ PINS = ResourceIndex(
     lambda stored: msgspec.json.decode(stored.spec, type=Pin),
     lambda pin: [(pin.repository, Digest.parse(pin.digest).packed)],
 )
+PINS_BY_REPOSITORY = ResourceIndex(
+    PIN_KIND, lambda stored: msgspec.json.decode(stored.spec, type=Pin), lambda pin: [pin.repository]
+)
+
+
+def automatic_pin_name(principal: str, repository: str, digest: str) -> str:
+    """Return the name of the resource that holds a principal's pin on an image."""
+    return AUTOMATIC_PIN_PREFIX + hashlib.sha256(f"{principal} {repository} {digest}".encode()).hexdigest()[:24]
 
 
 def pinned_until_ms(pins: ResourceIndex[Pin], repository: str, packed_digest: bytes) -> int:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from consensus.model.names import Digest, StoreId
+from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.state import events, gc, resources, tombstones
 from consensus.state.commands import (
@@ -18,6 +18,7 @@ from consensus.state.commands import (
     MountBlobIfUnchanged,
     RecordBlobs,
     ResultReason,
+    ResultStatus,
 )
 from consensus.state.context import (
     MAX_RESULT_DIGESTS,
@@ -28,6 +29,7 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.intents.fences import add_fence
+from consensus.state.repositories.names import names_since
 
 _ADD_DELETED = (
     "INSERT OR IGNORE INTO quota_items SELECT q.id, b.id, 0, b.size_bytes FROM blobs b CROSS JOIN quotas q"
@@ -51,11 +53,25 @@ def record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     The command is atomic: it is rejected as a whole if any blob is already known with a different size. The first part
     digests recorded for a blob are kept, and later ones are ignored.
     """
-    if not command.create_links:
-        command = replace(command, blobs=_linked_blobs(ctx, command))
-        if not command.blobs:
-            return ctx.done(ctx.index)
+    if command.create_links:
+        return _record_blobs(ctx, command)
 
+    # A rename can come between the manifest of a durable push and the locations of its copies.
+    _, *later_names = names_since(ctx, command.repository.value, ctx.proposed_ms)
+    result = _record_locations(ctx, command)
+    if not later_names or result.status is not ResultStatus.DONE:
+        return result
+    for name in later_names:
+        _record_locations(ctx, replace(command, repository=RepositoryName(name)))
+    return ctx.done(ctx.index)
+
+
+def _record_locations(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
+    linked = _linked_blobs(ctx, command)
+    return _record_blobs(ctx, replace(command, blobs=linked)) if linked else ctx.done(ctx.index)
+
+
+def _record_blobs(ctx: ApplyContext, command: RecordBlobs) -> CommandResult:
     sizes: dict[bytes, int] = {}
     for blob in command.blobs:
         if sizes.setdefault(blob.digest.packed, blob.size_bytes) != blob.size_bytes:

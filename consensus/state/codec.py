@@ -30,6 +30,7 @@ from consensus.state.commands import (
     StageContent,
 )
 from consensus.state.intents import commands as _intent_commands  # noqa: F401  # These declare further commands.
+from consensus.state.repositories import commands as _repository_commands  # noqa: F401
 from consensus.state.scans import commands as _scan_commands  # noqa: F401
 from consensus.state.usage import commands as _usage_commands  # noqa: F401
 

@@ -230,6 +230,11 @@ class MoveTags(Command, frozen=True):
     reason: Label
     sparse: bool = False
 
+    @property
+    def only_deletes(self) -> bool:
+        """Whether the command deletes tags, and sets none."""
+        return {move.target for move in self.moves} == {None}
+
 
 class RemovalStep(_Item, frozen=True):
     """A tag that points at `digest`, or that manifest itself if `tag` is None."""

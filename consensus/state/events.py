@@ -21,6 +21,7 @@ from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.state.context import ApplyContext, LastEvent
+from consensus.state.repositories.names import RENAMED_FROM, RENAMED_TO, name_periods
 from consensus.state.view import ReadTxn
 from consensus.system.clock import MAX_CLOCK_SKEW_MS
 
@@ -55,6 +56,10 @@ class EventType(StrEnum):
     BLOB_PURGED = "blob.purged"
     TAG_SET = "tag.set"
     TAG_DELETED = "tag.deleted"
+    REPOSITORY_RENAMED = "repository.renamed"
+    REPOSITORY_DELETED = "repository.deleted"
+    REPOSITORY_RESTORED = "repository.restored"
+    REPOSITORY_DESCRIBED = "repository.described"
     IMAGE_REPLICATED = "image.replicated"
     SCAN_CATALOGED = "scan.cataloged"
     SCAN_COMPLETED = "scan.completed"
@@ -300,14 +305,19 @@ def projects_with_events(txn: ReadTxn, after: int) -> tuple[set[str], int]:
 
 
 def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, limit: int) -> list[Event]:
-    """Return up to `limit` changes to a tag that precede the cursor `before`, newest first."""
+    """Return up to `limit` changes to a tag that precede the cursor `before`, newest first, across renames."""
     query = (
         f"{_SELECT} WHERE repository = ? AND tag = ? AND tag <> '' AND type GLOB 'tag.*' AND cursor > ? AND cursor < ?"
         " ORDER BY cursor DESC LIMIT ?"
     )
     latest = latest_cursor(txn)  # This also records the mod index of the result.
     end = latest + 1 if before is None else before
-    rows = txn.rows(query, repository, tag, anchor(txn).cursor, end, limit)
+    oldest = anchor(txn).cursor
+    rows: list[Sequence[object]] = []
+    for period in name_periods(txn, repository):
+        rows += txn.rows(query, period.name, tag, max(oldest, period.after), min(end, period.before), limit - len(rows))
+        if len(rows) == limit:
+            break
     return [_event(row) for row in rows]
 
 
@@ -352,9 +362,13 @@ def targets_at(txn: ReadTxn, repository: str, cursor: int) -> dict[str, Digest |
     """
     query = (
         "SELECT tag, previous, min(cursor) FROM events WHERE repository = ? AND tag <> '' AND type GLOB 'tag.*'"
-        " AND +cursor > ? GROUP BY tag"  # The plus sign makes SQLite search by repository, and not by cursor.
+        " AND +cursor > ? AND +cursor < ? GROUP BY tag"  # The plus signs make SQLite search by repository.
     )
-    rows = txn.query(query, repository, cursor)
+    rows = []
+    for period in name_periods(txn, repository):  # The oldest change to a tag comes last, and replaces the others.
+        rows += txn.query(query, period.name, max(cursor, period.after), period.before)
+        if period.after <= cursor:
+            break
     return {tag: Digest.from_bytes(previous) if previous else None for tag, previous, _ in rows}
 
 
@@ -371,9 +385,11 @@ def controller_cursor(txn: ReadTxn, controller: str) -> int | None:
 
 
 def visible_detail(detail: str, is_visible: Callable[[str], bool]) -> str:
-    """Return an event's detail, without the source of a promotion if that repository is not visible."""
-    source = detail.removeprefix(PROMOTED_FROM)
-    return detail if source == detail or is_visible(source) else "promoted"
+    """Return an event's detail, without the other repository of a promotion or a rename if it is not visible."""
+    for prefix in (PROMOTED_FROM, RENAMED_FROM, RENAMED_TO):
+        if detail.startswith(prefix) and not is_visible(detail.removeprefix(prefix)):
+            return "promoted" if prefix == PROMOTED_FROM else f"{prefix}another repository"
+    return detail
 
 
 def last_event(ctx: ApplyContext) -> LastEvent:

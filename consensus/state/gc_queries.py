@@ -14,6 +14,7 @@ from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
 from consensus.state.gc import LINK_CHANGES_VERSION, UNLINKED_KEEP_MS
+from consensus.state.repositories.commands import REPOSITORIES_VERSION
 from consensus.state.view import ReadTxn
 
 GRACE_MARGIN_SECONDS = 60.0  # Margin for a push that overruns its deadline, and for the log lagging behind the push.
@@ -171,6 +172,9 @@ def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
     """
     query = "SELECT 1 FROM unlinked_blobs WHERE time_ms <= ? LIMIT 1"
     if txn.cluster_version >= LINK_CHANGES_VERSION and txn.query(query, before_ms - UNLINKED_KEEP_MS):
+        return True
+    query = "SELECT 1 FROM repository_deletions WHERE time_ms <= ? LIMIT 1"
+    if txn.cluster_version >= REPOSITORIES_VERSION and txn.query(query, before_ms):
         return True
     query = "SELECT 1 FROM removed_tags WHERE removed_ms <= ? LIMIT 1"
     if txn.query(query, before_ms):

@@ -36,6 +36,7 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.images import removal
+from consensus.state.repositories.commands import REPOSITORIES_VERSION
 from consensus.state.rules import history_usage
 
 EXPIRE_BATCH_SIZE = 100
@@ -51,6 +52,10 @@ _RESTORE_TAG_ORDER = (
 _EXPIRE_REMOVED_TAGS = (
     "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
     " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
+)
+_EXPIRE_DELETIONS = (
+    "DELETE FROM repository_deletions WHERE id IN"
+    " (SELECT id FROM repository_deletions WHERE time_ms <= ? ORDER BY time_ms, id LIMIT ?)"
 )
 _ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
 _DELETED = (
@@ -238,6 +243,8 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         " LIMIT ?"
     )
     ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    if ctx.cluster_version >= REPOSITORIES_VERSION:
+        ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
     gc.forget_unlinked(ctx, command.before_ms)
     changes_before = ctx.connection.total_changes
     attachments = 0

@@ -58,6 +58,8 @@ from consensus.state.images import promotion, removal
 from consensus.state.intents import commands as intent_commands
 from consensus.state.intents import handlers as intents
 from consensus.state.notifications import replicated, webhooks
+from consensus.state.repositories import commands as repository_commands
+from consensus.state.repositories import deletion, descriptions, rename
 from consensus.state.rules import history_usage
 from consensus.state.rules.enforcement import apply_within_rules
 from consensus.state.scans import commands as scan_commands
@@ -90,6 +92,10 @@ HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
     commands.PurgeImages: removal.purge_images,
     commands.RecordPulls: removal.record_pulls,
     commands.PromoteImages: promotion.promote_images,
+    repository_commands.RenameRepository: rename.rename_repository,
+    repository_commands.DeleteRepository: deletion.delete_repository,
+    repository_commands.RestoreRepository: deletion.restore_repository,
+    repository_commands.DescribeRepository: descriptions.describe_repository,
     commands.ExpireManifests: history.expire_manifests,
     commands.TrimEvents: history.trim_events,
     commands.SaveCursor: history.save_cursor,

@@ -5,24 +5,25 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest
+from consensus.state.tombstones import NO_REPOSITORY, RENAME
 
 META = "SELECT applied, catalog_mod_index, lease_holders_mod_index, compacted_index, cluster_version FROM meta"
 # The most frequent queries also select the applied index, so that such a read needs only one statement.
 BY_TAG = (
-    "SELECT c.digest, m.media_type, c.size_bytes, max(m.mod_index, t.mod_index), (SELECT applied FROM meta)"
-    " FROM repositories r"
+    "SELECT c.digest, m.media_type, c.size_bytes, max(m.mod_index, t.mod_index, r.mod_index),"
+    " (SELECT applied FROM meta) FROM repositories r"
     " CROSS JOIN tags t ON t.repository = r.id AND t.name = ?2"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = r.id"
     " CROSS JOIN contents c ON c.id = t.content WHERE r.name = ?1"
 )
 BY_DIGEST = (
-    "SELECT c.digest, m.media_type, c.size_bytes, m.mod_index, (SELECT applied FROM meta) FROM repositories r"
-    " CROSS JOIN contents c ON c.digest = ?2"
+    "SELECT c.digest, m.media_type, c.size_bytes, max(m.mod_index, r.mod_index), (SELECT applied FROM meta)"
+    " FROM repositories r CROSS JOIN contents c ON c.digest = ?2"
     " CROSS JOIN manifests m ON m.content = c.id AND m.repository = r.id WHERE r.name = ?1"
 )
 WITH_BYTES = BY_DIGEST.replace(" FROM repositories", ", c.bytes FROM repositories", 1)
 BLOB = (
-    "SELECT b.size_bytes, l.mod_index, (SELECT applied FROM meta) FROM repositories r"
+    "SELECT b.size_bytes, max(l.mod_index, r.mod_index), (SELECT applied FROM meta) FROM repositories r"
     " CROSS JOIN blobs b ON b.digest = ?2"
     " CROSS JOIN links l ON l.repository = r.id AND l.blob = b.id WHERE r.name = ?1"
 )
@@ -140,7 +141,8 @@ REFERRERS = (
 ALL_REFERRERS = f"{REFERRERS} ORDER BY f.digest LIMIT ?4"
 REFERRERS_OF_TYPE = f"{REFERRERS} AND f.artifact_type = ?5 ORDER BY f.digest LIMIT ?4"
 SUBJECT = (
-    "SELECT mod_index FROM subjects WHERE repository = (SELECT id FROM repositories WHERE name = ?) AND digest = ?"
+    "SELECT max(s.mod_index, r.mod_index) FROM repositories r CROSS JOIN subjects s ON s.repository = r.id"
+    " WHERE r.name = ? AND s.digest = ?"
 )
 STORE = "SELECT mod_index FROM stores WHERE name = ?"
 LEASE_HOLDERS = "SELECT name FROM lease_holders ORDER BY name"
@@ -156,9 +158,10 @@ PRESENT = (
     "SELECT digest, mod_index, size_bytes FROM contents CROSS JOIN manifests ON content = id AND repository = ?"
     " WHERE digest IN"
 )
+_RENAMES = f"FROM tombstones WHERE repository = {NO_REPOSITORY} AND kind = {RENAME}"
 TOMBSTONE = (
-    "SELECT mod_index FROM tombstones"
-    " WHERE repository = coalesce((SELECT id FROM repositories WHERE name = ?), 0) AND kind = ? AND name = ?"
+    f"SELECT mod_index {_RENAMES} AND name = ?1 UNION ALL SELECT mod_index FROM tombstones"  # noqa: S608
+    " WHERE repository = coalesce((SELECT id FROM repositories WHERE name = ?1), 0) AND kind = ?2 AND name = ?3"
 )
 TOMBSTONES = "SELECT mod_index FROM tombstones WHERE repository = ? AND kind = ? AND name IN"
 # The names that changed after an index: changed manifests, their tags, moved tags, and all deletions.
@@ -173,7 +176,8 @@ CHANGED_NAMES = (
     " WHERE g.mod_index > ?1 LIMIT ?2"
 )
 NEEDS_FULL_INVALIDATION = (
-    "SELECT 1 FROM meta WHERE compacted_index > ?1 OR (SELECT max(mod_index) FROM resource_kinds) > ?1"
+    "SELECT 1 FROM meta WHERE compacted_index > ?1 OR (SELECT max(mod_index) FROM resource_kinds) > ?1"  # noqa: S608
+    f" OR EXISTS (SELECT 1 {_RENAMES} AND mod_index > ?1)"
 )
 IS_DELETED = (
     "SELECT 1 FROM repositories r CROSS JOIN contents c CROSS JOIN deleted_manifests d"

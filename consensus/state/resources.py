@@ -81,6 +81,12 @@ def kind_mod_index(ctx: ApplyContext, kind: str) -> int:
     return row[0] if row else 0
 
 
+def touch_section(ctx: ApplyContext, kind: str, project: str) -> None:
+    """Raise the mod index of a project's resources of a kind, because they apply to other images now."""
+    ctx.record_kind_change(kind, events.event_time(ctx))
+    ctx.write(_WRITE_SECTION, kind, project, ctx.index, 0)
+
+
 def are_unchanged(ctx: ApplyContext, mod_indexes: dict[str, int]) -> bool:
     """Return whether each of the kinds or sections still has the mod index that a proposer read."""
     return all(_mod_index_of_label(ctx, label) == mod_index for label, mod_index in mod_indexes.items())

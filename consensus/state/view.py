@@ -10,6 +10,7 @@ The mod index of each kind of read is:
 - A tag, manifest or linked blob that exists: the last change to its rows.
 - A tag, manifest, linked blob, subject or row of `blobs` that does not exist: the index in its tombstone. Without a
   tombstone, it is the highest index that this node has compacted, or 0.
+- Anything in a repository: at least the index of the last rename from or to its name.
 - A repository or store that does not exist: 0, because these are never deleted.
 - `tags`, `repositories`, `referrers` and `lease_holders`: the mod index of the list, which also covers the item fields
   that the list returns.
@@ -46,6 +47,7 @@ from consensus.model.rules import RULE_KINDS, Rules, TagChange, Violation, attac
 from consensus.state import queries, tombstones
 from consensus.state.context import ResourceRows as ResourceRows  # noqa: PLC0414
 from consensus.state.context import select_in
+from consensus.state.repositories.names import is_removed
 from consensus.state.rules.tag_rules import ChangedTag, check_digest_tag
 
 MAX_REFERENCING_MANIFESTS = 4
@@ -368,7 +370,8 @@ class ReadTxn:
             return None
         repository_id, _, tags_mod_index = row
         self.observe(tags_mod_index)
-        return self._names(queries.TAGS, repository_id, _text(after), limit)
+        names = self._names(queries.TAGS, repository_id, _text(after), limit)
+        return None if not names and is_removed(self, repository_id) else names
 
     def repositories(self, after: str | None, limit: int) -> list[str]:
         """Return up to `limit` repositories that follow `after` in ASCII order. Only those with manifests count."""
@@ -512,9 +515,8 @@ class ReadTxn:
         return self._meta
 
     def _observe_missing(self, repository: RepositoryName | None, kind: int, key: str | bytes) -> None:
-        tombstone = self._row(queries.TOMBSTONE, repository.value if repository else "", kind, key)
-        deleted_index = tombstone[0] if tombstone else 0
-        self.observe(self._read_meta().compacted_index, deleted_index)
+        deletions = self.rows(queries.TOMBSTONE, repository.value if repository else "", kind, key)
+        self.observe(self._read_meta().compacted_index, *(mod_index for (mod_index,) in deletions))
 
     def _sizes(self, repository: int, query: str, kind: int, digests: Sequence[Digest]) -> dict[Digest, int]:
         """Return the sizes of the blobs or manifests that the repository has."""

@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from consensus.errors import LogFull
 from consensus.state import commands
+from consensus.state.repositories.commands import DescribeRepository, RenameRepository, RestoreRepository
 from consensus.state.usage.commands import RecordUsage
 from node.config.schema import Config
 from node.runtime.disk_space import SpaceLimit, missing_bytes
@@ -20,6 +21,9 @@ _ADDING_COMMANDS = (
     commands.PutStagedManifest,
     commands.PromoteImages,
     commands.RestoreImages,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
     RecordUsage,
 )
 

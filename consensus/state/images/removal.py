@@ -29,6 +29,8 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.intents.fences import add_fence
+from consensus.state.repositories.commands import REPOSITORIES_VERSION
+from consensus.state.repositories.names import names_since
 
 MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
 MAX_REMOVED_ROWS = 100_000  # A removal ends once it has changed this many rows. A later run removes the rest.
@@ -158,6 +160,10 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
     if repository is None:
         return ctx.done(0)
 
+    (named_index,) = ctx.row("SELECT mod_index FROM repositories WHERE id = ?", repository)
+    if named_index > command.planned_index and ctx.cluster_version >= REPOSITORIES_VERSION:
+        return ctx.done(ctx.index)  # The plan was made for the repository that had this name before a rename.
+
     remover = _Remover(ctx, repository, command.repository, command.reason)
     for step in command.steps:
         if remover.is_exhausted():
@@ -233,8 +239,12 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
 
 
 def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:
-    """Advance the last-pull times of the manifests that exist or can be restored."""
-    rows = [(pull.time_ms, pull.repository.value, pull.digest.packed) for pull in command.pulls]
+    """Advance the last-pull times of the manifests that exist or can be restored, also after a rename."""
+    rows = [
+        (pull.time_ms, name, pull.digest.packed)
+        for pull in command.pulls
+        for name in names_since(ctx, pull.repository.value, pull.time_ms)
+    ]
     ctx.write_many(f"UPDATE manifests {_RECORD_PULL}", rows)
     ctx.write_many(f"UPDATE deleted_manifests {_RECORD_PULL}", rows)
     if ctx.cluster_version >= TAG_ORDER_VERSION:

@@ -20,11 +20,17 @@ from consensus.state.commands import Command, CommandResult, ResultReason
 from consensus.state.context import ApplyContext, project_exists
 from consensus.state.intents.commands import RecordPendingBlob
 from consensus.state.intents.handlers import residency_violation
+from consensus.state.repositories.commands import (
+    DeleteRepository,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
+)
 from consensus.state.rules import quotas
 from consensus.state.rules.limits import LimitSource
 from consensus.state.tags import TagRuleBroken
 
-_CHANGING_TAGS = (commands.DeleteManifest, commands.DeleteTag, commands.MoveTags)
+_CHANGING_TAGS = (commands.DeleteManifest, commands.DeleteTag, commands.MoveTags, DeleteRepository)
 
 
 def apply_within_rules(
@@ -101,6 +107,10 @@ def _growing_repositories(ctx: ApplyContext, command: Command) -> list[str]:
             return [command.repository.value]
         case commands.RecordBlobs(create_links=True) | commands.MountBlob() | commands.MountBlobIfUnchanged():
             return [command.repository.value] if checks_blobs else []
+        case RestoreRepository() | DescribeRepository():
+            return [command.repository.value]
+        case RenameRepository():
+            return [command.target.value]
         case commands.MoveTags():
             return sorted({move.repository.value for move in command.moves if move.target or not checks_blobs})
         case commands.PromoteImages():

@@ -18,8 +18,8 @@ import msgspec
 from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
-from consensus.model.projects import PROJECTS_VERSION, repositories_of
-from consensus.model.rules import Quota, Violation
+from consensus.model.projects import PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.rules import Quota, Rules, Violation
 from consensus.state.context import ApplyContext, add_to_quota
 
 PENDING_BLOBS_VERSION = 11
@@ -32,6 +32,25 @@ _ADD_BLOBS = (
 _ADD_MANIFESTS = (
     "INSERT INTO quota_items SELECT ?1, -m.content, 1, c.size_bytes FROM manifests m"  # noqa: S608
     f" CROSS JOIN contents c ON c.id = m.content WHERE m.repository = ?2{_COUNT}"
+)
+_ADD_DELETED_BLOBS = (
+    "INSERT OR IGNORE INTO quota_items SELECT ?1, l.blob, 0, b.size_bytes FROM links l"
+    " CROSS JOIN blobs b ON b.id = l.blob WHERE l.repository = ?2"
+    " AND NOT EXISTS (SELECT 1 FROM pending_links p WHERE p.repository = ?2 AND p.blob = l.blob) RETURNING size_bytes"
+)
+# These take the repository ?2 out of the quota ?1.
+_REMOVE_REPOSITORY = (
+    "DELETE FROM quota_repositories WHERE quota = ?1 AND repository = ?2",
+    "UPDATE quotas SET tags = quotas.tags - r.tags, metadata_bytes = quotas.metadata_bytes - r.metadata_bytes,"
+    " used_repositories = used_repositories - (r.manifests + r.pending_blobs > 0)"
+    " FROM repositories r WHERE quotas.id = ?1 AND r.id = ?2",
+    "UPDATE quota_items SET uses = uses - 1"
+    " WHERE quota = ?1 AND item IN (SELECT -content FROM manifests WHERE repository = ?2)",
+    "UPDATE quota_items SET uses = uses - (SELECT count(*) FROM manifest_blobs WHERE repository = ?2 AND blob = item)"
+    " WHERE quota = ?1 AND item IN (SELECT blob FROM links WHERE repository = ?2)",
+    "DELETE FROM quota_items WHERE quota = ?1 AND item IN (SELECT blob FROM links WHERE repository = ?2) AND uses < 1"
+    " AND NOT EXISTS (SELECT 1 FROM links l CROSS JOIN quota_repositories k ON k.repository = l.repository"
+    " AND k.quota = ?1 WHERE l.blob = item)",
 )
 
 
@@ -140,17 +159,43 @@ def write_quota(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: 
         return
 
     quota = ctx.insert("INSERT INTO quotas (name) VALUES (?)", name)
-    query = "SELECT id, name, tags FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
+    query = "SELECT id, name FROM repositories WHERE name >= ?1 AND name < ?1 || '~'"
     candidates = set()
     for prefix in {globs.literal_prefix(glob) for glob in new}:
         candidates.update(ctx.rows(query, prefix))
 
-    for repository, repository_name, tags in sorted(candidates):
+    for repository, repository_name in sorted(candidates):
         if globs.matches(new, repository_name):
-            add_to_quota(ctx, repository, name)
-            ctx.write("UPDATE quotas SET tags = tags + ? WHERE id = ?", tags, quota)
-            ctx.write(_ADD_BLOBS, quota, repository)
-            ctx.write(_ADD_MANIFESTS, quota, repository)
+            _add_repository(ctx, repository, quota, name)
+
+
+def _add_repository(ctx: ApplyContext, repository: int, quota: int, name: str) -> None:
+    add_to_quota(ctx, repository, name)
+    query = "UPDATE quotas SET tags = tags + (SELECT tags FROM repositories WHERE id = ?) WHERE id = ?"
+    ctx.write(query, repository, quota)
+    ctx.write(_ADD_BLOBS, quota, repository)
+    ctx.write(_ADD_MANIFESTS, quota, repository)
+
+
+def counting(rules: Rules, repository: str) -> set[str]:
+    """Return the names of the quotas that count a repository, including that of its project."""
+    return {repositories_of(project_of(repository)), *rules.quotas.of(repository)}
+
+
+def move_repository(ctx: ApplyContext, repository: int, old_name: str, new_name: str) -> None:
+    """Move a repository's usage to the quotas of another name, in time proportional to its content if they differ."""
+    old_quotas = counting(ctx.rules(), old_name)
+    for name in sorted(old_quotas ^ counting(ctx.rules(), new_name)):
+        quota, deleted_bytes = ctx.row("SELECT id, deleted_bytes FROM quotas WHERE name = ?", name)
+        if name in old_quotas:
+            for statement in _REMOVE_REPOSITORY:
+                ctx.write(statement, quota, repository)
+            continue
+
+        # The blobs count as deleted until the references to them are added.
+        deleted_bytes += sum(size_bytes for (size_bytes,) in ctx.rows(_ADD_DELETED_BLOBS, quota, repository))
+        ctx.write("UPDATE quotas SET deleted_bytes = ? WHERE id = ?", min(deleted_bytes, 2**62), quota)
+        _add_repository(ctx, repository, quota, name)
 
 
 def write_project(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec: bytes | None) -> None:

@@ -43,12 +43,12 @@ def check_digest_tag(
         tag.repository,
         tag.name,
         tag.change,
-        holds_attachment=_is_exempt(connection, repository, tag.name, current),
-        gets_attachment=_is_exempt(connection, source, tag.name, target),
+        holds_attachment=is_exempt(connection, repository, tag.name, current),
+        gets_attachment=is_exempt(connection, source, tag.name, target),
     )
 
 
-def _is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:
+def is_exempt(connection: sqlite3.Connection, repository: int | None, tag: str, target: bytes | None) -> bool:
     """Return whether a tag with the packed digest `target` is one of cosign's tags, or has a list of referrers."""
     subject = attachment_subject(tag)
     if subject is None or target == subject.packed:

@@ -27,8 +27,10 @@ from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
 from consensus.state import commands as c
 from consensus.state.codec import command_name, encode, encode_command
+from consensus.state.events import latest_cursor
 from consensus.state.intents import commands as intents
 from consensus.state.machine import StateMachine
+from consensus.state.repositories import commands as repositories
 from consensus.state.scans import commands as scans
 from consensus.state.scans.commands import Job, JobKind
 from consensus.state.usage import commands as usage
@@ -93,6 +95,12 @@ class LogWriter:
         """Return the index of the last change to any resource of these kinds."""
         return self._reader.read(lambda txn: txn.kind_mod_index(*kinds))
 
+    def id_of(self, repository: RepositoryName) -> int:
+        return self._reader.read(lambda txn: txn.repository_id(repository)) or 0
+
+    def next_cursor(self) -> int:
+        return self._reader.read(latest_cursor) + 1
+
     def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
         return self._append(Entry(self.last_index + 1, encode(envelope)), command_name(envelope.command))
 
@@ -143,10 +151,27 @@ def write_commands(log: LogWriter) -> None:
     _write_scans(log)
     _write_usage(log)
     _write_intents(log)
+    _write_repositories(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
     log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+
+
+def _write_repositories(log: LogWriter) -> None:
+    old = RepositoryName(f"old/{APP}")
+    new = RepositoryName(f"new/{APP}")
+    for name in (old, new):
+        content = build_index([], annotations={"name": name.value})
+        log.propose(replace(put(content, Tag("v1"), media_type=OCI_INDEX), repository=name))
+        log.propose(repositories.DescribeRepository(name, "Zoë's app", "# App"))
+
+    deletion = log.next_cursor()
+    log.propose(repositories.DeleteRepository(old, log.id_of(old)))
+    log.propose(repositories.RestoreRepository(old, deletion, sparse=True))
+    log.propose(repositories.DeleteRepository(new, log.id_of(new)))
+    checks = (log.last_index, ("Quota",), log.version_of("Quota"))
+    log.propose(repositories.RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True))
 
 
 def _write_imports(log: LogWriter) -> None:

@@ -18,6 +18,7 @@ from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
 from consensus.state import commands
 from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
 from consensus.state.intents import commands as intents
+from consensus.state.repositories import commands as repositories
 from consensus.state.scans import commands as scans
 from consensus.state.usage import commands as usage
 from tests.support.consensus import strategies
@@ -49,6 +50,7 @@ REPOSITORIES = strategies.REPOSITORIES | st.from_regex(r"\A[a-z0-9]{1,9}([._-][a
 TAGS = strategies.ANY_TAG | st.from_regex(r"\A[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}\Z").map(Tag.parse)
 STORES = strategies.STORES | st.binary(min_size=16, max_size=16).map(lambda raw: StoreId(raw.hex()))
 COUNTS = up_to(MAX_INTEGER)
+IDS = st.integers(1, 2) | COUNTS
 TIMES = up_to(MAX_TIME_MS)
 LABELS = st.text(st.characters(min_codepoint=32, max_codepoint=126), min_size=1, max_size=255)
 OPTIONAL_LABELS = st.just("") | LABELS
@@ -141,6 +143,18 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
     usage.RecordUsage: (LABELS, COUNTS, LABELS, LABELS, LABELS, TIMES, TIMES, short_tuples(USAGE_COUNTS)),
     usage.TrimUsage: (up_to(30_000), short_tuples(LABELS)),
     commands.PromoteImages: (short_tuples(PROMOTIONS), COUNTS, st.booleans()),
+    repositories.RenameRepository: (
+        REPOSITORIES,
+        IDS,
+        REPOSITORIES,
+        COUNTS,
+        short_tuples(KINDS),
+        COUNTS,
+        st.booleans(),
+    ),
+    repositories.DeleteRepository: (REPOSITORIES, IDS),
+    repositories.RestoreRepository: (REPOSITORIES, IDS, st.booleans()),
+    repositories.DescribeRepository: (REPOSITORIES, st.none() | TEXT, st.none() | TEXT),
     commands.AddLeaseHolder: (LABELS,),
     commands.RemoveLeaseHolder: (LABELS,),
     commands.WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),

@@ -161,6 +161,8 @@ _USAGE_VIOLATIONS = {
             UNION ALL SELECT repository, 768 + size_bytes FROM manifests JOIN contents ON id = content
             UNION ALL SELECT repository, 768 + size_bytes + ifnull(length(annotations), 0) + 4 * length(children)
             FROM deleted_manifests JOIN contents ON id = content
+            UNION ALL SELECT repository, 64 + length(CAST(description || readme AS BLOB)) FROM repository_texts
+            UNION ALL SELECT repository, 64 + length(CAST(description || readme AS BLOB)) FROM repository_deletions
             UNION ALL SELECT repository, charged_bytes FROM job_results
             UNION ALL SELECT repository, charged_bytes FROM layer_results) WHERE repository = r.id)""",
     "an unlinked blob is known, and in no repository": """
@@ -291,9 +293,16 @@ def _check_tag_events(connection: sqlite3.Connection) -> None:
     Once events have been trimmed, a tag is known only from its first remaining event onwards.
     """
     (is_trimmed,) = connection.execute("SELECT min(cursor) > 0 FROM events").fetchone()
-    query = "SELECT type, repository, tag, digest, previous FROM events WHERE type GLOB 'tag.*' ORDER BY cursor"
+    query = "SELECT type, repository, tag, digest, previous, detail FROM events ORDER BY cursor"
     replayed: dict[tuple[str, str], bytes] = {}  # A deleted tag has an empty digest.
-    for event_type, repository, tag, digest, previous in connection.execute(query):
+    for event_type, repository, tag, digest, previous, detail in connection.execute(query):
+        if event_type == "repository.renamed" and detail.startswith("renamed from "):
+            old = detail.removeprefix("renamed from ")
+            assert not any(target for (name, _), target in replayed.items() if name == repository), "tags were replaced"
+            others = {key: target for key, target in replayed.items() if key[0] not in (old, repository)}
+            replayed = others | {(repository, key[1]): target for key, target in replayed.items() if key[0] == old}
+        if not event_type.startswith("tag."):
+            continue
         expected = replayed.get((repository, tag), previous if is_trimmed else b"")
         assert previous == expected, f"an event of {repository}:{tag} has the wrong former target"
         replayed[repository, tag] = digest if event_type == "tag.set" else b""

@@ -54,6 +54,7 @@ from consensus.state.commands import (
     TrimEvents,
     WriteResources,
 )
+from consensus.state.repositories import commands as repositories
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.policies import policies, write_policy
@@ -242,6 +243,20 @@ def signed_images(draw: st.DrawFn) -> tuple[Command, ...]:
     return RecordBlobs(repository, draw(STORES), tuple(BLOBS)), *pushes, *ending[: draw(st.integers(0, 3))]
 
 
+@st.composite
+def repository_changes(draw: st.DrawFn) -> tuple[Command, ...]:
+    """Generate renames, deletions, restores and descriptions. Each is tried with the ids that it is likely to need."""
+    name, other = draw(st.permutations([RepositoryName("r"), RepositoryName("s")]))
+    first_cursor = draw(st.integers(1, 15))
+    steps: list[list[Command]] = [
+        [repositories.DescribeRepository(other, "Zoë's", draw(st.sampled_from([None, "", "# Title"])))],
+        [repositories.DeleteRepository(other, number) for number in (1, 2)],
+        [repositories.RenameRepository(name, number, other) for number in (1, 2)],
+        [repositories.RestoreRepository(other, cursor) for cursor in range(first_cursor, first_cursor + 4)],
+    ]
+    return tuple(command for step in steps if draw(st.integers(0, 3)) < 3 for command in step)
+
+
 _PROMOTIONS = st.builds(Promotion, REPOSITORIES, DIGEST, REPOSITORIES, _SOME_TAGS)
 _SPARSE = st.sampled_from([False, False, True])
 _IMAGE_COMMANDS: st.SearchStrategy[Command] = st.one_of(
@@ -261,6 +276,7 @@ _IMAGE_COMMANDS: st.SearchStrategy[Command] = st.one_of(
 )
 _IMAGE_OPERATIONS: list[st.SearchStrategy[tuple[Command, ...]]] = [
     *[signed_images()] * 2,
+    *[repository_changes()] * 2,
     *[_IMAGE_COMMANDS.map(lambda command: (command,))] * 5,
     *map(rule_writes, (QUOTA_KIND, *_RULE_SPECS)),
 ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -16,7 +15,7 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.projects import project_of
-from consensus.model.rules import PIN_KIND, Pin
+from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PIN_KIND, Pin, automatic_pin_name
 from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
@@ -35,7 +34,6 @@ from node.telemetry.logs import timestamp
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
 GUARANTEED_PER_PROJECT = 200  # A project can have this many pins, however many the others have.
 MAX_DELETIONS = 1000
-_PREFIX = "auto-"  # Of the names of the pins that these operations create. Only those are deleted when they expire.
 
 
 class PinnedImage(ApiRequest, frozen=True):
@@ -98,7 +96,7 @@ async def pin_images(services: Services, request: PinRequest) -> PinResult:
     pins: dict[str, Pin] = {}
     for image, digest in zip(request.images, resolved, strict=True):
         if isinstance(digest, Digest):
-            name = _pin_name(caller.name, image.repository, digest)
+            name = automatic_pin_name(caller.name, image.repository, str(digest))
             pins[name] = Pin(repository=image.repository, digest=str(digest), expires=expires, reason=request.reason)
     if not pins and isinstance(resolved[0], Exception):
         raise resolved[0]
@@ -145,7 +143,7 @@ async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
         raise NotFound(f"pin {request.name} not found")
 
     caller.authorize(Action.PUSH if stored.actor == caller.name else Action.DELETE, pin.repository)
-    if not stored.name.startswith(_PREFIX):  # An administrator has applied it as a resource.
+    if not stored.name.startswith(AUTOMATIC_PIN_PREFIX):  # An administrator has applied it as a resource.
         caller.authorize(Action.MANAGE)
 
     await services.proposer.propose(WriteResources((ResourceWrite(PIN_KIND, stored.name, None),)))
@@ -157,13 +155,9 @@ def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:
     deletions = tuple(
         ResourceWrite(PIN_KIND, stored.name, spec=None, expected=stored.version)
         for stored, pin in queries.pins(txn)
-        if stored.name.startswith(_PREFIX) and pin.expires_ms < now_ms
+        if stored.name.startswith(AUTOMATIC_PIN_PREFIX) and pin.expires_ms < now_ms
     )
     return WriteResources(deletions[:MAX_DELETIONS]) if deletions else None
-
-
-def _pin_name(principal: str, repository: str, digest: Digest) -> str:
-    return _PREFIX + hashlib.sha256(f"{principal} {repository} {digest}".encode()).hexdigest()[:24]
 
 
 async def _check_limits(services: Services, new_pins: dict[str, Pin]) -> None:

@@ -1,0 +1,82 @@
+"""The earlier and later names of a repository, according to the events of its renames.
+
+Events are hash-chained, so they keep the name that the repository had at the time. A rename creates two consecutive
+events: the first under the old name, and the second under the new one. `state` is an `ApplyContext` or a `ReadTxn`.
+These functions observe no mod index.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple, Protocol
+
+from consensus.model.manifest import MAX_INTEGER
+from consensus.state.repositories.commands import REPOSITORIES_VERSION
+
+RENAMED_TO = "renamed to "
+RENAMED_FROM = "renamed from "
+MAX_RENAMES = 200  # Of one repository, among the events that have not been trimmed.
+
+_MAX_RECENT_NAMES = 16
+_MAX_SKEW_MS = 60_000
+_SELECT = "SELECT cursor, time_ms, detail FROM events WHERE type = 'repository.renamed' AND repository = ?"
+_BEFORE = f"{_SELECT} AND cursor < ? ORDER BY cursor DESC LIMIT ?"
+_NEXT_NAME = f"{_SELECT} AND cursor > ? AND detail GLOB 'renamed to *' ORDER BY cursor LIMIT 1"
+
+
+class _State(Protocol):
+    @property
+    def cluster_version(self) -> int: ...
+
+    def rows(self, query: str, *values: object) -> list[Any]: ...
+
+
+class NamePeriod(NamedTuple):
+    """A name that a repository had for the events between two cursors, which are both excluded."""
+
+    name: str
+    after: int
+    before: int
+
+
+def is_removed(state: _State, repository: int) -> bool:
+    """Return whether a repository has had no manifest since its deletion or rename. `tags_mod_index` covers this."""
+    query = "SELECT 1 FROM repositories WHERE id = ? AND is_removed"
+    return state.cluster_version >= REPOSITORIES_VERSION and bool(state.rows(query, repository))
+
+
+def name_periods(state: _State, name: str) -> Iterator[NamePeriod]:
+    """Yield the current name of a repository and then its former ones, newest first."""
+    before = MAX_INTEGER
+    while renames := _renames(state, _BEFORE, name, before, 1):
+        ((cursor, _, detail),) = renames
+        yield NamePeriod(name, cursor, before)
+        if detail.startswith(RENAMED_TO):  # The earlier events of this name belong to another repository.
+            return
+        name = detail.removeprefix(RENAMED_FROM)
+        before = cursor - 1
+    yield NamePeriod(name, 0, before)
+
+
+def current_name(state: _State, name: str, cursor: int) -> str:
+    """Return the present name of the repository that was called `name` at the event `cursor`."""
+    while renames := _renames(state, _NEXT_NAME, name, cursor):
+        ((cursor, _, detail),) = renames
+        name = detail.removeprefix(RENAMED_TO)
+    return name
+
+
+def names_since(state: _State, name: str, time_ms: int) -> list[str]:
+    """Return `name`, and then the names to which its content may have moved since a Unix time in milliseconds."""
+    names = [name]
+    for known in names:
+        for _, renamed_ms, detail in _renames(state, _BEFORE, known, MAX_INTEGER, _MAX_RECENT_NAMES):
+            target = detail.removeprefix(RENAMED_TO)
+            has_moved = target != detail and renamed_ms >= time_ms - _MAX_SKEW_MS
+            if has_moved and target not in names and len(names) < _MAX_RECENT_NAMES:
+                names.append(target)  # noqa: B909
+    return names
+
+
+def _renames(state: _State, query: str, *values: object) -> list[tuple[int, int, str]]:
+    return state.rows(query, *values) if state.cluster_version >= REPOSITORIES_VERSION else []

@@ -184,8 +184,16 @@ async def list_tag_history(services: Services, query: TagHistoryQuery) -> Page[E
         return found
 
     history = await services.read(read)
-    records = [_to_record(services.caller, event) for event in history]
+    records = [_to_history_record(services.caller, event, query.repository) for event in history]
     return page_of(records, query.limit, lambda record: record.cursor)
+
+
+def _to_history_record(caller: Caller, event: events.Event, repository: str) -> EventRecord:
+    """An event under a former name that the caller may not see shows only how the tag changed, and when."""
+    record = _to_record(caller, event)
+    if _is_visible(caller, event.repository):
+        return record
+    return msgspec.structs.replace(record, repository=repository, actor="", region="", detail="before a rename")
 
 
 async def _read_page(services: Services, query: EventQuery) -> EventPage:

@@ -19,6 +19,7 @@ import msgspec
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS, RETENTION_KIND, pinned_until_ms
+from consensus.state.repositories.names import name_periods
 from consensus.state.view import ReadTxn, StateReader
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
@@ -168,7 +169,7 @@ def _circumstances(
         now_ms=request.now_ms,
         timeline=timeline,
         tracked_since_ms=timeline.tracked_since_ms,
-        pulls={Digest.parse(text).packed: time_ms for text, time_ms in request.pulls.get(name, {}).items()},
+        pulls=_pending_pulls(txn, request, name),
         unknown_regions=request.unknown_regions,
         is_pinned=lambda digest: pinned_until_ms(pins, name, digest) > request.now_ms,
         protecting_rule=protecting_rule,
@@ -222,3 +223,13 @@ def main() -> None:
     with closing(StateReader(Path(sys.argv[1]))) as reader:
         plan = reader.read(partial(make_plan, request))
         sys.stdout.buffer.write(msgspec.json.encode(plan))
+
+
+def _pending_pulls(txn: ReadTxn, request: PlanInputs, repository: str) -> dict[bytes, int]:
+    """Return the last pulls by packed digest. Members report them under the name that the repository had then."""
+    pulls: dict[bytes, int] = {}
+    for name in {period.name for period in name_periods(txn, repository)}:
+        for text, time_ms in request.pulls.get(name, {}).items():
+            packed = Digest.parse(text).packed
+            pulls[packed] = max(time_ms, pulls.get(packed, 0))
+    return pulls

@@ -18,6 +18,7 @@ from consensus.model.rules import PIN_KIND, Pin
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.catalog import with_tag_order
 from consensus.state.commands import MAX_TIME_MS
+from consensus.state.repositories.names import current_name, name_periods
 from consensus.state.resources import StoredResource
 from consensus.state.view import ReadTxn
 
@@ -179,10 +180,11 @@ def former_attachments(txn: ReadTxn, repository: int) -> list[FormerAttachment]:
 def replaced_attachments(txn: ReadTxn, repository: int) -> list[FormerTagTarget]:
     """Return the former targets of the tags that start with `sha256-`, as far back as the events reach."""
     query = (
-        "SELECT DISTINCT tag, previous FROM events WHERE repository = (SELECT name FROM repositories WHERE id = ?)"
+        "SELECT DISTINCT tag, previous FROM events WHERE repository = ? AND +cursor > ? AND +cursor < ?"
         " AND tag <> '' AND tag > 'sha256-' AND tag < 'sha256.' AND type = 'tag.set' AND previous <> x''"
     )
-    return [FormerTagTarget(*row) for row in txn.query(query, repository)]
+    ((name,),) = txn.query("SELECT name FROM repositories WHERE id = ?", repository)
+    return [FormerTagTarget(*row) for period in name_periods(txn, name) for row in txn.query(query, *period)]
 
 
 def deleted_ms(txn: ReadTxn, repository: int, digest: bytes) -> int | None:
@@ -273,11 +275,14 @@ def owned_specs(txn: ReadTxn, kind: str, owner: str) -> dict[str, bytes]:
 
 
 def removal_events(txn: ReadTxn, detail: str, after: int) -> list[RemovalEvent]:
-    """Return up to 2,000 events that follow a cursor and have the detail of a run, oldest first."""
+    """Return up to 2,000 events that follow a cursor and have the detail of a run, oldest first, with current names."""
     query = (
         "SELECT cursor, repository, tag, digest FROM events WHERE cursor > ? AND detail = ? ORDER BY cursor LIMIT 2000"
     )
-    return [RemovalEvent(*row) for row in txn.query(query, after, detail)]
+    return [
+        RemovalEvent(cursor, current_name(txn, name, cursor), tag, digest)
+        for cursor, name, tag, digest in txn.query(query, after, detail)
+    ]
 
 
 def count_events(txn: ReadTxn, detail: str, first_cursor: int) -> dict[str, int]:

@@ -61,6 +61,8 @@ def subject_of(event: Event) -> str:
     """Return the name of what an event is about, or "" for the cluster itself."""
     if not event.repository:
         return event.resource
+    if event.type.startswith("repository."):
+        return event.repository
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 

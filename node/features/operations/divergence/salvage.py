@@ -158,6 +158,8 @@ class Salvage:
             return await self._salvage_resource(event)
         if not event.repository:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
+        if event.type.startswith("repository."):
+            return "failed", "changes to a whole repository are not replayed, so repeat this one with `meridian repo`"
         if event.type.endswith(".purged"):
             return "failed", "purges are not replayed, so purge the image again on the cluster"
 
@@ -276,6 +278,8 @@ def _name(event: Event | EventRecord) -> str:
     """Return the name of the object that an event changes."""
     if not event.repository:
         return event.resource or "cluster"
+    if event.type.startswith("repository."):
+        return event.repository
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 

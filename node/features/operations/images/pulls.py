@@ -10,12 +10,14 @@ import sqlite3
 from collections import Counter
 from contextlib import closing, suppress
 from functools import partial
+from itertools import islice
 from typing import Annotated
 
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import PROJECTS_VERSION
+from consensus.state.repositories.names import name_periods, names_since
 from consensus.state.usage.commands import DAY_MS
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -34,6 +36,7 @@ from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 
 PULL_DAYS = 30
+MAX_FORMER_NAMES = 4
 MEMBER_SECONDS = 1.5  # A list does not wait longer than this for another member.
 
 
@@ -84,7 +87,19 @@ async def recent_pulls(context: MemberContext, query: RecentPullsQuery) -> Recen
 
     unsent = await asyncio.to_thread(read_counts)
     times_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, query.repository, query.digests))
+    for name in await member.read(partial(_former_names, query.repository)):
+        earlier_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, name, query.digests))
+        times_ms = await member.read(partial(_before_rename, name, query.repository, earlier_ms)) | times_ms
     return RecentPulls(member.member, member.region, unsent, times_ms)
+
+
+def _former_names(repository: str, txn: ReadTxn) -> list[str]:
+    return [period.name for period in islice(name_periods(txn, repository), 1, MAX_FORMER_NAMES + 1)]
+
+
+def _before_rename(old: str, new: str, times_ms: dict[str, int], txn: ReadTxn) -> dict[str, int]:
+    """Leave out the later pulls of the old name, which belong to another repository."""
+    return {digest: time_ms for digest, time_ms in times_ms.items() if new in names_since(txn, old, time_ms)}
 
 
 @operation("GET", "/pull-counts/{repository}", Action.PULL, TooLarge)

@@ -13,6 +13,7 @@ from functools import partial
 
 from consensus.model.policy import POLICY_KINDS
 from consensus.state.cluster import get_membership
+from consensus.state.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.drains import DRAIN_KIND
@@ -139,7 +140,16 @@ class _CopyController:
 
     async def run(self) -> None:
         cursor = await self._context.read(lambda txn: txn.applied)
-        await run_all([self._survey(), self._copy(cursor), self._copier.record_copies(), self._scan()])
+        await run_all(
+            [self._survey(), self._copy(cursor), self._copier.record_copies(), self._scan(), self._follow_renames()]
+        )
+
+    async def _follow_renames(self) -> None:
+        """Request a scan after a rename, because the new name can need more copies."""
+        cursor = await self._context.read(latest_cursor)
+        async for batch in self._context.events(EventType.REPOSITORY_RENAMED, cursor=cursor):
+            if batch.events:
+                self._copier.has_skipped = True
 
     async def _survey(self) -> None:
         changes = self._context.watch(MEMBERSHIP)

@@ -67,6 +67,7 @@ class MirrorSender:
         self._retries = dict[MirroredTag, None]()
         self._failed = dict[MirroredTag, _Problem]()
         self._skipped = dict[MirroredTag, _Problem]()
+        self._renamed = set[str]()  # The repositories whose tags must be compared under a new name.
         self._running = set[MirroredTag]()
         self._turns = Turns()
         self._queues_changed = asyncio.Event()
@@ -84,7 +85,7 @@ class MirrorSender:
         state: Literal["ok", "copying", "failing"] = "ok"
         if failure_times:
             state = "failing"
-        elif backlog or self._is_listing:
+        elif backlog or self._is_listing or self._renamed:
             state = "copying"
 
         return MirrorStatus(
@@ -147,6 +148,8 @@ class MirrorSender:
                 self._compare_at = 0.0
             changed = await self._context.read(partial(changed_tags, self._spec, batch.events))
             self._changed |= dict.fromkeys(changed)
+            renamed = [event.repository for event in batch.events if event.type == events.EventType.REPOSITORY_RENAMED]
+            self._renamed.update(filter(self._spec.selects_repository, renamed))
             self._notify()
 
     async def _queue_retries(self) -> None:
@@ -165,7 +168,13 @@ class MirrorSender:
 
     async def _compare_repeatedly(self) -> None:
         while True:
-            await self._until(lambda: clock.monotonic() >= self._compare_at)
+            await self._until(lambda: bool(self._renamed) or clock.monotonic() >= self._compare_at)
+            if clock.monotonic() < self._compare_at:
+                self._is_listing = True
+                await self._queue_tags(RepositoryName(self._renamed.pop()))
+                self._is_listing = False
+                continue
+
             self._compare_at = clock.monotonic() + COMPARE_SECONDS
             self._is_listing = True
 

@@ -33,6 +33,7 @@ PACKAGES = (
     "lifecycle.promotion",
     "operations.regions",
     "placement.replication",
+    "lifecycle.repositories",
     "placement.residency",
     "placement.scrub",
     "placement.settings",

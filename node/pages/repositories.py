@@ -12,6 +12,7 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
 from node.features.identity.projects.pages import find_project
+from node.features.lifecycle.repositories.pages import repository_heading
 from node.features.operations.images.pulls import PullCounts, count_pulls
 from node.features.operations.images.verdicts import DigestsQuery, ImageVerdict, list_verdicts
 from node.features.placement.replication.api import LocationsQuery, locate_images
@@ -117,7 +118,8 @@ async def show_repository(view: View) -> Response:
     found = await view.api.call(images.list_images, query)
 
     columns = await _image_columns(view, repository, [image.digest for image in found.items])
-    return view.render("repository", repository=repository, listed=listed, images=found, columns=columns, order=order)
+    heading = await repository_heading(view)
+    return view.render("repository", **heading, listed=listed, images=found, columns=columns, order=order)
 
 
 async def _image_columns(view: View, repository: str, digests: list[str]) -> ImageColumns:

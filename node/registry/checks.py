@@ -247,7 +247,8 @@ class ContentChecks:
         warnings = {}
 
         async def admit(target: RepositoryName, source: RepositoryName, digest: Digest) -> None:
-            name = f"promoting {source}@{digest} to {target}"
+            verb = "moving" if requester.purpose is Purpose.RENAME else "promoting"
+            name = f"{verb} {source}@{digest} to {target}"
             with _recording_denial(requester, target.value, digest=str(digest)):
                 warning = await self._verdicts.check(source, digest, name, target=target.value)
             if warning:

@@ -56,6 +56,8 @@ class Purpose(Enum):
     MOUNT = "mount", Exemption.MOVES_NO_BLOB_DATA
     PROMOTION = "promotion", Exemption.MOVES_NO_BLOB_DATA
     ROLLBACK = "rollback", Exemption.MOVES_NO_BLOB_DATA
+    RENAME = "rename", Exemption.MOVES_NO_BLOB_DATA
+    DELETION = "deletion", Exemption.MOVES_NO_BLOB_DATA
     CACHE_IMAGE = ("caching an image",)
     CACHE_BLOB = ("caching a blob",)  # A client asked for the blob, and no manifest that is being fetched names it.
     RESTORE = "restore", Exemption.NODE_IS_STOPPED, Exemption.RESTORES_A_SNAPSHOT

@@ -89,7 +89,7 @@ def check_additions(additions: Sequence[Addition], txn: ReadTxn) -> None:
                 new_manifests[name] |= _uncounted(txn, name, addition.manifests, quotas.is_manifest_counted)
                 new_blobs[name] |= _uncounted(txn, name, addition.blobs, quotas.is_counted)
                 if addition.copies:  # A push was checked when its blobs arrived, and a rollback adds none.
-                    _check_deleted(txn, name, quota.max_bytes, addition.blobs)
+                    check_deleted(txn, name, quota.max_bytes, addition.blobs)
 
     for name in sorted(limits):
         new_bytes = sum(new_manifests[name].values()) + sum(new_blobs[name].values())
@@ -183,7 +183,7 @@ def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, li
             raise RuleViolated(violation)
 
 
-def _check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Digest | None]) -> None:
+def check_deleted(txn: ReadTxn, quota: str, max_bytes: int, blobs: Collection[Digest | None]) -> None:
     """Raise TooManyDeletedBlobs if a quota's deleted blobs exceed their limit, and one of `blobs` may be new to it."""
     deleted_bytes = txn.inspect(partial(quotas.usage, name=quota)).deleted_bytes
     limit_bytes = DELETED_QUOTA_FACTOR * max_bytes
@@ -230,7 +230,7 @@ def _allowed_bytes(
     if blob.size_bytes > allowed_bytes:
         raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
     if blob.digest or blob.is_start:
-        _check_deleted(txn, quota, max_bytes, [blob.digest])
+        check_deleted(txn, quota, max_bytes, [blob.digest])
     if blob.digest is None or txn.cluster_version < quotas.PENDING_BLOBS_VERSION:
         return allowed_bytes  # An upload is checked again with its digest before it is committed.
 

@@ -313,3 +313,41 @@ def test_overview_follows_the_loss_and_return_of_regions(page: Page, site: Site)
         expect(card).not_to_have_css("border-top-color", RED)
         expect(old_data).to_be_hidden()
         expect(offline).to_be_hidden()
+
+
+def test_describe_rename_delete_and_restore_a_repository(site: Site, page: Page) -> None:
+    def open_tab(name: str) -> None:
+        with page.expect_event("load"):
+            page.get_by_role("link", name=name, exact=True).click()
+
+    pushed = site.push("jobs/app", image("jobs"), "v1", "v2", "v3")
+    site.open(page, "/repositories/jobs/app")
+    open_tab("Manage")
+    page.locator("[name=description]").fill("The job runner")
+    page.locator("[name=readme]").fill("# Usage\n\n[Guide](https://a.test) ![logo](https://a.test/a.png) <script>")
+    submit(page, "Save")
+    expect(page.get_by_role("article")).to_have_text("Usage Guide logo <script>")
+    assert not accessibility_problems(page, [1280])
+
+    open_tab("Manage")
+    page.get_by_label("New name").fill("jobs/runner")
+    submit(page, "Rename repository")
+    submit(page, "Rename")
+    expect(heading(page)).to_have_text("jobs/runner")
+
+    for tag in ("v1", "v2"):
+        page.get_by_label(f"Select {tag}").check()
+    submit(page, "Delete selected tags")
+    submit(page, "Delete")
+    open_tab("Deleted")
+    page.get_by_label("Select v1").check()
+    submit(page, "Restore selected tags")
+
+    open_tab("Manage")
+    submit(page, "Delete repository")
+    submit(page, "Delete")
+    assert site.digest("us", "jobs/runner", "v3") is None
+    assert not accessibility_problems(page, [390])
+    submit(page, "Restore repository")
+    expect(page.get_by_text("The job runner")).to_be_visible()
+    assert [site.digest("ap", "jobs/runner", tag) for tag in ("v1", "v2", "v3")] == [pushed.digest, None, pushed.digest]

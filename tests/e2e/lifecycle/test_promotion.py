@@ -1,17 +1,18 @@
-"""Promotions in three regions: atomicity, replication, durability and signatures."""
+"""Promotions and renames in three regions: atomicity, replication, durability and signatures."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import cycle
+from itertools import count, cycle
 from pathlib import Path
 from threading import Event
 
 import httpx
 import pytest
 
+from chaos.harness import oci
 from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from tests.clients.workspace import Workspace
 from tests.support.cli import succeeds
@@ -34,6 +35,64 @@ def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegion
 def promote(regions: IsolatedRegions, region: int, targets: dict[str, str]) -> httpx.Response:
     images = [{"source": source, "target": target} for source, target in targets.items()]
     return regions.clients[region].post("/api/v1/promotions", json={"images": images})
+
+
+def try_push(client: httpx.Client, repository: str, tag: str) -> bool:
+    """Push an image whose blobs derive from its tag. The only allowed failure is that a rename has moved a blob."""
+    config, layer = blobs_of(tag)
+    for blob in (config, layer):
+        push_blob(client, blob, repository)
+    request = oci.put_manifest(repository, tag, build_manifest(descriptor_of(config), [descriptor_of(layer)]))
+    response = retry_on_503(lambda: oci.send(client, request))
+    assert response.is_success or "MANIFEST_BLOB_UNKNOWN" in response.text, response.text
+    return response.is_success
+
+
+def blobs_of(tag: str) -> tuple[bytes, bytes]:
+    return json.dumps({"tag": tag}).encode(), noise(2000, tag)
+
+
+def test_renames_that_race_with_pushes_in_three_regions_lose_nothing(regions: IsolatedRegions) -> None:
+    """Every region keeps pushing to one name, from which the repository is renamed again and again."""
+    names = ["race/app"]
+    outcomes: dict[str, bool] = {}
+    done = Event()
+
+    def push_repeatedly(region: int) -> None:
+        numbers = count()
+        while not done.is_set():
+            tag = f"r{region}-{next(numbers)}"
+            outcomes[tag] = try_push(regions.clients[region], "race/app", tag)
+
+    def get(region: int, path: str) -> httpx.Response:
+        return retry_on_503(lambda: regions.clients[region].get(f"/v2/{path}"))
+
+    def rename(region: int, target: str) -> None:
+        tag = eventually(lambda: get(region, "race/app/tags/list").json().get("tags"))[0]
+        for reader in (EU, US, AP):  # This fills their caches.
+            assert get(reader, f"race/app/manifests/{tag}").is_success
+        path = "/api/v1/repository-renames/race/app"
+        retry_on_503(lambda: regions.clients[region].post(path, json={"target": target})).raise_for_status()
+        for reader in (EU, US, AP):
+            assert get(reader, f"race/app/manifests/{tag}").status_code == 404
+            assert get(reader, f"{target}/manifests/{tag}").is_success
+
+    with ThreadPoolExecutor(3) as pool:
+        pushers = [pool.submit(push_repeatedly, region) for region in (EU, US, AP)]
+        try:
+            for number, project in enumerate(["race", "moved"] * 3):
+                names.append(f"{project}/app-{number}")
+                rename(number % 3, names[-1])
+        finally:
+            done.set()
+    for pusher in pushers:
+        pusher.result()
+
+    found = [(name, tag) for name in names for tag in get(EU, f"{name}/tags/list").json().get("tags", ())]
+    assert sorted(tag for _, tag in found) == sorted(tag for tag, is_accepted in outcomes.items() if is_accepted)
+    for region, (name, tag) in zip(cycle((EU, US, AP)), found):
+        for blob in blobs_of(tag):
+            assert get(region, f"{name}/blobs/{digest_of(blob)}").content == blob
 
 
 def test_no_reader_sees_half_of_a_promotion(regions: IsolatedRegions) -> None:

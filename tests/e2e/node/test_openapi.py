@@ -221,6 +221,18 @@ def check_image_operations(call: ValidatingClient, manifest: bytes, layer: str) 
     rollback = {"repositories": "team/**", "tags": "*", "at": "2020-01-01T00:00:00Z", "dry_run": True}
     assert len(call("POST /rollbacks", 200, rollback)["changes"]) == 1
     call("POST /rollbacks", 409, rollback | {"plan": "outdated"})
+    check_repository_operations(call)
+
+
+def check_repository_operations(call: ValidatingClient) -> None:
+    call("PUT /repository-descriptions/{repository}", 200, {"readme": "# App"}, **APP)
+    call("POST /repository-renames/{repository}", 200, {"target": "team/api", "dry_run": True}, **APP)
+    for change in ("deletions", "restores"):
+        call(f"POST /tag-{change}", 200, {"tags": [{"repository": "team/app", "tag": "v1"}]})
+    call("POST /repository-deletions/{repository}", 200, {}, **APP)
+    assert call("GET /repository-deletions/{repository}", 200, **APP)["deletions"]
+    call("POST /repository-restores/{repository}", 200, {}, **APP)
+    assert call("GET /repository-descriptions/{repository}", 200, **APP)["readme"] == "# App"
 
 
 def check_rule_operations(call: ValidatingClient) -> None:

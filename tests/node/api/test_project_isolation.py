@@ -172,6 +172,11 @@ def aimed_at(world: World, operation: Operation[Any, Any]) -> dict[str, list[Any
         values |= {"repository": [app, f"{OWN}/app"], "old_repository": [app], "old_reference": ["v1", world.digest]}
     if operation.name == "check_pull":
         values |= {"repository": [app, f"{OWN}/app"], "subject": [f"robot:{VICTIM}/target", "anonymous"]}
+    if operation.name == "rename_repository":
+        values["repository"] = [app, f"{OWN}/app"]
+        values["target"] = [app, f"{VICTIM}/new", f"{OWN}/app"]
+    if operation.name in ("delete_tags", "restore_tags"):
+        values["tags"] = [[{"repository": name, "tag": "v1"} for name in (f"{OWN}/app", app)]]
     if operation.name == "create_personal_token":
         values["repositories"] = [[app]]
     return values

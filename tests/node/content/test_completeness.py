@@ -45,6 +45,7 @@ WITHOUT_CONTENT = """
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
     list_tag_details list_verdicts count_pulls recent_pulls list_packages check_pull check_member
     certificate-renewal hash-comparison key-uses key_uses
+    delete_repository delete_tags list_deletions get_repository_description set_repository_description
     create_project delete_project get_project list_projects remove_project_member set_project_member update_project
     usage usage-history usage-metrics flush_usage list_usage get_project_usage list_project_pulls
     start_authorization start_check start_device_login start_migration state-check store_key undrain_region
@@ -81,6 +82,9 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
     "features/registries/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),
+    "features/lifecycle/repositories/deletion.py": (1, "Purpose.ROLLBACK"),
+    "features/lifecycle/repositories/rename.py": (1, "Purpose.RENAME"),
+    "features/lifecycle/repositories/tags.py": (1, "only deletes tags"),
     "features/lifecycle/retention/api.py": (1, "Purpose.ROLLBACK"),
     "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/search/ids.py": (1, "Purpose.SCAN"),
@@ -109,7 +113,10 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
 # These packages implement the stores, or move blobs between members, or are clients of the OCI API.
 BELOW_THE_CHECKS = ("storage/", "replicator/", "features/registries/distribution/")
 
-_ADDING_COMMANDS = "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
+_ADDING_COMMANDS = (
+    "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"
+    "|RenameRepository|RestoreRepository"
+)
 _CONTENT_CALL = re.compile(
     rf"(\w+\.)?({_ADDING_COMMANDS}|ReadGrant|open_store|open_uploads|UploadTails|FilesystemStore(\.at)?|BucketStore)"
     r"|.*(blobs|store)\.(open|path|adopt)|.*uploads\.(begin|push|append|finish)|.*(txn|registry)\.manifest"

@@ -96,6 +96,37 @@ async def undo_retention(site: Site) -> bool:
     return await site.has_tag(APP)
 
 
+async def rename_into(site: Site) -> bool:
+    return await _rename(site, ELSEWHERE, APP)
+
+
+async def rename_from(site: Site) -> bool:
+    return await _rename(site, APP, ELSEWHERE)
+
+
+async def _rename(site: Site, old: str, new: str) -> bool:
+    await site.push(old, IMAGE)
+    await site.restrict()
+    await site.call("POST", f"/repository-renames/{old}", target=new)
+    return await site.has_tag(new)
+
+
+async def restore_repository(site: Site) -> bool:
+    return await _undo_deletion(site, f"/repository-restores/{APP}")
+
+
+async def restore_tags(site: Site) -> bool:
+    return await _undo_deletion(site, "/tag-restores", tags=[{"repository": APP, "tag": "v1"}])
+
+
+async def _undo_deletion(site: Site, path: str, **fields: object) -> bool:
+    await site.push(APP, IMAGE)
+    await site.node.admin.post(f"/repository-deletions/{APP}")
+    await site.restrict()
+    await site.call("POST", path, **fields)
+    return await site.has_tag(APP)
+
+
 async def import_images(site: Site) -> bool:
     url = await _registry_with_image(site)
     await site.restrict()

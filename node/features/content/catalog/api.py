@@ -124,7 +124,7 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
 async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
     """List the tags of a repository, sorted by name. `list_tag_details` adds verdicts, findings and pulls."""
     rows = await services.read(
-        lambda txn: catalog.tags(txn, require_repository(txn, query.repository), query.after, query.limit + 1)
+        lambda txn: catalog.tags(txn, require_present(txn, query.repository), query.after, query.limit + 1)
     )
 
     summaries = [tag_summary(row) for row in rows]
@@ -136,7 +136,7 @@ async def list_manifests(services: Services, query: ManifestQuery) -> Page[Manif
     """List all manifests of a repository, including untagged ones, roughly in the order of their pushes."""
     after = int(query.after or 0)
     rows = await services.read(
-        lambda txn: catalog.manifests(txn, require_repository(txn, query.repository), after, query.limit + 1)
+        lambda txn: catalog.manifests(txn, require_present(txn, query.repository), after, query.limit + 1)
     )
     page = page_of(rows, query.limit, lambda row: str(row.content))
     items = tuple(
@@ -192,4 +192,12 @@ def require_repository(txn: ReadTxn, name: str) -> int:
     repository = txn.repository_id(RepositoryName.parse(name))
     if repository is None:
         raise NotFound(f"repository {name} not found")
+    return repository
+
+
+def require_present(txn: ReadTxn, name: str) -> int:
+    """Call `require_repository`, and also raise NotFound for a repository that has been deleted or renamed."""
+    repository = require_repository(txn, name)
+    if txn.tags(RepositoryName(name), None, 1) is None:
+        raise NotFound(f"repository {name} not found: it was deleted or renamed. See `meridian events`.")
     return repository

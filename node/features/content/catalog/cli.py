@@ -14,7 +14,7 @@ from node.units import format_size
 
 @click.group("repo")
 def repo() -> None:
-    """List repositories, with their quotas and their links to other registries."""
+    """List, rename and delete repositories, and show their READMEs and rules."""
 
 
 @repo.command("list")
@@ -79,4 +79,4 @@ def list_manifests(client: ApiClient, repository: str, untagged: bool, as_json: 
 
 @click.group("tag")
 def tag() -> None:
-    """Inspect tags and roll them back."""
+    """List, delete and roll back tags."""

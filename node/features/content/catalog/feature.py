@@ -25,10 +25,10 @@ FEATURE = Feature(
         CliCommand(
             "repo",
             f"{__package__}.cli:repo",
-            "List repositories, with their quotas and their links to other registries.",
+            "List, rename and delete repositories, and show their READMEs and rules.",
             "Images",
         ),
-        CliCommand("tag", f"{__package__}.cli:tag", "Inspect tags and roll them back.", "Images"),
+        CliCommand("tag", f"{__package__}.cli:tag", "List, delete and roll back tags.", "Images"),
         CliCommand("image", f"{__package__}.cli:image", "Inspect, compare, import and export images.", "Images"),
     ),
     server_parts=_server_parts,

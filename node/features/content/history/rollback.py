@@ -7,6 +7,7 @@ effect completely or not at all.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Annotated, NamedTuple
@@ -107,13 +108,19 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
 
     The caller needs the permissions pull, push and delete on all repositories that can match.
     """
-    requester = services.requester(Purpose.ROLLBACK)
-    require_access(requester, request.repositories, *ROLLBACK_ACTIONS)
+    require_access(services.requester(Purpose.ROLLBACK), request.repositories, *ROLLBACK_ACTIONS)
+    return await move_tags_back(services, partial(_find_moves, request), dry_run=request.dry_run, plan=request.plan)
 
+
+async def move_tags_back(
+    services: Services, find_moves: Callable[[ReadTxn], list[TagMove]], *, dry_run: bool, plan: str = ""
+) -> RollbackResult:
+    """Check some moves and make them atomically. The caller must have checked the access to their repositories."""
+    requester = services.requester(Purpose.ROLLBACK)
     await services.read(events.latest_cursor)  # From now on, this member's state has every acknowledged change.
-    moves, changes = await services.this_member.read(partial(_plan, request, services))
+    moves, changes = await services.this_member.read(partial(_plan, find_moves, services))
     checksum = hashlib.sha256(msgspec.json.encode(changes)).hexdigest()
-    if request.plan and request.plan != checksum:
+    if plan and plan != checksum:
         raise Conflict(_CHANGED)
 
     repositories = {move.repository for move in moves}
@@ -126,8 +133,8 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     except InvalidCommand as error:
         raise TooLarge(f"cannot roll back {len(changes)} tags at once; use a narrower glob") from error
 
-    response = RollbackResult(dry_run=request.dry_run, changes=changes, plan=checksum)
-    if request.dry_run or not changes:
+    response = RollbackResult(dry_run=dry_run, changes=changes, plan=checksum)
+    if dry_run or not changes:
         return response
 
     for change in changes:
@@ -143,18 +150,20 @@ async def roll_back_tags(services: Services, request: RollbackRequest) -> Rollba
     return response
 
 
-def _plan(request: RollbackRequest, services: Services, txn: ReadTxn) -> _Plan:
+def _find_moves(request: RollbackRequest, txn: ReadTxn) -> list[TagMove]:
     if request.at and request.to:
         raise InvalidRequest(Problem("give either a digest or a time, not both", "to"))
     if not _is_glob(request.repositories):
         require_repository(txn, request.repositories)
-    candidates = _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
+    return _moves_to_time(txn, request, request.at) if request.at else [_single_move(txn, request)]
 
+
+def _plan(find_moves: Callable[[ReadTxn], list[TagMove]], services: Services, txn: ReadTxn) -> _Plan:
     moves = []
     changes = []
     visited: set[tuple[int, Digest]] = set()
     references = 0
-    for move in candidates:
+    for move in find_moves(txn):
         restore = _plan_restore(txn, move, services, visited)
         references += restore.examined + sum(len(manifest.blobs) for manifest in restore.restores)
         if references > MAX_DELEGATED_REFERENCES and not services.caller.allows(Action.MANAGE):

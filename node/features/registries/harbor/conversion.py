@@ -191,8 +191,10 @@ def _omit_the_rest(draft: Draft, export: ProjectExport) -> None:
     if project.cve_allowlist.items:
         draft.omit(export.name, "CVE allowlist", "add a VulnerabilityException for each entry that you still need")
 
-    described = [repository for repository in export.repositories or () if repository.description]
-    _omit_all(draft, export.name, "descriptions of repositories", described)
+    described = ", ".join(repository.name for repository in export.repositories or () if repository.description)
+    if described:
+        advice = f"set them with `meridian repo update --readme` ({described})"
+        draft.omit(export.name, "descriptions of repositories", advice)
     _omit_all(draft, export.name, "labels", export.labels)
     _omit_all(draft, export.name, "preheat policies", export.preheat_policies)
 

@@ -50,6 +50,19 @@ async def test_only_pulls_by_users_keep_an_image(repo: Repo, monkeypatch: pytest
     assert await repo.manifests() == {pulled, child, fresh}
 
 
+async def test_pull_that_is_not_in_the_log_counts_after_a_rename(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    pulled, _ = await repo.images("pulled", "idle")
+    await repo.api.apply(policy(keep_pulled_within_seconds=1000))
+    advance_wall_clock(monkeypatch, 2000)
+    record(repo, pulled)
+    renamed = Repo(repo.api, f"{repo.name}-renamed", repo.pushed)
+    await repo.api.post(f"/repository-renames/{repo.name}", target=renamed.name)
+    counts = await repo.api.get(f"/pull-counts/{renamed.name}", digests=pulled)
+    assert counts["images"][pulled]["last_pull"]
+    await renamed.run()
+    assert await renamed.manifests() == {pulled}
+
+
 async def test_untagged_images_can_expire_by_pulls_alone(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     tagged, pulled, _ = await repo.images("v1", "", "")
     await repo.api.apply(policy(tags=[], remove_untagged_after_seconds=1, keep_pulled_within_seconds=1000))

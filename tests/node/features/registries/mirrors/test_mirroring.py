@@ -147,6 +147,15 @@ async def test_existing_and_new_images_are_copied_if_they_match(site: Site, monk
         await site.arrives(TWO, "v3", "other")
 
 
+async def test_renamed_repository_is_copied_under_its_new_name(site: Site) -> None:
+    await site.push(ONE, "v1")
+    await site.mirror()
+    async with site.running():
+        await site.status(state="ok")
+        await site.api.post("/repository-renames/team/app", target="team/api")
+        await site.arrives(ONE, "v1", "team/api")
+
+
 async def test_another_meridian_gets_the_times_of_the_tags(
     site: Site, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

@@ -1,0 +1,1 @@
+"""Renaming, deleting, restoring and describing repositories, and deleting several tags at once."""

@@ -1,0 +1,297 @@
+"""The commands that describe, rename, delete and restore repositories, and that delete and restore tags."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import TextIO
+
+import click
+from msgspec.structs import replace
+
+from consensus.model.names import RepositoryName
+from consensus.state.repositories.commands import MAX_README_CHARACTERS
+from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
+from node.client.connection import pass_client
+from node.client.options import yes_option
+from node.client.output import json_option, printable, row_of, show_json, show_table
+from node.client.references import parse_repositories, repository_of, split_reference
+from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
+from node.units import format_count
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the consequences without making the change.")
+
+
+@click.command("show")
+@click.argument("repository")
+@pass_client
+@json_option
+def show(client: ApiClient, repository: str, as_json: bool) -> None:
+    """Show the description and the README of a repository.
+
+    \b
+    Example:
+      meridian repo show team/app
+    """
+    query = descriptions.DescriptionQuery(repository_of(client, repository).value)
+    result = client.call(descriptions.get_repository_description, query)
+    if as_json:
+        show_json(result)
+        return
+
+    text = f"{result.description or '(no description)'}\n\n{result.readme or '(no README)'}"
+    for line in text.expandtabs(4).splitlines():
+        click.echo(printable(line))
+
+
+@click.command("update")
+@click.argument("repository")
+@click.option("--description", metavar="TEXT", help="Set the description: one line of up to 200 characters.")
+@click.option(
+    "--readme",
+    type=click.File(encoding="utf-8-sig"),
+    metavar="FILE",
+    help="Set the README from a Markdown file of up to 30,000 characters, or from standard input with -.",
+)
+@_dry_run_option
+@pass_client
+@json_option
+def update(
+    client: ApiClient, *, repository: str, description: str | None, readme: TextIO | None, dry_run: bool, as_json: bool
+) -> None:
+    """Set the description and the README of a repository.
+
+    An empty text removes the old one. The console shows the README without raw HTML and images.
+
+    \b
+    Example:
+      meridian repo update team/app --description "The shop's API" --readme README.md
+    """
+    if description is None and readme is None:
+        raise click.UsageError("give --description or --readme")
+
+    name = _repository(client, repository)
+    request = descriptions.DescriptionUpdate(name, description, _read_readme(readme) if readme else None, dry_run)
+    result = client.call(descriptions.set_repository_description, request)
+    if as_json:
+        show_json(result)
+    else:
+        click.echo(f"would update {name} (dry run)" if dry_run else f"updated {name}")
+
+
+@click.command("rename")
+@click.argument("old")
+@click.argument("new")
+@_dry_run_option
+@yes_option
+@pass_client
+@json_option
+def rename_repository(client: ApiClient, *, old: str, new: str, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Rename a repository, together with its history.
+
+    The change is atomic, and OLD stops working at once. NEW must have no images. A rename is refused if the repository
+    has an immutable tag, or if it would escape a rule. On a terminal, the command asks for confirmation.
+
+    \b
+    Examples:
+      meridian repo rename team/app team/api --dry-run
+      meridian repo rename team/app team/api
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    request = rename.RenameRequest(_repository(client, old), _repository(client, new), dry_run)
+    subject = f"{request.repository} to {request.target}"
+    must_ask = not (yes or dry_run) and sys.stdin.isatty()
+    if must_ask:
+        preview = client.call(rename.rename_repository, replace(request, dry_run=True))
+        _confirm(f"Rename {subject}?", preview.consequences)
+
+    result = client.call(rename.rename_repository, request)
+    if as_json:
+        show_json(result)
+        return
+    click.echo(f"would rename {subject} (dry run)" if dry_run else f"renamed {subject}")
+    if not must_ask:
+        click.echo("\n".join(result.consequences))
+
+
+@click.command("delete")
+@click.argument("repository")
+@_dry_run_option
+@yes_option
+@pass_client
+@json_option
+def delete_repository(client: ApiClient, repository: str, dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Delete a repository with all of its images.
+
+    An immutable tag or a pin prevents this. `meridian repo restore` undoes it within the rollback window. Without a
+    terminal, the command needs --yes.
+
+    \b
+    Examples:
+      meridian repo delete team/app --dry-run
+      meridian repo delete team/app --yes
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    name = _repository(client, repository)
+    request = deletion.RepositoryDeletionRequest(name, dry_run)
+    must_ask = not (yes or dry_run)
+    if must_ask:
+        preview = client.call(deletion.delete_repository, replace(request, dry_run=True))
+        _confirm(f"Delete {name}?", preview.consequences)
+
+    result = client.call(deletion.delete_repository, request)
+    while result.has_more:
+        click.echo(f"deleted {_content(result.tags, result.manifests)} so far", err=True)
+        result = replace(client.call(deletion.delete_repository, request), consequences=result.consequences)
+
+    if as_json:
+        show_json(result)
+        return
+    click.echo(f"would delete {name} (dry run)" if dry_run else f"deleted {name}")
+    if not must_ask:
+        click.echo("\n".join(result.consequences))
+    if not dry_run:
+        click.echo(f"To undo this, run: meridian repo restore {name} --deletion {result.deletion}")
+
+
+@click.command("restore")
+@click.argument("repository")
+@click.option(
+    "--deletion", "deletion_id", type=click.IntRange(1), metavar="ID", help="Undo this deletion, and not the newest."
+)
+@_dry_run_option
+@pass_client
+@json_option
+def restore_repository(
+    client: ApiClient, repository: str, deletion_id: int | None, dry_run: bool, as_json: bool
+) -> None:
+    """Undo the deletion of a repository.
+
+    This restores its tags, untagged images, signatures and description within the rollback window. A tag that was
+    pushed since then stays. If anything could not be restored, the exit code is 1.
+
+    \b
+    Example:
+      meridian repo restore team/app
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    request = deletion.RepositoryRestoreRequest(_repository(client, repository), deletion_id, dry_run)
+    result = client.call(deletion.restore_repository, request)
+    while result.has_more:
+        further = client.call(deletion.restore_repository, replace(request, deletion=result.deletion))
+        result = replace(
+            further,
+            skipped_tags=result.skipped_tags + further.skipped_tags,
+            skipped_manifests=result.skipped_manifests + further.skipped_manifests,
+        )
+
+    content = _content(result.tags - result.skipped_tags, result.manifests - result.skipped_manifests)
+    if as_json:
+        show_json(result)
+    elif dry_run:
+        click.echo(f"would restore up to {content} of {result.repository} (dry run)")
+    else:
+        click.echo(f"restored {content} of {result.repository}")
+    if result.skipped_tags or result.skipped_manifests:
+        skipped = _content(result.skipped_tags, result.skipped_manifests)
+        raise click.ClickException(f"{skipped} were not restored, because they were pushed again, expired or purged")
+
+
+@click.command("delete")
+@click.argument("images", metavar="REPOSITORY:TAG...", nargs=-1, required=True)
+@_dry_run_option
+@yes_option
+@pass_client
+@json_option
+def delete_tags(client: ApiClient, images: tuple[str, ...], dry_run: bool, yes: bool, as_json: bool) -> None:
+    """Delete tags, either all of them or none.
+
+    The images stay available by their digests. `meridian tag restore` undoes this within the rollback window. Without
+    a terminal, the command needs --yes. It takes up to 1,000 tags.
+
+    \b
+    Example:
+      meridian tag delete team/app:pr-17 team/web:pr-17 --yes
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    selected = tuple(_tag(client, image) for image in images)
+    must_ask = not (yes or dry_run)
+    if must_ask:
+        preview = client.call(tags.delete_tags, tags.TagSelection(selected, dry_run=True))
+        selected = preview.tags
+        _confirm(f"Delete {format_count(len(selected), 'tag')}?", preview.consequences)
+
+    result = client.call(tags.delete_tags, tags.TagSelection(selected, dry_run))
+    if as_json:
+        show_json(result)
+        return
+    show_table(["repository", "tag", "digest"], list(map(row_of, result.tags)))
+    count = format_count(len(result.tags), "tag")
+    click.echo(f"would delete {count} (dry run)" if dry_run else f"deleted {count}")
+    if not must_ask:
+        click.echo("\n".join(result.consequences))
+    if not dry_run:
+        names = " ".join(f"{deleted.repository}:{deleted.tag}" for deleted in result.tags)
+        click.echo(f"To undo this, run: meridian tag restore {names}")
+
+
+@click.command("restore")
+@click.argument("images", metavar="REPOSITORY:TAG...", nargs=-1, required=True)
+@_dry_run_option
+@pass_client
+@json_option
+def restore_tags(client: ApiClient, images: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+    """Undo the deletion of tags, either all of them or none.
+
+    The tags must have been deleted within the rollback window, and must not exist again.
+
+    \b
+    Example:
+      meridian tag restore team/app:pr-17 team/web:pr-17
+    """
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    selected = tuple(_tag(client, image) for image in images)
+    result = client.call(tags.restore_tags, tags.TagSelection(selected, dry_run))
+    for change in result.changes:
+        if change.problem:
+            raise click.ClickException(f"cannot restore {change.repository}:{change.tag}: {change.problem}")
+
+    if as_json:
+        show_json(result)
+        return
+    show_table(["repository", "tag", "target"], list(map(row_of, result.changes)))
+    count = format_count(len(result.changes), "tag")
+    click.echo(f"would restore {count} (dry run)" if dry_run else f"restored {count}")
+
+
+def _repository(client: ApiClient, text: str) -> str:
+    return RepositoryName.parse(parse_repositories(client, text)).value
+
+
+def _tag(client: ApiClient, text: str) -> tags.SelectedTag:
+    parts = split_reference(client, text)
+    if not parts.tag:
+        raise click.UsageError(f"{text!r} does not have the form REPOSITORY:TAG")
+    return tags.SelectedTag(parts.repository, parts.tag, parts.digest or None)
+
+
+def _read_readme(file: TextIO) -> str:
+    try:
+        text = file.read(MAX_README_CHARACTERS + 1)
+    except UnicodeDecodeError as error:
+        raise click.UsageError("the README is not UTF-8 text") from error
+    if len(text) > MAX_README_CHARACTERS:
+        raise click.UsageError(f"the README has more than {MAX_README_CHARACTERS:,} characters")
+    return text
+
+
+def _confirm(question: str, consequences: Sequence[str]) -> None:
+    if not sys.stdin.isatty():
+        raise click.UsageError("nothing was changed: add --yes to confirm, or --dry-run to see the consequences")
+    click.echo("\n".join(consequences), err=True)
+    if not click.confirm(question, err=True):
+        raise click.ClickException("nothing was changed")
+
+
+def _content(tag_count: int, manifest_count: int) -> str:
+    return f"{format_count(tag_count, 'tag')} and {format_count(manifest_count, 'manifest')}"

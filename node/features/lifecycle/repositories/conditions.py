@@ -1,0 +1,43 @@
+"""The conditions that several operations on repositories share."""
+
+from __future__ import annotations
+
+from consensus.model.project_limits import ADVISORY_REPOSITORY
+from consensus.model.projects import project_of
+from consensus.state.repositories.commands import REPOSITORIES_VERSION
+from consensus.state.rules.history_usage import read_policy
+from consensus.state.view import ReadTxn
+from node.config.schema import Config
+from node.errors import Conflict
+from node.units import format_count, format_duration
+
+RESERVED_PREFIX = f"{project_of(ADVISORY_REPOSITORY)}/"
+
+
+def require_version(txn: ReadTxn) -> None:
+    """Raise Conflict until all members can apply the commands on repositories."""
+    if txn.cluster_version < REPOSITORIES_VERSION:
+        raise Conflict(
+            f"this needs cluster version {REPOSITORIES_VERSION}, but the cluster has version {txn.cluster_version}. "
+            "Upgrade every member first, and see `meridian cluster version`."
+        )
+
+
+def require_removable(config: Config, repository: str) -> None:
+    """Raise Conflict if no client may take all images away from this name."""
+    if repository == ADVISORY_REPOSITORY:
+        raise Conflict(f"{repository} holds the registry's own data. Use `meridian advisories` to change it.")
+    if not (config.registry.delete_tags and config.registry.delete_manifests):
+        raise Conflict(
+            f"{repository} cannot be deleted or renamed, because registry.delete_tags or registry.delete_manifests is "
+            "false"
+        )
+
+
+def undo_notes(txn: ReadTxn, misnamed_tags: int) -> list[str]:
+    """Describe the limits on undoing a deletion. `misnamed_tags` of its tags break a naming rule."""
+    window = format_duration(txn.inspect(read_policy).rollback_window_seconds)
+    notes = [f"The deletion can be undone within the rollback window of {window}."]
+    if misnamed_tags:
+        notes.append(f"A TagNamingRule refuses {format_count(misnamed_tags, 'tag')}, so it must change before an undo.")
+    return notes

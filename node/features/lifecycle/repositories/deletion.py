@@ -1,0 +1,239 @@
+"""The operations that delete a repository, list what can be restored in it, and restore it.
+
+A request proposes batches for up to REQUEST_SECONDS. The state has the progress, so any member can continue.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.manifest import MAX_INTEGER
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.rules import PINS_BY_REPOSITORY
+from consensus.state.commands import Command, CommandResult, ResultStatus
+from consensus.state.repositories.commands import DeleteRepository, RestoreRepository
+from consensus.state.repositories.descriptions import read_texts
+from consensus.state.view import ReadTxn
+from consensus.system import clock
+from node.access import Action
+from node.errors import Conflict, NotFound, RuleViolated
+from node.features.content.catalog.api import TagQuery, require_repository
+from node.features.lifecycle.repositories import queries
+from node.features.lifecycle.repositories.conditions import require_removable, require_version, undo_notes
+from node.management.operation import operation
+from node.management.reads import read_in_background
+from node.management.services import Services
+from node.registry.purposes import Purpose
+from node.registry.rules import Addition
+from node.schemas.api import ApiRequest, Page, Repository, Time, page_of
+from node.schemas.base import Schema
+from node.telemetry.logs import timestamp
+from node.units import format_count, format_size
+
+REQUEST_SECONDS = 15.0
+MAX_LISTED_DELETIONS = 20
+
+
+class RepositoryDeletionRequest(ApiRequest, frozen=True):
+    """A request to delete a repository."""
+
+    repository: Repository
+    dry_run: bool = False
+
+
+class RepositoryRestoreRequest(ApiRequest, frozen=True):
+    """A request to undo a deletion, which is given by its id. The default is the repository's newest one."""
+
+    repository: Repository
+    deletion: Annotated[int, Meta(ge=1, le=MAX_INTEGER)] | None = None
+    dry_run: bool = False
+
+
+class DeletedRepository(Schema, frozen=True):
+    """The numbers of tags and manifests that were deleted, or would be if it is a dry run.
+
+    Attributes:
+        deletion: The id with which to undo the deletion, or null for a dry run.
+        has_more: Whether the repository was too large for one request. Repeat the request to continue.
+    """
+
+    dry_run: bool
+    repository: str
+    tags: int
+    manifests: int
+    consequences: tuple[str, ...]
+    deletion: int | None = None
+    has_more: bool = False
+
+
+class RestoredRepository(Schema, frozen=True):
+    """The deletion that was undone, or would be if it is a dry run, with its numbers of tags and manifests.
+
+    Attributes:
+        skipped_tags: The number of tags that this request left out, because they were set again or lack their image.
+        skipped_manifests: The number of manifests that this request left out, because they have expired or were purged.
+        has_more: Whether the deletion was too large for one request. Repeat the request with `deletion` to continue.
+    """
+
+    dry_run: bool
+    repository: str
+    deletion: int
+    tags: int
+    manifests: int
+    skipped_tags: int
+    skipped_manifests: int
+    has_more: bool
+
+
+class RestorableDeletion(Schema, frozen=True):
+    """A deletion of the whole repository, with the numbers of tags and manifests that it removed."""
+
+    id: int
+    deleted: Time
+    tags: int
+    manifests: int
+
+
+class RestorableTag(Schema, frozen=True):
+    """A deleted tag and its last target."""
+
+    name: str
+    digest: str
+    deleted: Time
+
+
+class RestorableContent(Schema, frozen=True):
+    """The 20 newest deletions of a repository that can be undone, and a page of its deleted tags, sorted by name."""
+
+    deletions: tuple[RestorableDeletion, ...]
+    tags: Page[RestorableTag]
+
+
+@operation("POST", "/repository-deletions/{repository}", Action.DELETE, NotFound, Conflict)
+async def delete_repository(services: Services, request: RepositoryDeletionRequest) -> DeletedRepository:
+    """Delete the tags, the manifests and the description of a repository. An immutable tag or a pin prevents this.
+
+    The caller needs the permissions pull and delete. Images that are pushed during the deletion are deleted too.
+    """
+    name = request.repository
+    services.caller.authorize(Action.PULL, name)
+    require_removable(services.config, name)
+    counts, consequences = await read_in_background(services, partial(_plan_deletion, name))
+    if request.dry_run:
+        return DeletedRepository(request.dry_run, name, counts.tags, counts.manifests, consequences)
+
+    progress = f"The deletion of {name} has stopped. Repeat it, or undo any part of it with `meridian repo restore`."
+    results = await _propose_batches(services, DeleteRepository(RepositoryName(name), counts.id), progress)
+    done = await services.read(partial(_find_deletion, name, None))
+    has_more = not results[-1].created
+    return DeletedRepository(request.dry_run, name, done.tags, done.manifests, consequences, done.id, has_more)
+
+
+@operation("GET", "/repository-deletions/{repository}", Action.PULL, NotFound, Conflict)
+async def list_deletions(services: Services, query: TagQuery) -> RestorableContent:
+    """List the deletions of a repository and of its tags that are within the rollback window."""
+
+    def read(txn: ReadTxn) -> RestorableContent:
+        require_version(txn)
+        repository = require_repository(txn, query.repository)
+        deletions = tuple(
+            RestorableDeletion(row.id, timestamp(row.time_ms), row.tags, row.manifests)
+            for row in queries.deletions(txn, repository, MAX_INTEGER, MAX_LISTED_DELETIONS)
+        )
+        tags = [
+            RestorableTag(name, str(Digest.from_bytes(packed)), timestamp(time_ms))
+            for name, packed, time_ms in queries.deleted_tags(txn, repository, query.after, query.limit + 1)
+        ]
+        return RestorableContent(deletions, page_of(tags, query.limit, lambda tag: tag.name))
+
+    return await read_in_background(services, read)
+
+
+@operation("POST", "/repository-restores/{repository}", Action.DELETE, NotFound, Conflict)
+async def restore_repository(services: Services, request: RepositoryRestoreRequest) -> RestoredRepository:
+    """Undo the deletion of a repository within the rollback window. Tags that were set since then stay.
+
+    The caller needs the permissions pull, push and delete. Quotas and tag rules apply.
+    """
+    repository = RepositoryName(request.repository)
+    await services.registry.checks.authorize_add(services.requester(Purpose.ROLLBACK), Addition(repository))
+    deletion = await services.read(partial(_find_deletion, request.repository, request.deletion))
+
+    results = []
+    if not request.dry_run:
+        sparse = services.config.registry.sparse_indexes or services.registry.upstreams.is_cached(repository)
+        progress = f"The restore of {repository} has stopped. Repeat it to continue."
+        results = await _propose_batches(services, RestoreRepository(repository, deletion.id, sparse), progress)
+
+    return RestoredRepository(
+        dry_run=request.dry_run,
+        repository=request.repository,
+        deletion=deletion.id,
+        tags=deletion.tags,
+        manifests=deletion.manifests,
+        skipped_tags=sum(len(result.tags) for result in results),
+        skipped_manifests=sum(len(result.digests) for result in results),
+        has_more=bool(results) and not results[-1].created,
+    )
+
+
+async def _propose_batches(services: Services, command: Command, progress: str) -> list[CommandResult]:
+    """Propose a command until it has finished or the time is up. `progress` is added to the reason of a Conflict."""
+    deadline = clock.monotonic() + REQUEST_SECONDS
+    results = []
+    while True:
+        result = await services.proposer.propose(command)
+        if result.violation:
+            refusal = RuleViolated(result.violation)
+            raise Conflict(f"{refusal} {progress}") from refusal
+        if result.status is not ResultStatus.DONE:
+            raise Conflict(f"another request has pinned, renamed, deleted or restored the repository. {progress}")
+
+        results.append(result)
+        if result.created or clock.monotonic() > deadline:
+            return results
+
+
+def _plan_deletion(name: str, txn: ReadTxn) -> tuple[queries.RepositoryCounts, tuple[str, ...]]:
+    """Check the whole repository, so that a rule does not stop the deletion halfway. Return its consequences."""
+    require_version(txn)
+    counts = queries.counts(txn, name)
+    texts = txn.inspect(partial(read_texts, repository=counts.id))
+    if not counts.manifests and not any(texts):
+        raise NotFound(f"repository {name} not found")
+
+    for pin in txn.indexed(PINS_BY_REPOSITORY).group(name).values():
+        if pin.expires_ms > clock.cluster_ms():
+            raise Conflict(
+                f"{name}@{pin.digest} is pinned, so it may be in use. Remove the repository's pins first with "
+                "`meridian retention pin delete`."
+            )
+
+    misnamed = 0
+    rules = txn.rules()
+    if rules.immutability.of(name) or rules.naming.of(name):
+        for tag, packed in queries.all_tags(txn, counts.id):
+            if violation := txn.check_tag(name, tag, "delete"):
+                raise RuleViolated(violation)
+            if txn.check_tag(name, tag, "create", Digest.from_bytes(packed)):
+                misnamed += 1
+
+    content = f"{format_count(counts.tags, 'tag')} and {format_count(counts.manifests, 'manifest')}"
+    return counts, (
+        f"Clients in every region can no longer pull the {content} of {name}.",
+        "Untagged images, signatures, the description and the README are deleted too.",
+        *undo_notes(txn, misnamed),
+        f"After the window, garbage collection frees up to {format_size(counts.size_bytes)}.",
+    )
+
+
+def _find_deletion(name: str, deletion: int | None, txn: ReadTxn) -> queries.DeletionRow:
+    require_version(txn)
+    found = queries.deletions(txn, require_repository(txn, name), deletion or MAX_INTEGER, limit=1)
+    if not found or deletion not in (None, found[0].id):
+        subject = f"deletion {deletion}" if deletion else "deletion"
+        raise NotFound(f"{name} has no {subject} to undo. It may have been undone, or have left the rollback window.")
+    return found[0]

@@ -1,0 +1,37 @@
+"""The declaration of the `repositories` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.lifecycle.repositories import deletion, descriptions, pages, rename, tags
+
+    return ServerParts(
+        operations=(
+            descriptions.get_repository_description,
+            descriptions.set_repository_description,
+            rename.rename_repository,
+            deletion.delete_repository,
+            deletion.list_deletions,
+            deletion.restore_repository,
+            tags.delete_tags,
+            tags.restore_tags,
+        ),
+        pages=(pages.PAGES,),
+    )
+
+
+_CLI = f"{__package__}.cli"
+
+FEATURE = Feature(
+    commands=(
+        CliCommand("repo show", f"{_CLI}:show", "Show the description and the README of a repository."),
+        CliCommand("repo update", f"{_CLI}:update", "Set the description and the README of a repository."),
+        CliCommand("repo rename", f"{_CLI}:rename_repository", "Rename a repository, together with its history."),
+        CliCommand("repo delete", f"{_CLI}:delete_repository", "Delete a repository with all of its images."),
+        CliCommand("repo restore", f"{_CLI}:restore_repository", "Undo the deletion of a repository."),
+        CliCommand("tag delete", f"{_CLI}:delete_tags", "Delete tags, either all of them or none."),
+        CliCommand("tag restore", f"{_CLI}:restore_tags", "Undo the deletion of tags, either all of them or none."),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,0 +1,164 @@
+"""The README, the settings and the deleted content of a repository, and the deletion of selected tags.
+
+No repository's name starts with "-", so these paths cannot be that of a tag list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+
+from markupsafe import Markup
+from starlette.responses import Response
+
+from consensus.model.names import RepositoryName
+from node.console.client import Refusal
+from node.console.routing import PageGroup
+from node.console.view import View
+from node.features.content.catalog.api import TagQuery
+from node.features.identity.access.pages import has_permission
+from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
+from node.features.lifecycle.repositories.readme import render_readme
+from node.units import format_count
+
+PAGES = PageGroup(__file__)
+
+_README = "/repositories/-/readme/"
+_SETTINGS = "/repositories/-/settings/"
+_DELETED = "/repositories/-/deleted/"
+_TAG_FIELD = "tag:"  # The name of a checkbox starts with this, and its value is the digest that the user saw.
+
+
+async def repository_heading(view: View) -> dict[str, object]:
+    """Return the values for the template `repository_heading`. `about` is None if the repository is gone."""
+    repository = RepositoryName.parse(view["repository"]).value
+    try:
+        about = await _about(view)
+    except Refusal as refusal:
+        if refusal.status != 404:
+            raise
+        about = None
+    return {"repository": repository, "about": about, "may_delete": await has_permission(view, "delete", repository)}
+
+
+@PAGES.get(_README + "{repository:path}")
+async def show_readme(view: View) -> Response:
+    """Show the rendered README."""
+    about = await _about(view)
+    rendered = await asyncio.get_running_loop().run_in_executor(_renderer(), render_readme, about.readme)
+    readme = Markup(rendered)  # noqa: S704 (It has been sanitized.)
+    return view.render("repository_readme", repository=about.repository, about=about, readme=readme)
+
+
+@PAGES.get(_SETTINGS + "{repository:path}")
+async def show_settings(view: View) -> Response:
+    """Show the forms that describe, rename and delete the repository."""
+    about = await _about(view)
+    return view.render(
+        "repository_settings",
+        repository=about.repository,
+        about=about,
+        may_push=await has_permission(view, "push", about.repository),
+        may_delete=await has_permission(view, "delete", about.repository),
+    )
+
+
+@PAGES.post(_SETTINGS + "{repository:path}")
+async def change_repository(view: View) -> Response:
+    """Handle one of the forms of the settings."""
+    handlers = {"describe": _describe, "rename": _rename, "delete": _delete}
+    if view["change"] not in handlers:
+        raise Refusal(400, "the form names no known change")
+    return await handlers[view["change"]](view, view["repository"])
+
+
+@PAGES.get(_DELETED + "{repository:path}")
+async def show_deleted(view: View) -> Response:
+    """List the deletions that can be undone."""
+    restorable = await view.api.call(deletion.list_deletions, TagQuery(view["repository"], view["after"]))
+    heading = await repository_heading(view)
+    return view.render("repository_deleted", restorable=restorable, **heading)
+
+
+@PAGES.post(_DELETED + "{repository:path}")
+async def restore(view: View) -> Response:
+    """Undo a deletion of the repository, or that of the selected tags."""
+    repository = view["repository"]
+    if not view["deletion"]:
+        rollback = await view.api.call(tags.restore_tags, tags.TagSelection(_selected_tags(view)))
+        return view.redirect(f"/repositories/{repository}", f"Restored {format_count(len(rollback.changes), 'tag')}.")
+
+    request = deletion.RepositoryRestoreRequest(repository, view.number("deletion"))
+    result = await view.api.call(deletion.restore_repository, request)
+    warning = ""
+    if result.skipped_tags or result.skipped_manifests:
+        skipped = f"{format_count(result.skipped_tags, 'tag')} and {format_count(result.skipped_manifests, 'manifest')}"
+        warning = f" Warning: {skipped} were not restored, because they were pushed again, expired or purged."
+
+    if result.has_more:
+        message = f"Warning: only a part of this large repository is restored. Restore it again to continue.{warning}"
+        return view.redirect(_DELETED + repository, message)
+    return view.redirect(f"/repositories/{repository}", f"Restored {repository}.{warning}")
+
+
+@PAGES.post("/delete-tags")
+async def delete_selected_tags(view: View) -> Response:
+    """Delete the selected tags while they point to the images that the user saw."""
+    back = f"/repositories/{RepositoryName.parse(view['repository'])}"
+    request = tags.TagSelection(_selected_tags(view), dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(tags.delete_tags, request)
+
+    count = format_count(len(result.tags), "tag")
+    names = ", ".join(deleted.tag for deleted in result.tags)
+    effects = [f"You have selected {names}.", *result.consequences]
+    question = view.confirm(f"Delete {count} of {view['repository']}?", "Delete", back, effects)
+    return question or view.redirect(back, f"Deleted {count}. To undo this, open the tab Deleted.")
+
+
+async def _about(view: View) -> descriptions.RepositoryDescription:
+    query = descriptions.DescriptionQuery(view["repository"])
+    return await view.api.call(descriptions.get_repository_description, query)
+
+
+async def _describe(view: View, repository: str) -> Response:
+    update = descriptions.DescriptionUpdate(repository, view["description"].strip(), view["readme"])
+    await view.api.call(descriptions.set_repository_description, update)
+    return view.redirect(_README + repository, "Saved the description and the README.")
+
+
+async def _rename(view: View, repository: str) -> Response:
+    request = rename.RenameRequest(repository, view["target"].strip(), dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(rename.rename_repository, request)
+
+    subject = f"{repository} to {result.target}"
+    question = view.confirm(f"Rename {subject}?", "Rename", _SETTINGS + repository, result.consequences)
+    return question or view.redirect(f"/repositories/{result.target}", f"Renamed {subject}.")
+
+
+async def _delete(view: View, repository: str) -> Response:
+    request = deletion.RepositoryDeletionRequest(repository, dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(deletion.delete_repository, request)
+    if result.has_more:
+        message = "Warning: only a part of this large repository is deleted. Delete it again to continue."
+        return view.redirect(_SETTINGS + repository, message)
+
+    question = view.confirm(f"Delete {repository}?", "Delete", _SETTINGS + repository, result.consequences)
+    return question or view.redirect(_DELETED + repository, f"Deleted {repository}.")
+
+
+def _selected_tags(view: View) -> tuple[tags.SelectedTag, ...]:
+    selected = tuple(
+        tags.SelectedTag(view["repository"], field.removeprefix(_TAG_FIELD), digest)
+        for field, digest in view.form.items()
+        if field.startswith(_TAG_FIELD)
+    )
+    if not selected:
+        raise Refusal(400, "select at least one tag")
+    return selected
+
+
+@cache
+def _renderer() -> ThreadPoolExecutor:
+    """One thread renders all READMEs, so that they cannot take the threads of pushes and pulls."""
+    return ThreadPoolExecutor(1, thread_name_prefix="readme")

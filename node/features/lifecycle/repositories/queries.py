@@ -1,0 +1,89 @@
+"""The queries about a whole repository, which is given by its name or its id. Digests are packed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from consensus.state.view import ReadTxn
+
+_PAGE_SIZE = 2000
+
+
+class RepositoryCounts(NamedTuple):
+    """The id of a repository and the amount of its content. All are 0 if the name has never been used."""
+
+    id: int = 0
+    tags: int = 0
+    manifests: int = 0
+    size_bytes: int = 0
+    metadata_bytes: int = 0
+
+
+class DeletionRow(NamedTuple):
+    """A deletion of a repository, with the numbers of tags and manifests that it removed."""
+
+    id: int
+    time_ms: int
+    tags: int
+    manifests: int
+
+
+def counts(txn: ReadTxn, name: str) -> RepositoryCounts:
+    """Return the counts of a repository."""
+    rows = txn.query("SELECT id, tags, manifests, size_bytes, metadata_bytes FROM repositories WHERE name = ?", name)
+    return RepositoryCounts(*rows[0]) if rows else RepositoryCounts()
+
+
+def all_tags(txn: ReadTxn, repository: int) -> Iterator[tuple[str, bytes]]:
+    """Yield the name and the digest of each tag, sorted by name."""
+    query = (
+        "SELECT name, digest FROM tags CROSS JOIN contents ON id = content WHERE repository = ? AND name > ?"
+        " ORDER BY name LIMIT ?"
+    )
+    after = ""
+    while page := txn.query(query, repository, after, _PAGE_SIZE):
+        yield from page
+        after, _ = page[-1]
+
+
+def referenced_blobs(txn: ReadTxn, repository: int, limit: int) -> list[bytes]:
+    """Return the digests of up to `limit` blobs that the manifests reference."""
+    query = "SELECT digest FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?) LIMIT ?"
+    return [packed for (packed,) in txn.query(query, repository, limit)]
+
+
+def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
+    """Return the size of the manifests and their blobs that a quota does not count yet."""
+    query = (
+        "SELECT total(size_bytes) FROM (SELECT id AS own, size_bytes FROM blobs"
+        " WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?1)"
+        " UNION ALL SELECT -id, size_bytes FROM manifests CROSS JOIN contents ON id = content WHERE repository = ?1)"
+        " WHERE NOT EXISTS (SELECT 1 FROM quota_items"
+        " WHERE quota = (SELECT id FROM quotas WHERE name = ?2) AND item = own AND uses > 0)"
+    )
+    return int(txn.query(query, repository, quota)[0][0])
+
+
+def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[DeletionRow]:
+    """Return up to `limit` deletions that can be undone and whose id is at most `upto`, newest first."""
+    query = (
+        "SELECT id, time_ms, tags, manifests FROM repository_deletions WHERE repository = ? AND id <= ?"
+        " ORDER BY id DESC LIMIT ?"
+    )
+    return [DeletionRow(*row) for row in txn.query(query, repository, upto, limit)]
+
+
+def deleted_tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[tuple[str, bytes, int]]:
+    """Return the name, the digest and the time of deletion of up to `limit` tags that do not exist again."""
+    query = (
+        "SELECT name, digest, removed_ms FROM removed_tags d WHERE repository = ?1 AND name > ?2"
+        " AND NOT EXISTS (SELECT 1 FROM tags t WHERE t.repository = ?1 AND t.name = d.name) ORDER BY name LIMIT ?3"
+    )
+    return txn.query(query, repository, after, limit)
+
+
+def deleted_target(txn: ReadTxn, repository: int, tag: str) -> bytes | None:
+    """Return the digest that a tag had when it was last deleted within the rollback window, or None."""
+    rows = txn.query("SELECT digest FROM removed_tags WHERE repository = ? AND name = ?", repository, tag)
+    return rows[0][0] if rows else None

@@ -1,0 +1,165 @@
+"""The commands on repositories and tags, from the CLI to the state machine, and the rules that a rename meets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from consensus.state.repositories import deletion as batches
+from node.features.lifecycle.repositories import deletion, rename
+from tests.support.identity.team import Team, push
+from tests.support.identity.team import team as team
+from tests.support.management import Json, document, managed_node, problems
+from tests.support.terminal import terminal as terminal
+
+AT_OLD = {"repositories": ["pay/app"]}
+AT_NEW = {"repositories": ["pay/api"]}
+BLOCKING = {"blocked_digests": ["sha256:" + "b" * 64]}
+EXCEPTION = {"vulnerabilities": ["CVE-1"], "owner": "us", "reason": "none", "expires": "2999-01-01T00:00:00Z"}
+# The user who may not rename pay/app to pay/api, the rule, and a part of the error.
+REFUSALS: list[tuple[str, str, Json, str]] = [
+    ("root", "ImmutabilityRule", {"repositories": ["pay/**"]}, "pay/app:v1 is immutable"),
+    ("root", "ImmutabilityRule", AT_OLD | {"allow_delete": True}, "would no longer apply"),
+    ("root", "TagNamingRule", AT_NEW | {"deny": ["v1"]}, "pay/api:v1 is not allowed"),
+    ("root", "Quota", AT_NEW | {"max_bytes": 1}, "quota rule exceeded"),
+    ("root", "ResidencyRule", AT_OLD | {"allowed_regions": ["eu"]}, "a residency rule keeps"),
+    ("root", "AdmissionPolicy", AT_OLD | BLOCKING, "AdmissionPolicy rule would no longer apply"),
+    ("root", "AdmissionPolicy", AT_NEW | {"expression": "false"}, "is blocked by"),
+    ("root", "DurabilityRule", AT_OLD | {"copies": 2}, "would no longer apply"),
+    ("root", "RoleBinding", AT_OLD | {"subjects": ["user:bob"], "role": "reader", "effect": "deny"}, "no longer apply"),
+    ("root", "Upstream", {"url": "https://example.com", "prefix": "pay"}, "cache of an upstream"),
+    ("carol", "Quota", AT_OLD, "Quota rule would no longer apply"),
+    ("carol", "RetentionPolicy", AT_OLD | {"keep_tags": ["*"]}, "would no longer apply"),
+    ("carol", "Mirror", AT_OLD | {"url": "https://example.com"}, "a resource of the kind Mirror"),
+    ("carol", "VulnerabilityException", AT_NEW | EXCEPTION, "could admit images"),
+    (
+        "carol",
+        "AdmissionPolicy",
+        {"repositories": ["**"], "expression": "image.repository != 'pay/app'"},
+        "could admit",
+    ),
+    ("carol", "RoleBinding", AT_NEW | {"subjects": ["user:carol"], "role": "signer"}, "gain the permission"),
+]
+
+
+async def tags_of(team: Team, repository: str) -> list[str]:
+    return [tag["name"] for tag in await team.node.admin.items(f"/repositories/{repository}/tags")]
+
+
+async def undo(team: Team, output: str, code: int = 0) -> str:
+    return await team.run("carol", output.partition("To undo this, run: meridian ")[2], code=code)
+
+
+async def test_rename_escapes_no_rule(team: Team) -> None:
+    admin = team.node.admin
+    await push(team.node, "pay/app")
+    await admin.apply(document("Role", "signer", {"actions": ["pull-unverified"]}))
+    for user, kind, spec, message in REFUSALS:
+        await admin.apply(document(kind, "rule", spec))
+        for dry_run in (True, False):
+            fields = {"target": "pay/api", "dry_run": dry_run}
+            response = await team.node.call(team.users[user], "POST", "/repository-renames/pay/app", **fields)
+            assert response.status_code in (403, 409), (kind, response.text)
+            assert message in response.text
+        (await admin.client.delete(f"/resources/{kind}/rule")).raise_for_status()
+
+    await push(team.node, "pay/web")
+    assert "already exists" in await team.run("carol", "repo rename pay/app pay/web", code=1)
+    assert "reserved" in await team.run("root", "repo rename pay/app meridian/advisories", code=1)
+    assert "lacks the permission push" in await team.run("carol", "repo rename pay/app other/app", code=1)
+    await admin.apply(document("DurabilityRule", "rule", {"repositories": ["pay/safe"], "copies": 2}))
+    response = await admin.client.post("/repository-renames/pay/app", json={"target": "pay/safe"})
+    assert "durability rule" in problems(response, 503)[""]
+    assert "renamed pay/app to pay/api" in await team.run("carol", "repo rename pay/app pay/api")
+
+
+async def test_rule_that_arrives_after_the_checks_stops_the_rename(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def add_rule(*_: Any) -> None:
+        await team.node.admin.apply(document("AdmissionPolicy", "late", AT_OLD | BLOCKING, project="pay"))
+
+    await push(team.node, "pay/app")
+    monkeypatch.setattr(rename, "_wait_for_copies", add_rule)
+    assert "AdmissionPolicy pay/late" in await team.run("root", "repo rename pay/app pay/api", code=1)
+
+
+async def test_history_moves_to_another_project_without_naming_the_first(team: Team) -> None:
+    admin = team.node.admin
+    await admin.post("/projects", name="shop", maintainers=["user:bob"], public=True)
+    first = await admin.node.push_image("pay/app", "v1", "first")
+    await admin.node.push_image("pay/app", "v1", "second")
+    await team.run("carol", "repo update pay/app --description Payments --readme -", "# Use\x1b[2J")
+    assert "Anyone can pull" in await team.run("root", "repo rename pay/app shop/app --dry-run")
+    await team.run("root", "repo rename pay/app shop/app")
+
+    assert await team.run("bob", "repo show shop/app") == "Payments\n\n# Use\\x1b[2J\n"
+    history = await team.json("bob", "tag history shop/app:v1")
+    assert [(event["repository"], event["actor"]) for event in history["items"]] == [("shop/app", "")] * 2
+    events = await team.node.call(team.users["bob"], "GET", "/events")
+    assert "renamed from another repository" in events.text
+    assert "pay" not in events.text
+    assert first in await team.run("bob", "tag rollback shop/app:v1")
+    assert "deleted or renamed" in await team.run("carol", "tag list pay/app", code=1)
+
+
+async def test_retention_run_can_be_undone_after_a_rename(team: Team) -> None:
+    admin = team.node.admin
+    for tag in ("v1", "v2"):
+        await admin.node.push_image("pay/app", tag, tag)
+    await admin.apply(document("RetentionPolicy", "last", {"keep_last": 1}, project="pay"))
+    run = await admin.post("/retention/runs", confirm=True)
+    await team.run("carol", "repo rename pay/app pay/api")
+    await admin.post("/retention/undo", run=run["id"])
+    assert await tags_of(team, "pay/api") == ["v1", "v2"]
+
+
+async def test_large_repository_is_deleted_and_restored(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "BATCH_SIZE", 2)
+    monkeypatch.setattr(deletion, "REQUEST_SECONDS", 0)
+    admin = team.node.admin
+    for tag in ("v1", "v2", "v3"):
+        await admin.node.push_image("pay/app", tag, tag)
+    await admin.apply(document("ImmutabilityRule", "last", AT_OLD | {"tags": ["v3"]}))
+    assert "immutable" in await team.run("carol", "repo delete pay/app --yes", code=1)
+    await admin.client.delete("/resources/ImmutabilityRule/last")
+    assert "add --yes" in await team.run("carol", "repo delete pay/app", code=2)
+    assert "3 tags and 3 manifests" in await team.run("carol", "repo delete pay/app --dry-run")
+
+    output = await team.run("carol", "repo delete pay/app --yes")
+    assert (await admin.node.client.get("/v2/pay/app/tags/list")).status_code == 404
+    assert "restored 3 tags and 3 manifests" in await undo(team, output)
+
+    output = await team.run("carol", "repo delete pay/app --yes")
+    newer = await admin.node.push_image("pay/app", "v3", "newer")
+    assert "1 tag and 0 manifests were not restored" in await undo(team, output, code=1)
+    assert newer in await team.run("carol", "tag list pay/app --json")
+
+
+async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
+    for name in ("pay/app", "pay/web", "pay/fixed", "other/app"):
+        await push(team.node, name)
+    await team.node.admin.apply(document("ImmutabilityRule", "fixed", {"repositories": ["pay/fixed"]}))
+    for refused in ("pay/web:absent", "pay/fixed:v1", "other/app:v1", f"pay/web:v1@sha256:{'0' * 64}"):
+        await team.run("carol", f"tag delete pay/app:v1 {refused} --yes", code=1)
+    await team.run("carol", "tag delete pay/app:v1 --dry-run")
+
+    output = await team.run("carol", "tag delete pay/app:v1 pay/web:v1 --yes")
+    assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == []
+    await undo(team, output)
+    assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == ["v1"]
+
+
+async def test_changes_need_cluster_version_11(data_dir: Path) -> None:
+    async with managed_node(data_dir, cluster_version=10) as node:
+        await node.node.push_image("pay/app", "v1")
+        assert (await node.get("/repository-descriptions/pay/app"))["readme"] == ""
+        requests: list[tuple[str, str, Json]] = [
+            ("PUT", "/repository-descriptions/pay/app", {}),
+            ("POST", "/repository-renames/pay/app", {"target": "pay/api"}),
+            ("POST", "/repository-deletions/pay/app", {}),
+            ("POST", "/repository-restores/pay/app", {}),
+            ("POST", "/tag-deletions", {"tags": [{"repository": "pay/app", "tag": "v1"}]}),
+        ]
+        for method, path, body in requests:
+            assert "needs cluster version 11" in problems(await node.client.request(method, path, json=body), 409)[""]

@@ -81,6 +81,7 @@ nav:
       - Mirror to another registry: how-to/mirror-to-another-registry.md
       - Audit a cluster: how-to/audit.md
       - Detect unusual activity: how-to/detect-unusual-activity.md
+      - Describe, rename and delete repositories: how-to/manage-repositories.md
       - Roll back tags: how-to/roll-back-tags.md
       - Remove old images: how-to/remove-old-images.md
       - Protect tags: how-to/protect-tags.md
@@ -222,4 +223,5 @@ nav:
           - decisions/0063-the-wait-for-old-leases-counts-from-the-votes.md
           - decisions/0064-the-guard-holds-through-a-proxy.md
           - decisions/0065-one-cataloger-for-the-cluster.md
+          - decisions/0066-renaming-and-deleting-repositories.md
           - decisions/0067-drills-from-the-console.md

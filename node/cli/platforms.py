@@ -21,6 +21,8 @@ LINUX_COMMANDS = frozenset(
         "cluster recover",
         "cluster rejoin",
         "cluster salvage",
+        "drill clean",
+        "drill job",
         "drill run",
         "lab",
         "local",

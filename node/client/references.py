@@ -47,8 +47,8 @@ def parse_image(client: ApiClient, text: str) -> tuple[RepositoryName, Reference
 
 
 def repository_of(client: ApiClient, text: str) -> RepositoryName:
-    """Parse a repository for a command that only reads it. A tag or a digest is ignored."""
-    return _validated(RepositoryName.parse, split_reference(client, text).repository)
+    """Parse a repository for a command that only reads it. A tag or a digest is ignored. Raises InvalidName."""
+    return RepositoryName.parse(split_reference(client, text).repository)
 
 
 def parse_repositories(client: ApiClient, text: str) -> str:

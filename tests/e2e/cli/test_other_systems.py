@@ -57,6 +57,11 @@ def expectations(host: str, digest: str) -> list[tuple[str, int, str]]:
         (f"retention run --repository {image}", 2, "whole repository"),
         (f"purge other.example:5000/team/app@{digest} --yes", 2, "add --server other.example:5000"),
         (f"purge {image}@{digest} --dry-run", 0, "team/app"),
+        (f"image check {image}", 0, ""),
+        (f"image diff {image} docker.io/app:v1", 0, ""),
+        (f"repo delete {image} --yes", 2, "whole repository"),
+        ("repo delete docker://docker.io/app --yes", 2, "add --server docker.io"),
+        (f"tag delete {image}@{digest} --yes", 0, "deleted 1 tag"),
         ("logout", 0, ""),
     ]
 

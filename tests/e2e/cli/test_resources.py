@@ -162,7 +162,10 @@ def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProces
         "-  - hr/**",
         "+  - team/**",
     ]
-    assert result.stderr == "warning: images become unpullable in every region: 1 tag in team/app\n"
+    older_field, no_region, unpullable = result.stderr.splitlines()
+    assert "keeps its repositories OUT of eu" in older_field
+    assert "leave no region for team/**" in no_region
+    assert unpullable == "warning: images become unpullable in every region: 1 tag in team/app"
     assert "-name: hr\n" in succeeds(node.directory, "delete", "ResidencyRule", "hr", "--dry-run")
     assert node.api("/resources").json() == before
 

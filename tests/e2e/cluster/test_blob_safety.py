@@ -117,8 +117,8 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
             with node.client() as client:
                 for name, layer in layers.items():
                     assert client.get(f"/v2/scratch/{name}/blobs/{digest_of(layer)}").content == layer
-        # The cached blob is now recorded on ap, and the copied one in both regions.
-        eventually(lambda: [each["single_copy_blobs"] for each in safety(us)["members"]] == [3, 2])
+        # The cached blob is now recorded on ap, and the copied one in both regions. Both have pulled both layers.
+        eventually(lambda: [each["single_copy_blobs"] for each in safety(us)["members"]] == [2, 1])
         assert safety(us)["images"] == []
         eventually(lambda: gauge(us, "meridian_lost_blobs") == 0)
 

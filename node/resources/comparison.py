@@ -153,7 +153,9 @@ class Comparison:
         """Yield what has been counted."""
         for (effect, unit), items in self._items.items():
             total = self.total_tags if unit == TAG else None
-            amount = f"{items.count:,} of {format_count(total, unit)}" if total else format_count(items.count, unit)
+            amount = format_count(total or items.count, unit, "repositories" if unit == "repository" else "")
+            if total:
+                amount = f"{items.count:,} of {amount}"
             if self.unchecked:
                 amount = f"at least {amount}"
 

@@ -53,9 +53,6 @@ class ImpactEstimator:
         """Return the consequences of writes that affect only the repositories that match the globs in `scope`.
 
         A check that fails or runs out of time makes the result incomplete.
-
-        Raises:
-            StateRejected, sqlite3.Error: the state cannot be opened.
         """
         kinds = {write.kind for write in writes}
         checks = [check for check in self._checks if kinds.intersection(check.kinds)]
@@ -74,6 +71,9 @@ class ImpactEstimator:
                 return await asyncio.get_running_loop().run_in_executor(_executor(is_limited(share)), compare)
         except TimeoutError:
             return _impact([], [_BUSY])
+        except Exception:  # The console and the CLI preview a change first, and must still be able to make it.
+            log.exception("impact_estimate_failed")
+            return _impact([], ["nothing was checked, because the preview failed; the node's log has the error"])
         finally:
             self._open -= Counter([share])
 
@@ -138,7 +138,7 @@ def _run(check: ImpactCheck, comparison: Comparison) -> None:
 
     try:
         check.compare(comparison)
-    except Exception:  # A faulty preview must not keep a user from making the change.
+    except Exception:  # At the deadline, this is a TimeoutError or an interrupted query.
         if comparison.is_overdue():
             comparison.unchecked.add(f"the check of {check.subject} ran out of time, so more images may be affected")
         else:

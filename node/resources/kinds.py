@@ -17,6 +17,7 @@ from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.config.unit_fields import allow_units
+from node.units import format_count
 
 if TYPE_CHECKING:
     from node.access import Caller
@@ -74,6 +75,14 @@ class Review:
     warnings: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     is_delegated: bool = False
+
+    def warn_if_short(self, resource: str, field_name: str, seconds: int | None) -> None:
+        """Warn about a duration that is normally days long, if it is under an hour and so probably lacks its unit."""
+        if seconds and seconds < 3600:
+            self.warnings.append(
+                f"{field_name} of {resource} is only {format_count(seconds, 'second')}, which looks like a mistake; "
+                f"for days, write {seconds}d"
+            )
 
 
 @dataclass(frozen=True)

@@ -4,10 +4,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.content.history import events, pages, rollback, trimming
+    from node.features.content.history import events, impact, pages, rollback, trimming
 
     return ServerParts(
         kinds=(trimming.HISTORY_POLICY,),
+        impact_checks=(impact.CHECK,),
         controllers=(trimming.CONTROLLER,),
         operations=(events.list_events, events.list_recent_events, events.list_tag_history, rollback.roll_back_tags),
         pages=(pages.PAGES,),

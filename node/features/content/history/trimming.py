@@ -39,6 +39,8 @@ async def review_history_policy(review: Review) -> None:
             review.warnings.append(
                 f"{name} falls from {before[name]} to {limit}; the history beyond that is deleted permanently"
             )
+            if review.dry_run and name.endswith("_seconds"):
+                review.warn_if_short(HISTORY_POLICY_KIND, name, limit)
 
 
 def _limits(rows: ResourceRows) -> dict[str, int]:

@@ -39,6 +39,7 @@ def _server_parts() -> ServerParts:
     from node.features.identity.access import (
         accounts,
         first_admin,
+        impact,
         keys,
         last_use,
         login_pages,
@@ -50,6 +51,7 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         kinds=_kinds(),
+        impact_checks=(impact.CHECK,),
         controllers=(signing.CONTROLLER, accounts.CONTROLLER, first_admin.CONTROLLER, last_use.CONTROLLER),
         operations=(
             sessions.get_identity,

@@ -4,11 +4,12 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.lifecycle.retention import api, kinds, metrics, pages, pins, pulls, purge, runs, schedule
+    from node.features.lifecycle.retention import api, impact, kinds, metrics, pages, pins, pulls, purge, runs, schedule
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(kinds.RETENTION_POLICY, kinds.PIN),
+        impact_checks=(impact.CHECK,),
         controllers=(schedule.CONTROLLER, pulls.CONTROLLER),
         operations=(
             api.preview_retention,

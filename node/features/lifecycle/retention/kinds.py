@@ -152,10 +152,14 @@ class RetentionPolicy(ScopedSpec, frozen=True):
 
 
 async def review_policies(review: Review) -> None:
-    """Raise ValueError if a new or changed policy of a project has `ignore_pulls_by`."""
+    """Warn about very short ages. Raise ValueError if a changed policy of a project has `ignore_pulls_by`."""
     for _, name, spec in sorted(set(review.after) - set(review.before)):
+        fields = msgspec.json.decode(spec)
+        for age in ("keep_younger_than_seconds", "keep_pulled_within_seconds", "remove_untagged_after_seconds"):
+            review.warn_if_short(f"{RETENTION_KIND} {name}", age, fields.get(age))
+
         project, _ = split_name(name)
-        if project and msgspec.json.decode(spec).get("ignore_pulls_by"):
+        if project and fields.get("ignore_pulls_by"):
             raise ValueError(
                 f"{RETENTION_KIND} {name} belongs to a project, so it cannot have ignore_pulls_by: ignored pulls are "
                 "not recorded for any policy. Remove the field, or ask an administrator to set it in a cluster-wide "

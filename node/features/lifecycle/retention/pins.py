@@ -29,6 +29,7 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page, Repository, Time
 from node.schemas.base import Schema
+from node.schemas.impact import Impact
 from node.telemetry.logs import timestamp
 
 MAX_PINS_PER_PRINCIPAL = 2000  # For callers without the permission manage, so that one cannot use up all pins.
@@ -61,6 +62,7 @@ class UnpinRequest(ApiRequest, frozen=True):
     """A request to remove a pin."""
 
     name: Annotated[str, Meta(max_length=63)]
+    dry_run: Annotated[bool, Meta(description="Whether to only report the change.")] = False
 
 
 class PinRecord(Schema, frozen=True):
@@ -72,6 +74,12 @@ class PinRecord(Schema, frozen=True):
     expires: Time
     reason: str
     actor: str
+
+
+class RemovedPin(PinRecord, frozen=True):
+    """A pin that was removed. In a dry run it stays, and `impact` has the images that retention would then remove."""
+
+    impact: Impact | None = None
 
 
 class PinResult(Schema, frozen=True):
@@ -134,7 +142,7 @@ async def list_pins(services: Services, query: PinQuery) -> Page[PinRecord]:
 
 
 @operation("DELETE", "/pins/{name}", Action.PUSH, NotFound, delegated=Action.PUSH)
-async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
+async def remove_pin(services: Services, request: UnpinRequest) -> RemovedPin:
     """Remove a pin. Removing that of another principal needs the permission delete on its repository."""
     caller = services.caller
     stored = await services.read(lambda txn: get_resource(txn, PIN_KIND, request.name))
@@ -146,8 +154,13 @@ async def remove_pin(services: Services, request: UnpinRequest) -> PinRecord:
     if not stored.name.startswith(AUTOMATIC_PIN_PREFIX):  # An administrator has applied it as a resource.
         caller.authorize(Action.MANAGE)
 
-    await services.proposer.propose(WriteResources((ResourceWrite(PIN_KIND, stored.name, None),)))
-    return _record(stored.name, pin, stored.actor)
+    writes = (ResourceWrite(PIN_KIND, stored.name, None),)
+    record = msgspec.structs.asdict(_record(stored.name, pin, stored.actor))
+    if request.dry_run:
+        return RemovedPin(**record, impact=await services.resources.impact.estimate(writes, caller, [pin.repository]))
+
+    await services.proposer.propose(WriteResources(writes))
+    return RemovedPin(**record)
 
 
 def expired_pins(now_ms: int, txn: ReadTxn) -> WriteResources | None:

@@ -111,7 +111,7 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
         repository = txn.repository_id(RepositoryName(name))
         if repository is None:
             continue
-        circumstances = _circumstances(request, txn, timeline, name, repository)
+        circumstances = circumstances_of(request, txn, timeline, name, repository)
         if circumstances is None:
             continue
         graph = ImageGraph(txn, repository)
@@ -146,7 +146,7 @@ def make_plan(request: PlanInputs, txn: ReadTxn) -> RetentionPlan:
     return plan
 
 
-def _circumstances(
+def circumstances_of(
     request: PlanInputs, txn: ReadTxn, timeline: Timeline, name: str, repository: int
 ) -> Circumstances | None:
     """Return the circumstances of a repository, or None if no active policy applies to it."""

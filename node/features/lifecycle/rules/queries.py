@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 from consensus.model.project_limits import is_project_quota
+from consensus.model.projects import PROJECTS_VERSION
+from consensus.state.rules.quotas import Usage
 from consensus.state.view import ReadTxn
 
 
@@ -18,3 +22,22 @@ def creator_usage(txn: ReadTxn) -> list[tuple[str, int]]:
         " JOIN quotas c ON c.name = p.creator_quota GROUP BY c.id"
     )
     return [(name, metadata_bytes) for name, metadata_bytes, _ in txn.query(query)]
+
+
+def usage_of_repositories(txn: ReadTxn, repository_ids: list[int]) -> Usage:
+    """Return the bytes, tags, repositories and metadata that a new quota would count in some repositories."""
+    ids = json.dumps(repository_ids)
+    query = (
+        "SELECT (SELECT total(size_bytes) FROM blobs WHERE id IN"
+        " (SELECT blob FROM manifest_blobs WHERE repository IN (SELECT value FROM json_each(?1))))"
+        " + (SELECT total(size_bytes) FROM contents WHERE id IN"
+        " (SELECT content FROM manifests WHERE repository IN (SELECT value FROM json_each(?1)))),"
+        " total(tags) FROM repositories WHERE id IN (SELECT value FROM json_each(?1))"
+    )
+    ((size_bytes, tags),) = txn.query(query, ids)
+
+    metadata_bytes = 0
+    if txn.cluster_version >= PROJECTS_VERSION:
+        query = "SELECT total(metadata_bytes) FROM repositories WHERE id IN (SELECT value FROM json_each(?))"
+        ((metadata_bytes,),) = txn.query(query, ids)
+    return Usage(int(size_bytes), tags=int(tags), repositories=len(repository_ids), metadata_bytes=int(metadata_bytes))

@@ -4,11 +4,12 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.operations.backup import metrics, pages, schedule
+    from node.features.operations.backup import impact, metrics, pages, schedule
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(schedule.BACKUP_SCHEDULE,),
+        impact_checks=(impact.CHECK,),
         controllers=(schedule.CONTROLLER,),
         operations=(schedule.list_backup_schedules,),
         metrics=metrics.METRICS,

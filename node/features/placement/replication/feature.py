@@ -4,10 +4,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.placement.replication import api, policy, replicated
+    from node.features.placement.replication import api, impact, policy, replicated
 
     return ServerParts(
         kinds=policy.KINDS,
+        impact_checks=(impact.CHECK,),
         controllers=(replicated.CONTROLLER,),
         operations=(
             api.get_replication,

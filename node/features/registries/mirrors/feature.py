@@ -4,13 +4,14 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.registries.mirrors import metrics, pages
+    from node.features.registries.mirrors import impact, metrics, pages
     from node.features.registries.mirrors.controller import CONTROLLER
     from node.features.registries.mirrors.kinds import MIRROR
     from node.features.registries.mirrors.status import list_mirrors, mirror_report
 
     return ServerParts(
         kinds=(MIRROR,),
+        impact_checks=(impact.CHECK,),
         controllers=(CONTROLLER,),
         operations=(list_mirrors,),
         peer_calls=(mirror_report,),

@@ -4,12 +4,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.registries.upstreams import cache, metrics
+    from node.features.registries.upstreams import cache, impact, metrics
     from node.features.registries.upstreams.api import list_upstreams
     from node.features.registries.upstreams.kinds import UPSTREAM
 
     return ServerParts(
         kinds=(UPSTREAM,),
+        impact_checks=(impact.CHECK,),
         operations=(list_upstreams,),
         metrics=metrics.METRICS,
         peer_calls=(cache.upstream_job,),

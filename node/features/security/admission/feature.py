@@ -4,12 +4,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.admission import gate, metrics, pages
+    from node.features.security.admission import gate, impact, metrics, pages
     from node.features.security.admission.api import get_admission, preview_admission, preview_admission_draft
     from node.features.security.admission.kinds import ADMISSION_POLICY
 
     return ServerParts(
         kinds=(ADMISSION_POLICY,),
+        impact_checks=(impact.CHECK,),
         operations=(get_admission, preview_admission, preview_admission_draft),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),

@@ -179,6 +179,9 @@ async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
     for name, policy in _POLICIES.filled(changed).all.items():
         check_project_policy(name, policy)
+        if policy.vulnerabilities:
+            grace_seconds = policy.vulnerabilities.grace_period_seconds
+            review.warn_if_short(f"{ADMISSION_KIND} {name}", "grace_period_seconds", grace_seconds)
         for glob in filter(ends_in_single_star, policy.repositories):
             review.warnings.append(
                 f"{ADMISSION_KIND} {name} does not cover the repositories nested below {glob}; use {glob}* for those"

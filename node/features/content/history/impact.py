@@ -1,0 +1,29 @@
+"""The deleted images that a shorter rollback window would erase."""
+
+from __future__ import annotations
+
+from consensus.system import clock
+from node.access import Action
+from node.features.content.history import queries
+from node.features.content.history.trimming import HISTORY_POLICY, history_policy
+from node.resources.comparison import Comparison, Effect, ImpactCheck
+from node.units import format_duration
+
+_ERASED = Effect("remove", "{} could no longer be restored")
+
+
+def _compare(comparison: Comparison) -> None:
+    before, _ = history_policy(comparison.before)
+    after, _ = history_policy(comparison.after)
+    now_ms = clock.cluster_ms()
+    old_start_ms = now_ms - 1000 * before.rollback_window_seconds
+    new_start_ms = now_ms - 1000 * after.rollback_window_seconds
+
+    reason = f"it was deleted before the rollback window of {format_duration(after.rollback_window_seconds)}"
+    counts = queries.count_deleted_manifests(comparison.before, old_start_ms, new_start_ms)
+    for repository, count in comparison.until_deadline(counts.items()):
+        if comparison.caller.allows(Action.LIST, repository):
+            comparison.add(_ERASED, repository, [reason], count=count, unit="deleted manifest")
+
+
+CHECK = ImpactCheck("the rollback window", (HISTORY_POLICY.name,), _compare)

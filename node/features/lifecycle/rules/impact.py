@@ -1,0 +1,102 @@
+"""The existing tags and repositories whose writes a change to tag rules or quotas would refuse or allow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache, partial
+
+from consensus.model import globs
+from consensus.model.names import Digest
+from consensus.model.project_limits import QuotaLimits
+from consensus.model.projects import PROJECT_KIND, project_of
+from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND, SETTINGS_KIND, TagChange
+from consensus.state.resources import get_resource
+from consensus.state.rules import quotas
+from consensus.state.view import ReadTxn
+from node.features.lifecycle.rules import queries
+from node.registry.rules import limit_source
+from node.resources.comparison import Comparison, Effect, ImpactCheck
+from node.units import format_size
+
+_PROTECTED = Effect("restrict", "tag rules would refuse changes to {}")
+_UNPROTECTED = Effect("admit", "tag rules would no longer refuse changes to {}")
+_OVER_QUOTA = Effect("restrict", "a quota would refuse additions to {}")
+_WITHOUT_PROJECT = Effect("restrict", "pushes to {} would be refused")
+
+_CHANGES: dict[TagChange, str] = {"move": "moving", "delete": "deleting"}
+
+
+def _compare_tag_rules(comparison: Comparison) -> None:
+    def rules(txn: ReadTxn, repository: str) -> tuple[object, object]:
+        return txn.rules().immutability.of(repository), txn.rules().naming.of(repository)
+
+    for repository in comparison.repositories():
+        if rules(comparison.before, repository.name) == rules(comparison.after, repository.name):
+            continue
+
+        for tag in comparison.tags(repository):
+            digest = Digest.from_bytes(tag.digest)
+            before = _refusals(comparison.before, repository.name, tag.name, digest)
+            after = _refusals(comparison.after, repository.name, tag.name, digest)
+            reference = f"{repository.name}:{tag.name}"
+            comparison.add(_PROTECTED, reference, [after[change] for change in after if change not in before])
+            comparison.add(_UNPROTECTED, reference, [before[change] for change in before if change not in after])
+
+
+def _refusals(txn: ReadTxn, repository: str, tag: str, digest: Digest) -> dict[TagChange, str]:
+    refusals = {}
+    for change, verb in _CHANGES.items():
+        violation = txn.check_tag(repository, tag, change, digest if change == "move" else None)
+        if violation:
+            kind = NAMING_KIND if violation.kind == "name" else IMMUTABILITY_KIND
+            refusals[change] = f"{kind} {violation.rule} forbids {verb} it"
+    return refusals
+
+
+def _compare_quotas(comparison: Comparison) -> None:
+    repositories = list(comparison.repositories())
+    old_quotas = comparison.before.rules().quotas
+    new_quotas = comparison.after.rules().quotas
+
+    def is_counted(name: str) -> bool:
+        old = old_quotas.all.get(name)
+        return name not in new_quotas.all or (old is not None and old.repositories == new_quotas.all[name].repositories)
+
+    @cache
+    def usage(name: str) -> quotas.Usage:
+        if is_counted(name):
+            return comparison.before.inspect(partial(quotas.usage, name=name))
+        patterns = new_quotas.all[name].repositories
+        selected = (found for found in comparison.until_deadline(repositories) if globs.matches(patterns, found.name))
+        return queries.usage_of_repositories(comparison.before, list(map(comparison.id_of, selected)))
+
+    for repository in comparison.until_deadline(repositories):
+        before = limit_source(comparison.before).of(repository.name, old_quotas.of(repository.name))
+        after = limit_source(comparison.after).of(repository.name, new_quotas.of(repository.name))
+        reasons: list[str] = []
+        for name, limits in after.items():
+            if limits != before.get(name) or not is_counted(name):
+                reasons += _reached_limits(name, limits, usage(name))
+        comparison.add(_OVER_QUOTA, repository.name, reasons, unit="repository")
+
+        if _lacks_project(comparison.after, repository.name) and not _lacks_project(comparison.before, repository.name):
+            reason = "require_project is set, and it has no Project"
+            comparison.add(_WITHOUT_PROJECT, repository.name, [reason], unit="repository")
+
+
+def _reached_limits(name: str, limits: QuotaLimits, usage: quotas.Usage) -> Iterator[str]:
+    amounts = (usage.size_bytes, usage.tags, usage.repositories, usage.metadata_bytes)
+    for field, limit, used in zip(limits._fields, limits, amounts, strict=True):
+        if limit is not None and used >= limit:
+            state = "exceeded" if used > limit else "reached"
+            show = format_size if field.endswith("_bytes") else str
+            yield f"the quota {name} is already {state}: {field} is {show(limit)}, and the usage is {show(used)}"
+
+
+def _lacks_project(txn: ReadTxn, repository: str) -> bool:
+    is_required = txn.project_limits().requires_project(repository)
+    return is_required and get_resource(txn, PROJECT_KIND, project_of(repository)) is None
+
+
+TAG_RULES_CHECK = ImpactCheck("tag rules", (IMMUTABILITY_KIND, NAMING_KIND), _compare_tag_rules)
+QUOTAS_CHECK = ImpactCheck("quotas", (QUOTA_KIND, SETTINGS_KIND, PROJECT_KIND), _compare_quotas)

@@ -1,0 +1,53 @@
+"""The images that a change would add to backups or leave out of them, and the backups that it would delete."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from node.features.operations.backup.schedule import BACKUP_SCHEDULE, BackupSchedule
+from node.registry.checks import is_region_allowed
+from node.resources.comparison import Comparison, Effect, ImpactCheck
+
+_COPIED = Effect("copy", "backups would copy {}")
+_LEFT_OUT = Effect("restrict", "future backups would leave out {}")
+_PRUNED = Effect("remove", "the next backup would delete up to {}")
+
+
+def _compare(comparison: Comparison) -> None:
+    before = _schedules(comparison.before)
+    after = _schedules(comparison.after)
+    for name, schedule in after.items():
+        old = before.get(name, schedule)
+        if old.destination == schedule.destination and schedule.keep < old.keep:
+            reason = f"keep falls from {old.keep} to {schedule.keep}"
+            comparison.add(_PRUNED, schedule.destination, [reason], count=old.keep - schedule.keep, unit="older backup")
+
+    def destinations(txn: ReadTxn, schedules: Iterable[BackupSchedule], repository: str) -> set[str]:
+        found = set()
+        for schedule in schedules:
+            regions = [schedule.region] if schedule.region else comparison.regions  # Any region can have the leader.
+            if any(is_region_allowed(txn.policy().policy, repository, region) for region in regions):
+                found.add(schedule.destination)
+        return found
+
+    for repository in comparison.repositories():
+        old_urls = destinations(comparison.before, before.values(), repository.name)
+        new_urls = destinations(comparison.after, after.values(), repository.name)
+        comparison.add_repository(_COPIED, repository, [f"copied to {url}" for url in sorted(new_urls - old_urls)])
+        if not new_urls:
+            comparison.add_repository(_LEFT_OUT, repository, [f"no longer copied to {url}" for url in sorted(old_urls)])
+
+
+def _schedules(txn: ReadTxn) -> dict[str, BackupSchedule]:
+    return {
+        stored.name: msgspec.convert(BACKUP_SCHEDULE.without_secrets(stored.spec), BackupSchedule)
+        for stored in list_resources(txn, BACKUP_SCHEDULE.name)
+    }
+
+
+CHECK = ImpactCheck("backups", (BACKUP_SCHEDULE.name, RESIDENCY_KIND), _compare)

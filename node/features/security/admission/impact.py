@@ -1,0 +1,116 @@
+"""The images whose verdict a change to policies, exceptions or scan settings would alter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+
+from consensus.model.names import Digest, RepositoryName
+from consensus.state import catalog
+from consensus.state.catalog import ListedRepository
+from consensus.system import clock
+from node.features.security.admission.kinds import admission_policies
+from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
+from node.features.security.advisories.sources import SOURCE
+from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
+from node.registry.images.queries import child_edges
+from node.resources.comparison import PAGE_SIZE, TAG, UNTAGGED, Comparison, Effect, ImpactCheck
+
+_BLOCKED = Effect("block", "admission would block {}")
+_PENDING = Effect("block", "admission would block {} until a scan or verification decides")
+_BLOCKED_LATER = Effect("block", "admission would block {} when a grace period ends")
+_ADMITTED = Effect("admit", "admission would no longer block {}")
+_WARNED = Effect("warn", "pulls of {} would get a warning, and would be blocked with mode: enforce")
+
+_ENTRY_PREFIX = re.compile(r"^its manifest \S+ is refused, because ")
+_SEVERITY = re.compile(r"\((unknown|low|medium|high|critical)\b")
+
+
+def _compare(comparison: Comparison) -> None:
+    now_ms = clock.cluster_ms()
+    old_settings = ScanSettings(comparison.before)
+    new_settings = ScanSettings(comparison.after)
+    has_new_feed = any(SOURCE.get(comparison.after, name) for name in comparison.changed(SOURCE.name))
+    changes_findings = has_new_feed or old_settings.policy.use_syft != new_settings.policy.use_syft
+
+    affected = []
+    for repository in comparison.repositories():
+        old = Criteria(admission_policies(comparison.before).of(repository.name), old_settings, now_ms)
+        new = Criteria(admission_policies(comparison.after).of(repository.name), new_settings, now_ms)
+        if (old.policies or new.policies) and _inputs(old, repository.name) != _inputs(new, repository.name):
+            affected.append((repository, old, new))
+        if changes_findings and _enforces_scans(new):
+            comparison.unchecked.add("admission may block images for findings that are known only after the change")
+
+    comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
+    for repository, old, new in affected:
+        name = RepositoryName(repository.name)
+        for reference, digest, unit in _images(comparison, repository):
+            before = decide(old, name, digest, comparison.before)
+            after = decide(new, name, digest, comparison.after)
+            effect, reasons = _difference(before, after)
+            comparison.add(effect, reference, reasons, unit=unit)
+            if after.missing and not after.enforced and _enforces_scans(new):
+                comparison.unchecked.add("some images await a scan or verification, after which they may be blocked")
+
+
+def _inputs(criteria: Criteria, repository: str) -> tuple[object, ...]:
+    """Return the resources on which the verdicts in a repository depend."""
+    settings = criteria.settings
+    exceptions = settings.exceptions_of(repository)
+    return criteria.policies, settings.policy, exceptions, settings.vex.of(repository), settings.scanners(repository)
+
+
+def _enforces_scans(criteria: Criteria) -> bool:
+    return any(policy.mode == "enforce" and needs_scan(policy) for policy in criteria.policies.values())
+
+
+def _images(comparison: Comparison, repository: ListedRepository) -> Iterator[tuple[str, Digest, str]]:
+    """Yield the reference, digest and unit of each tag, and of each untagged manifest that belongs to no other."""
+    for tag in comparison.tags(repository):
+        yield f"{repository.name}:{tag.name}", Digest.from_bytes(tag.digest), TAG
+
+    repository_id = comparison.id_of(repository)
+    children = {child for _, child in child_edges(comparison.before, repository_id)}
+    position = 0
+    while page := catalog.manifests(comparison.before, repository_id, position, PAGE_SIZE):
+        position = page[-1].content
+        for manifest in comparison.until_deadline(page):
+            if not (manifest.tags or manifest.subject or manifest.digest in children):
+                digest = Digest.from_bytes(manifest.digest)
+                yield f"{repository.name}@{digest}", digest, UNTAGGED
+
+
+def _difference(before: Verdict, after: Verdict) -> tuple[Effect, list[str]]:
+    """Return the change to one image's verdict. It has no reasons if nothing changes."""
+    was_blocked = any(not violation.pending for violation in before.enforced)
+    final = [violation for violation in after.enforced if not violation.pending]
+    if final:
+        return _BLOCKED, [] if was_blocked else list(map(_reason, final))
+    if after.enforced:
+        return _PENDING, [] if before.enforced else list(map(_reason, after.enforced))
+    if before.enforced:
+        return _ADMITTED, list(map(_reason, before.enforced))
+    if after.grace_ends_ms < before.grace_ends_ms:
+        return _BLOCKED_LATER, ["it has a finding or a gap that became known after its push"]
+    return _WARNED, [_reason(violation) for violation in after.violations if violation not in before.violations]
+
+
+def _reason(violation: PolicyViolation) -> str:
+    """Describe a violation without the details of one image, and name any default that causes it."""
+    cause, _, details = _ENTRY_PREFIX.sub("", violation.reason).partition(": ")
+    if violation.rule == "blocked_digests":
+        cause = "it is in blocked_digests"
+    elif cause.startswith("it has vulnerabilities"):
+        is_unrated = set(_SEVERITY.findall(details)) == {"unknown"}
+        cause = "it has a finding at or above deny_severity"
+        if is_unrated:
+            cause = "it has a finding without a severity (unknown_severity: deny)"
+    elif cause.startswith("the scan does not cover"):
+        cause += " (third_party: deny)" if "third_party: deny" in details else " (not_covered: deny)"
+    elif cause.startswith("it has not been scanned") and violation.rule == "vulnerabilities":
+        cause += " (unscanned: deny)"
+    return f"AdmissionPolicy {violation.policy}: {cause}"
+
+
+CHECK = ImpactCheck("admission", (*SETTINGS_KINDS, SOURCE.name), _compare)

@@ -1,0 +1,266 @@
+"""The consequences that dry runs report, compared with what the real change then does."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import threading
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from chaos.harness.access import binding
+from node.features.lifecycle.retention import impact as retention_impact
+from node.features.loaded import IMPACT_CHECKS, KINDS
+from node.resources import impact
+from node.resources.comparison import Comparison, ImpactCheck
+from tests.support.access import advance_wall_clock, secured_node
+from tests.support.identity.project_resources import in_project, maintainer_of, projects
+from tests.support.lifecycle.retention import Repo, policy
+from tests.support.management import Json, ManagedNode, document, managed_node
+from tests.support.security.advisories import osv_record
+from tests.support.security.images import image_of, python_image
+from tests.support.security.layers import layer, npm_package
+from tests.support.security.node import scanning_node
+
+# These kinds affect only future requests, transfers and events.
+WITHOUT_IMPACT = {"AnomalyPolicy", "RateLimit", "UpgradePolicy", "Webhook"}
+FUTURE = "2100-01-01T00:00:00Z"
+URL = "https://other.example"
+
+
+def rule(kind: str, **spec: Any) -> Json:
+    return document(kind, "rule", {"repositories": ["team/**"], **spec})
+
+
+def counts(result: Json) -> list[tuple[str, int]]:
+    assert result["impact"]["unchecked"] == []
+    return [(found["effect"], found["count"]) for found in result["impact"]["consequences"]]
+
+
+async def preview(api: ManagedNode, *documents: Json, **options: Any) -> list[tuple[str, int]]:
+    return counts(await api.apply(*documents, dry_run=True, **options))
+
+
+async def preview_deletion(api: ManagedNode, path: str) -> list[tuple[str, int]]:
+    return counts((await api.client.delete(path, params={"dry_run": "true"})).json())
+
+
+@pytest.fixture
+async def repo(tmp_path: Path) -> AsyncIterator[Repo]:
+    async with managed_node(tmp_path) as api:
+        repo = Repo(api)
+        await repo.images("v1", "v2", "ci-1", "ci-2")
+        await Repo(api, "other/app").images("v1")
+        yield repo
+
+
+def test_every_kind_has_a_check_or_cannot_affect_existing_images() -> None:
+    checked = {kind for check in IMPACT_CHECKS for kind in check.kinds}
+    assert {kind.name for kind in KINDS} - checked == WITHOUT_IMPACT
+
+
+async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
+    upstream = {"url": URL, "prefix": "team", "overwrite_tags": True}
+    cases = [
+        (rule("AdmissionPolicy", expression="false"), [("block", 4)], [("admit", 4)]),
+        (rule("AdmissionPolicy", expression="false", mode="warn"), [("warn", 4)], []),
+        (rule("AdmissionPolicy", vulnerabilities={}), [("block", 4)], [("admit", 4)]),
+        (rule("ResidencyRule", regions=["eu"]), [("block", 4)], [("expose", 4)]),
+        (rule("ReplicationRule", regions=["eu"], tags=["v*"]), [("copy", 2)], []),
+        (rule("ReplicationRule", regions=["eu"]), [("copy", 4)], []),
+        (rule("DurabilityRule", copies=2), [("restrict", 1)], []),
+        (rule("ImmutabilityRule", tags=["v1"]), [("restrict", 1)], [("admit", 1)]),
+        (rule("TagNamingRule", deny=["ci-*"]), [("restrict", 2)], [("admit", 2)]),
+        (rule("Quota", max_tags=3), [("restrict", 1)], []),
+        (rule("Quota", max_tags=5), [], []),
+        (rule("Mirror", url=URL, tags=["v*"], username="a", password="b"), [("expose", 2)], []),
+        (rule("Mirror", url=URL, paused=True), [], []),
+        (rule("ExternalScanner", url=URL, registry_url=URL), [("expose", 4)], []),
+        (rule("RoleBinding", subjects=["anonymous"], role="reader"), [("expose", 4)], [("block", 4)]),
+        (document("Project", "team", {"public": True}), [("expose", 4)], [("block", 4)]),
+        (document("Upstream", "hub", upstream), [("remove", 4)], [("restrict", 4)]),
+        (document("BackupSchedule", "daily", {"destination": "/backups"}), [("copy", 5)], [("restrict", 5)]),
+        (document("ClusterSettings", "default", {"default_quota": {"max_tags": 2}}), [("restrict", 1)], []),
+        (document("ClusterSettings", "default", {"require_project": True}), [("restrict", 2)], []),
+    ]
+    for resource, created, deleted in cases:
+        assert await preview(repo.api, resource) == created, resource
+        assert (await repo.api.apply(resource))["impact"] is None
+        assert await preview(repo.api, resource) == [], resource
+        assert await preview(repo.api, prune=True) == deleted, resource
+        await repo.api.apply(prune=True)
+
+
+async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.cluster.client.ClusterClient.regions", {"eu", "us", "ap"})
+    copies = rule("CopyRule", copies=3)
+    assert await preview(repo.api, copies) == [("copy", 4)]
+    together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", regions=["us"]))
+    assert await preview(repo.api, *together) == [("block", 4), ("remove", 4)]
+
+
+async def test_new_quota_is_measured_as_the_state_machine_does(repo: Repo) -> None:
+    await Repo(repo.api, "team/copy").images("v1")
+    await repo.api.apply(rule("Quota"))
+    (status,) = await repo.api.items("/quotas")
+    await repo.api.apply(prune=True)
+    assert await preview(repo.api, rule("Quota", max_bytes=status["size_bytes"])) == [("restrict", 2)]
+    assert await preview(repo.api, rule("Quota", max_bytes=status["size_bytes"] + 1)) == []
+
+
+async def test_admission_names_the_defaults_that_block_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    images = {
+        "clean": python_image(flask="3.0"),
+        "critical": python_image(flask="1.0"),
+        "unrated": python_image(django="1.0"),
+        "uncovered": image_of(layer(npm_package("left-pad", "1.0.0"))),
+    }
+    admission = rule("AdmissionPolicy", vulnerabilities={"deny_severity": "critical"})
+    exception = rule("VulnerabilityException", vulnerabilities=["PYSEC-1"], owner="a", reason="b", expires=FUTURE)
+    async with scanning_node(tmp_path, monkeypatch) as node:
+        critical = osv_record("PYSEC-1", "PyPI", "flask", fixed="2.0", severity="critical")
+        await node.advise(critical, osv_record("PYSEC-2", "PyPI", "django", fixed="2.0"))
+        for tag, image in images.items():
+            await node.push("team/app", image, tag)
+            await node.report("team/app", tag)
+
+        result = await node.api.apply(admission, dry_run=True)
+        effective = result["changes"][0]["effective_spec"]
+        assert (effective["mode"], effective["vulnerabilities"]["not_covered"]) == ("enforce", "deny")
+        (blocked,) = result["impact"]["consequences"]
+        assert blocked["summary"] == "admission would block 3 of 4 tags"
+        reasons = {found["examples"][0]: found["reason"] for found in blocked["reasons"]}
+        assert "deny_severity" in reasons["team/app:critical"]
+        assert "unknown_severity: deny" in reasons["team/app:unrated"]
+        assert "not_covered: deny" in reasons["team/app:uncovered"]
+        assert not await node.refusal("team/app", "critical")
+
+        assert await preview(node.api, admission, exception) == [("block", 2)]
+        await node.api.apply(admission, exception)
+        assert [tag for tag in images if await node.refusal("team/app", tag)] == ["unrated", "uncovered"]
+        assert await preview_deletion(node.api, "/resources/VulnerabilityException/rule") == [("block", 1)]
+
+
+async def test_image_without_a_tag_counts(repo: Repo) -> None:
+    digest = await repo.image()
+    assert await preview(repo.api, rule("AdmissionPolicy", blocked_digests=[digest])) == [("block", 1)]
+
+
+async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -> None:
+    assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]
+    pin = document("Pin", "pin", {"repository": repo.name, "digest": (await repo.tags())["ci-1"], "expires": FUTURE})
+    await repo.api.apply(pin, policy("keep", keep_tags=["v1"]), rule("ImmutabilityRule", tags=["v2"]))
+    assert await preview(repo.api, policy(keep_last=1)) == []
+
+    await repo.api.apply(policy(keep_last=1))
+    for path in (
+        "/pins/pin",
+        "/resources/Pin/pin",
+        "/resources/RetentionPolicy/keep",
+        "/resources/ImmutabilityRule/rule",
+    ):
+        assert ("remove", 1) in await preview_deletion(repo.api, path)
+    assert ("remove", 3) in await preview(repo.api, policy(keep_last=1), prune=True)
+    await repo.api.apply(policy(keep_last=1), prune=True)
+    assert (await repo.run())["tags"] == 3
+
+
+async def test_scheduling_a_manual_policy_removes_images(repo: Repo) -> None:
+    await repo.api.apply(policy(keep_last=1, interval_seconds=0))
+    assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]
+
+
+async def test_seconds_that_were_meant_as_days(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    await repo.delete(await repo.image())
+    advance_wall_clock(monkeypatch, 60)
+    window = document("HistoryPolicy", "default", {"rollback_window_seconds": 30})
+    for resource, removed in ((policy(keep_younger_than_seconds=30), 4), (window, 1)):
+        result = await repo.api.apply(resource, dry_run=True)
+        assert counts(result) == [("remove", removed)]
+        assert "for days, write 30d" in result["warnings"][-1]
+    assert (await repo.api.apply(policy(keep_younger_than_seconds="30d")))["warnings"] == []
+
+
+async def test_accounts_groups_and_roles_change_access(repo: Repo) -> None:
+    group = document("Group", "devs", {"members": ["robot:ci"]})
+    role = document("Role", "custom", {"actions": ["pull"]})
+    await repo.api.apply(document("Robot", "ci"), group, role, binding("devs", "group:devs", "custom", "team/**"))
+    for change in (
+        document("Robot", "ci", {"disabled": True}),
+        document("Robot", "ci", {"allowed_networks": ["10.0.0.0/8"]}),
+        document("Group", "devs", {"members": []}),
+        document("Role", "custom", {"actions": ["list"]}),
+    ):
+        assert await preview(repo.api, change) == [("block", 4)], change
+
+    deny = rule("RoleBinding", subjects=["authenticated"], role="reader", effect="deny")
+    assert "group:devs loses pull" in json.dumps(await repo.api.apply(deny, dry_run=True))
+
+
+async def test_effective_spec_has_no_secrets(repo: Repo) -> None:
+    result = await repo.api.apply(rule("Mirror", url=URL, username="a", password="hunter2"), dry_run=True)
+    assert result["changes"][0]["effective_spec"]["paused"] is False
+    assert "hunter2" not in json.dumps(result)
+
+
+async def test_partial_count_says_so(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Comparison, "is_overdue", lambda comparison: any(comparison.consequences()))
+    found = (await repo.api.apply(rule("AdmissionPolicy", expression="false"), dry_run=True))["impact"]
+    (blocked,) = found["consequences"]
+    assert (blocked["summary"], blocked["complete"]) == ("admission would block at least 1 of 4 tags", False)
+
+
+async def test_missing_result_needs_confirmation(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name, reason in (
+        (retention_impact, "MAX_ITEMS", "too large"),
+        (retention_impact, "Timeline", "failed"),
+        (impact, "WORK_SECONDS", "ran out of time"),
+        (impact, "open_reader", "nothing was checked"),
+        (impact, "MAX_OPEN_PER_SHARE", "busy"),
+    ):
+        monkeypatch.setattr(module, name, 0)
+        found = (await repo.api.apply(policy(keep_last=1), dry_run=True))["impact"]
+        assert (found["consequences"], found["needs_confirmation"]) == ([], True)
+        assert reason in found["unchecked"][0]
+
+
+async def test_endless_query_is_interrupted_and_delays_no_change(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    started = threading.Event()
+    applied = threading.Event()
+
+    def endless(comparison: Comparison) -> None:
+        started.set()
+        comparison.after.rows("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+
+    monkeypatch.setattr(repo.api.services.resources.impact, "_checks", [ImpactCheck("x", ["Quota"], endless)])
+    monkeypatch.setattr(Comparison, "is_overdue", lambda _: applied.is_set())
+    dry_run = asyncio.create_task(repo.api.apply(rule("Quota"), dry_run=True))
+    try:
+        assert await asyncio.to_thread(started.wait, 30)
+        await repo.api.apply(rule("Quota"))
+    finally:
+        applied.set()
+    assert "ran out of time" in (await dry_run)["impact"]["unchecked"][0]
+
+
+async def test_maintainer_learns_nothing_about_other_projects(tmp_path: Path) -> None:
+    changes = [
+        in_project("team", "Robot", "ci", disabled=True),
+        in_project("team", "AdmissionPolicy", vulnerabilities={}),
+        in_project("team", "RoleBinding", subjects=["robot:other/ci"], role="reader"),
+    ]
+    async with secured_node(tmp_path) as node:
+        await node.admin.apply(*projects("team", "other"), in_project("team", "Robot", "ci"))
+        lead = await maintainer_of(node, "team")
+        await node.admin.node.push_image("team/app", "v1")
+        alone = (await node.call(lead, "POST", "/apply", resources=changes, dry_run=True)).json()
+        assert counts(alone) == [("block", 1), ("expose", 1)]
+
+        await node.admin.node.push_image("other/app", "v1")
+        grant = in_project("other", "RoleBinding", subjects=["robot:team/ci", "user:lead"], role="reader")
+        await node.admin.apply(grant, in_project("other", "Robot", "ci", disabled=True))
+        assert (await node.call(lead, "POST", "/apply", resources=changes, dry_run=True)).json() == alone
+        assert "other/app" in json.dumps(await node.admin.apply(*changes, dry_run=True))

@@ -161,6 +161,8 @@ def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProces
         "+++ new/ResidencyRule/hr",
         "-  - hr/**",
         "+  - team/**",
+        "effective spec, with defaults:",
+        "block: residency rules would block 1 tag in at least one region",
     ]
     older_field, no_region, unpullable = result.stderr.splitlines()
     assert "keeps its repositories OUT of eu" in older_field

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import re
+import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,9 @@ import yaml
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
+from node.client.options import yes_option
 from node.client.output import json_option, row_of, show_json, show_table, warn
+from node.client.previews import confirm_impact, dry_run_option, show_impact
 from node.features.content.resources import api
 from node.features.content.resources.documents import InvalidDocuments, SourceDocument, read_documents, to_mapping
 from node.features.content.resources.options import project_option, resolve_name
@@ -23,8 +26,6 @@ from node.schemas.api import ApiRequest
 from node.schemas.resources import ApplyRequest, ApplyResult, ResourceChange, ResourceDocument
 
 _DIFF_COLORS = {"+": "green", "-": "red", "@": "cyan"}
-
-_dry_run_option = click.option("--dry-run", is_flag=True, help="Show a diff and any warnings, and change nothing.")
 
 
 @click.command("apply")
@@ -37,14 +38,23 @@ _dry_run_option = click.option("--dry-run", is_flag=True, help="Show a diff and 
     type=click.Path(exists=True, allow_dash=True, path_type=Path),
     help="A YAML or JSON file, a directory, or - for standard input. Can be repeated.",
 )
-@_dry_run_option
+@dry_run_option
+@yes_option
 @click.option("--prune", is_flag=True, help="Delete the resources of this owner that are not in the input.")
 @click.option("--owner", metavar="NAME", default="", help="The owner of the documents that do not name one.")
 @project_option("The project of the documents that do not name one. Nothing outside it is changed or pruned.")
 @pass_client
 @json_option
 def apply(
-    client: ApiClient, *, paths: Sequence[Path], dry_run: bool, prune: bool, owner: str, project: str, as_json: bool
+    client: ApiClient,
+    *,
+    paths: Sequence[Path],
+    dry_run: bool,
+    yes: bool,
+    prune: bool,
+    owner: str,
+    project: str,
+    as_json: bool,
 ) -> None:
     """Create or replace resources from files.
 
@@ -54,6 +64,9 @@ def apply(
     A document that has a `version` is applied only if the resource still has that version. A secret field that a
     document omits keeps its value. Without --owner, --prune deletes only resources that have no owner. Those of a
     project are then pruned only with --project.
+
+    --dry-run shows a diff, each spec with its defaults, and the images that the change would block, remove, copy or
+    expose. On a terminal, the command asks before a change that blocks or removes images. Scripts are not asked.
 
     \b
     Example document:
@@ -74,19 +87,20 @@ def apply(
             raise click.ClickException("the input has no documents, so --prune is refused; use `meridian delete`")
         resources = tuple(document.resource for document in documents)
         request = ApplyRequest(resources=resources, owner=owner, prune=prune, dry_run=dry_run, project=project)
-        result = _apply(client, request, documents)
+        result = _apply(client, request, documents, yes=yes)
     except InvalidDocuments as error:
         click.echo("\n".join(error.args), err=True)
         raise click.ClickException("nothing was applied") from error
     _show_result(result, as_json=as_json)
 
 
-def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceDocument]) -> ApplyResult:
+def _apply(client: ApiClient, request: ApplyRequest, documents: Sequence[SourceDocument], *, yes: bool) -> ApplyResult:
     """Send the request. Raises InvalidDocuments if the server reports errors in specific documents."""
     if not documents:
         return ApplyResult(dry_run=request.dry_run, changes=(), warnings=(), notes=())
     client.timeout = SLOW_TIMEOUT_SECONDS
     try:
+        confirm_impact(client, api.apply_resources, request, skip=yes or request.dry_run)
         return client.call(api.apply_resources, request)
     except ApiError as error:
         lines = []
@@ -153,15 +167,25 @@ def get(client: ApiClient, kind: str | None, name: str | None, *, output: str, p
 @click.argument("name", required=False, metavar="NAME")
 @click.option("--version", metavar="N", type=click.IntRange(1), help="Fail unless the resource has this version.")
 @project_option("The project to which the resource belongs.")
-@_dry_run_option
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
 def delete(
-    client: ApiClient, *, kind: str, name: str | None, version: int | None, project: str, dry_run: bool, as_json: bool
+    client: ApiClient,
+    *,
+    kind: str,
+    name: str | None,
+    version: int | None,
+    project: str,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Delete a resource.
 
-    KIND and NAME identify the resource, as in `meridian get`.
+    KIND and NAME identify the resource, as in `meridian get`. On a terminal, the command asks before a deletion that
+    blocks or removes images.
 
     \b
     Examples:
@@ -174,6 +198,7 @@ def delete(
         raise click.UsageError("Missing argument 'NAME'.")
     client.timeout = SLOW_TIMEOUT_SECONDS
     deletion = api.ResourceDeletion(kind=kind, name=name, project=project, version=version, dry_run=dry_run)
+    confirm_impact(client, api.delete_resource, deletion, skip=yes or dry_run)
     _show_result(client.call(api.delete_resource, deletion), as_json=as_json)
 
 
@@ -247,6 +272,7 @@ def _show_result(result: ApplyResult, *, as_json: bool) -> None:
             click.echo(f"{_reference(change)} {change.action}{' (dry run)' if result.dry_run else ''}")
             if result.dry_run:
                 _show_diff(change)
+        show_impact(result.impact)
         for note in result.notes:
             click.echo(f"note: {note}")
     for warning in result.warnings:
@@ -261,6 +287,9 @@ def _show_diff(change: ResourceChange) -> None:
         click.secho(line, fg=_DIFF_COLORS.get(line[0]))  # click removes the colors unless it writes to a terminal.
     for secret in change.changed_secrets:
         click.echo(f"secret spec.{secret} changes (its value is not shown)")
+    if change.effective_spec and change.action != "unchanged":
+        click.echo("effective spec, with defaults:")
+        click.echo(textwrap.indent(change.effective_yaml(), "  "), nl=False)
 
 
 def _without_metadata(document: ResourceDocument) -> ResourceDocument:

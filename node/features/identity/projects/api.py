@@ -34,6 +34,7 @@ from node.auth.kinds import (
 )
 from node.auth.state import AccessState
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
+from node.features.content.resources.api import DryRun
 from node.features.content.resources.choices import grantable_roles
 from node.features.identity.projects import members
 from node.features.identity.projects.members import BindingChanges, ProjectMember
@@ -74,6 +75,7 @@ class ProjectCreation(ApiRequest, frozen=True):
     description: Description = ""
     public: Public = False
     maintainers: Annotated[tuple[Subject, ...], Meta(max_length=32, description="The first maintainers.")] = ()
+    dry_run: DryRun = False
 
 
 class ProjectUpdate(ProjectQuery, frozen=True):
@@ -81,19 +83,21 @@ class ProjectUpdate(ProjectQuery, frozen=True):
 
     description: Description | None = None
     public: Public | None = None
+    dry_run: DryRun = False
 
 
 class ProjectDeletion(ProjectQuery, frozen=True):
     """A request to delete a project."""
 
     force: Annotated[bool, Meta(description="Whether to delete it even if it has images. They are kept.")] = False
-    dry_run: Annotated[bool, Meta(description="Whether to only report the change.")] = False
+    dry_run: DryRun = False
 
 
 class ProjectMemberRemoval(ProjectQuery, frozen=True):
     """A request to remove a member."""
 
     subject: Subject
+    dry_run: DryRun = False
 
 
 class ProjectMemberRole(ProjectQuery, frozen=True):
@@ -101,6 +105,7 @@ class ProjectMemberRole(ProjectQuery, frozen=True):
 
     subject: Subject
     role: ResourceName
+    dry_run: DryRun = False
 
 
 class ProjectSummary(Schema, frozen=True):
@@ -172,7 +177,7 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
     spec = {"description": creation.description, "public": creation.public}
     project = ResourceDocument(PROJECT_KIND, name, spec, version=0, owner=MANUAL_OWNER)
     try:
-        result = await _apply(services, [project, *bindings])
+        result = await _apply(services, [project, *bindings], dry_run=creation.dry_run)
     except Conflict as error:
         if await services.read(lambda txn: get_resource(txn, PROJECT_KIND, name)):
             raise Conflict(f"the name is taken: the project {name} exists already; nothing was changed") from error
@@ -182,7 +187,8 @@ async def create_project(services: Services, creation: ProjectCreation) -> Apply
     warnings = _subject_warnings(state, services.caller, name, maintainers)
     if repository := await services.read(partial(_first_repository, name)):
         audience = "everyone" if creation.public else "its members"
-        warnings.append(f"existing repositories, such as {repository}, are now in the project and open to {audience}")
+        verb = "would be" if creation.dry_run else "are now"
+        warnings.append(f"existing repositories, such as {repository}, {verb} in the project and open to {audience}")
     else:
         warnings += await services.read(partial(_history_warnings, name))
     return _with_warnings(result, warnings)
@@ -196,11 +202,12 @@ async def update_project(services: Services, update: ProjectUpdate) -> ApplyResu
 
     fields = {"description": update.description, "public": update.public}
     spec = current.spec | {name: value for name, value in fields.items() if value is not None}
-    result = await _apply(services, [replace(current, spec=spec)])
+    result = await _apply(services, [replace(current, spec=spec)], dry_run=update.dry_run)
 
     warnings = _pipeline_warnings(result)
     state = await services.read(services.access.load)
-    if update.public is False and state.decide(None, Action.PULL, repositories_of(update.project)).allowed:
+    is_made_private = update.public is False and not update.dry_run
+    if is_made_private and state.decide(None, Action.PULL, repositories_of(update.project)).allowed:
         warnings.append("anyone can still pull its images, because a role binding grants that to anonymous")
     return _with_warnings(result, warnings)
 
@@ -243,7 +250,8 @@ async def set_project_member(services: Services, request: ProjectMemberRole) -> 
     if Action.GRANT not in state.policy.roles[request.role]:
         _keep_one_maintainer(state, services.caller, project, request.subject, bindings)
 
-    result = await _change_bindings(services, members.plan_role(project, request.subject, request.role, bindings))
+    changes = members.plan_role(project, request.subject, request.role, bindings)
+    result = await _change_bindings(services, changes, dry_run=request.dry_run)
     return _with_warnings(result, _subject_warnings(state, services.caller, project, [request.subject]))
 
 
@@ -261,7 +269,10 @@ async def remove_project_member(services: Services, removal: ProjectMemberRemova
         raise NotFound(f"{subject} is not a member of the project {project}; see `meridian project show {project}`")
     _keep_one_maintainer(state, services.caller, project, subject, bindings)
 
-    result = await _change_bindings(services, members.plan_removal(subject, bindings))
+    result = await _change_bindings(services, members.plan_removal(subject, bindings), dry_run=removal.dry_run)
+    if removal.dry_run:
+        return result
+
     state = await services.read(services.access.load)
     return _with_warnings(result, _remaining_access(state, project, subject))
 
@@ -385,14 +396,18 @@ def _keep_one_maintainer(
 
 
 async def _apply(
-    services: Services, documents: Sequence[ResourceDocument], deletions: Sequence[ResourceDocument] = ()
+    services: Services,
+    documents: Sequence[ResourceDocument],
+    deletions: Sequence[ResourceDocument] = (),
+    *,
+    dry_run: bool,
 ) -> ApplyResult:
-    request = ApplyRequest(resources=tuple(documents))
+    request = ApplyRequest(resources=tuple(documents), dry_run=dry_run)
     return await services.resources.apply(request, path="", caller=services.caller, deletions=deletions)
 
 
-async def _change_bindings(services: Services, changes: BindingChanges) -> ApplyResult:
-    result = await _apply(services, changes.writes, changes.deletions)
+async def _change_bindings(services: Services, changes: BindingChanges, *, dry_run: bool) -> ApplyResult:
+    result = await _apply(services, changes.writes, changes.deletions, dry_run=dry_run)
     return _with_warnings(result, _pipeline_warnings(result))
 
 

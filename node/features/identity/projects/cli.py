@@ -11,7 +11,9 @@ from consensus.model.projects import PROJECT_KIND
 from node.auth.kinds import ROLE_BINDING
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
+from node.client.options import yes_option
 from node.client.output import json_option, printable, row_of, show_json, show_table, warn
+from node.client.previews import confirm_impact, dry_run_option, show_impact
 from node.features.content.resources import api as resources
 from node.features.content.resources.documents import describe_spec
 from node.features.content.resources.options import complete_projects
@@ -52,10 +54,18 @@ def project() -> None:
     help="A user or group that manages the project, as in `meridian project add-member`. Can be repeated.",
 )
 @click.option("--description", metavar="TEXT", default="", help="A note for people.")
+@dry_run_option
 @pass_client
 @json_option
 def create_project(
-    client: ApiClient, name: str, *, public: bool, maintainers: Sequence[str], description: str, as_json: bool
+    client: ApiClient,
+    name: str,
+    *,
+    public: bool,
+    maintainers: Sequence[str],
+    description: str,
+    dry_run: bool,
+    as_json: bool,
 ) -> None:
     """Create a project with its first maintainers.
 
@@ -69,7 +79,7 @@ def create_project(
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     subjects = tuple(map(parse_subject, maintainers))
-    result = client.call(api.create_project, api.ProjectCreation(name, description, public, subjects))
+    result = client.call(api.create_project, api.ProjectCreation(name, description, public, subjects, dry_run))
     maintained = f", maintained by {', '.join(subjects)}" if subjects else ""
     _show_result(result, f"project {name} created{maintained}", as_json=as_json)
 
@@ -121,10 +131,20 @@ def show_project(client: ApiClient, name: str, as_json: bool) -> None:
 @click.option("--public", is_flag=True, help="Let anyone list and pull its images without logging in.")
 @click.option("--private", is_flag=True, help="Let only its members list and pull its images.")
 @click.option("--description", metavar="TEXT", help="A note for people.")
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
 def update_project(
-    client: ApiClient, name: str, *, public: bool, private: bool, description: str | None, as_json: bool
+    client: ApiClient,
+    name: str,
+    *,
+    public: bool,
+    private: bool,
+    description: str | None,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
     """Change the visibility or the description of a project.
 
@@ -138,7 +158,8 @@ def update_project(
         raise click.UsageError("give --public, --private or --description")
 
     client.timeout = SLOW_TIMEOUT_SECONDS
-    update = api.ProjectUpdate(name, description, public if public or private else None)
+    update = api.ProjectUpdate(name, description, public if public or private else None, dry_run)
+    confirm_impact(client, api.update_project, update, skip=yes or dry_run)
     result = client.call(api.update_project, update)
     _show_result(result, f"project {name} {result.changes[0].action}", as_json=as_json)
 
@@ -147,19 +168,21 @@ def update_project(
 @_name_argument
 @click.option("--force", is_flag=True, help="Delete the project even if it has images. The images are kept.")
 @click.option("--dry-run", is_flag=True, help="List the resources that would be deleted, and change nothing.")
+@yes_option
 @pass_client
 @json_option
-def delete_project(client: ApiClient, name: str, *, force: bool, dry_run: bool, as_json: bool) -> None:
+def delete_project(client: ApiClient, name: str, *, force: bool, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Delete a project with its members, robots, rules and webhooks.
 
     Images are never deleted. The command fails if the project has any, unless you give --force. Cluster-wide
     resources that name its repositories, such as quotas, are kept.
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    result = client.call(api.delete_project, api.ProjectDeletion(name, force, dry_run))
-    outcome = "deleted (dry run)" if dry_run else "deleted"
+    deletion = api.ProjectDeletion(name, force, dry_run)
+    confirm_impact(client, api.delete_project, deletion, skip=yes or dry_run)
+    result = client.call(api.delete_project, deletion)
     deleted = [change.before for change in result.changes if change.before]
-    lines = [f"{document.kind}/{document.qualified_name} {outcome}" for document in deleted]
+    lines = [f"{document.kind}/{document.qualified_name} deleted" for document in deleted]
     _show_result(result, "\n".join(lines), as_json=as_json)
 
 
@@ -169,9 +192,13 @@ def delete_project(client: ApiClient, name: str, *, force: bool, dry_run: bool, 
 @click.option(
     "--role", required=True, shell_complete=complete_roles, help="One of reader, writer, maintainer or a custom role."
 )
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
-def add_member(client: ApiClient, name: str, subject: str, role: str, as_json: bool) -> None:
+def add_member(
+    client: ApiClient, name: str, subject: str, *, role: str, dry_run: bool, yes: bool, as_json: bool
+) -> None:
     """Add a member to a project, or change its role.
 
     \b
@@ -189,7 +216,8 @@ def add_member(client: ApiClient, name: str, subject: str, role: str, as_json: b
       meridian project add-member payments robot:deploy/argo --role reader
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    request = api.ProjectMemberRole(name, parse_subject(subject), role)
+    request = api.ProjectMemberRole(name, parse_subject(subject), role, dry_run)
+    confirm_impact(client, api.set_project_member, request, skip=yes or dry_run)
     result = client.call(api.set_project_member, request)
     _show_result(result, f"{request.subject} has the role {role} in the project {name}", as_json=as_json)
 
@@ -197,9 +225,11 @@ def add_member(client: ApiClient, name: str, subject: str, role: str, as_json: b
 @project.command("remove-member")
 @_name_argument
 @click.argument("subject")
+@dry_run_option
+@yes_option
 @pass_client
 @json_option
-def remove_member(client: ApiClient, name: str, subject: str, as_json: bool) -> None:
+def remove_member(client: ApiClient, name: str, subject: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Remove a member from a project.
 
     Once the command returns, every region enforces the change. Only an administrator can remove the last maintainer.
@@ -209,7 +239,8 @@ def remove_member(client: ApiClient, name: str, subject: str, as_json: bool) -> 
       meridian project remove-member payments bob
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
-    removal = api.ProjectMemberRemoval(name, parse_subject(subject))
+    removal = api.ProjectMemberRemoval(name, parse_subject(subject), dry_run)
+    confirm_impact(client, api.remove_project_member, removal, skip=yes or dry_run)
     result = client.call(api.remove_project_member, removal)
     _show_result(result, f"{removal.subject} removed from the project {name}", as_json=as_json)
 
@@ -222,7 +253,9 @@ def _show_result(result: ApplyResult, message: str, *, as_json: bool) -> None:
     if as_json:
         show_json(result)
     else:
-        click.echo(message)
+        for line in message.splitlines():
+            click.echo(f"{line} (dry run)" if result.dry_run else line)
+        show_impact(result.impact)
     for warning in result.warnings:
         warn(warning)
 

@@ -81,11 +81,12 @@ async def change_member(view: View) -> Response:
         result = await view.api.call(api.set_project_member, api.ProjectMemberRole(project, subject, view["role"]))
         return view.redirect(path, _message(f"{subject} has the role {view['role']}.", result))
 
+    removal = api.ProjectMemberRemoval(project, subject, dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(api.remove_project_member, removal)
     effects = ["It loses all of its roles in the project, in every region at once."]
-    if question := view.confirm(f"Remove {subject} from {project}?", "Remove", path, effects):
+    if question := view.confirm(f"Remove {subject} from {project}?", "Remove", path, effects, result.impact):
         return question
 
-    result = await view.api.call(api.remove_project_member, api.ProjectMemberRemoval(project, subject))
     is_self = view.identity and view.identity.principal == subject
     return view.redirect("/projects" if is_self else path, _message(f"Removed {subject}.", result))
 
@@ -142,14 +143,12 @@ async def show_settings(view: View) -> Response:
 
 @PAGES.post(f"{_PROJECT}/settings")
 async def save_settings(view: View) -> Response:
-    """Change a project's description and visibility. Making it public needs a confirmation."""
+    """Change a project's description and visibility. It asks before it exposes or blocks images."""
     project = await find_project(view)
     path = f"/projects/{project.name}/settings"
     is_public = bool(view["public"])
-    if is_public and not project.public:
-        effects = ["Anyone who can reach the registry can then list and pull its images, without logging in."]
-        if question := view.confirm(f"Make {project.name} public?", "Make public", path, effects):
-            return question
+    if is_public != project.public and (question := await _confirm_visibility(view, project.name, path, is_public)):
+        return question
 
     result = await view.api.call(
         api.update_project, api.ProjectUpdate(project.name, view["description"].strip(), is_public)
@@ -165,8 +164,23 @@ async def delete_project(view: View) -> Response:
     result = await view.api.call(api.delete_project, deletion)
 
     effects = ["Its members, robots, rules and webhooks are deleted in every region at once.", *result.warnings]
-    question = view.confirm(f"Delete the project {name}?", "Delete", f"/projects/{name}/settings", effects)
+    question = view.confirm(
+        f"Delete the project {name}?", "Delete", f"/projects/{name}/settings", effects, result.impact
+    )
     return question or view.redirect("/projects", f"Deleted the project {name}.")
+
+
+async def _confirm_visibility(view: View, project: str, back: str, is_public: bool) -> Response | None:
+    if view.form.get("confirmed"):
+        return None
+
+    preview = await view.api.call(api.update_project, api.ProjectUpdate(project, public=is_public, dry_run=True))
+    if is_public:
+        effects = ["Anyone who can reach the registry can then list and pull its images, without logging in."]
+        return view.confirm(f"Make {project} public?", "Make public", back, effects, preview.impact)
+    if preview.impact and preview.impact.needs_confirmation:
+        return view.confirm(f"Make {project} private?", "Make private", back, [], preview.impact)
+    return None
 
 
 async def find_project(view: View) -> api.ProjectDetails:

@@ -15,6 +15,7 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
 from node.client.options import Duration, yes_option
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
+from node.client.previews import confirm_impact, dry_run_option, is_interactive, show_impact
 from node.client.references import parse_image, parse_repositories, split_reference
 from node.features.content.resources.options import project_option
 from node.features.lifecycle.retention import api, pins
@@ -25,6 +26,7 @@ from node.units import format_count, format_size
 
 RUN_TIMEOUT_SECONDS = 3600.0
 MAX_IMAGES_PER_REQUEST = 200
+MAX_SHOWN_ROWS = 10  # Before a run asks for confirmation.
 
 _repository_option = click.option(
     "--repository", "repositories", metavar="GLOB", default=ALL_REPOSITORIES, help="Include only these repositories."
@@ -78,11 +80,7 @@ def preview(
     if as_json:
         show_json(result)
         return
-    if result.items:
-        rows = [row_of(decision, digest=short_digest(decision.digest)) for decision in result.items]
-        show_table(["repository", "tag", "digest", "action", "reason"], rows)
-    if result.total_items > len(result.items):
-        click.echo(f"{format_count(result.total_items - len(result.items), 'more row')} not shown")
+    _show_rows(result)
     if not result.repositories:
         may_be_covered = result.total_items or removed_only
         click.echo("nothing to remove" if may_be_covered else "nothing to remove: no policy covers any image")
@@ -103,8 +101,8 @@ def preview(
 def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: bool, as_json: bool) -> None:
     """Run all retention policies now.
 
-    If a repository would lose an unusual share of its tags and images, the command asks first. Without a terminal it
-    then removes nothing and exits with code 1, unless --yes is given.
+    On a terminal, the command shows what it would remove and asks first. A script is not asked. If a repository would
+    lose an unusual share of its tags and images, a script removes nothing and gets exit code 1, unless --yes is given.
 
     \b
     Examples:
@@ -113,8 +111,10 @@ def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: b
     """
     repositories = _limit_to(client, project, repositories)
     if not yes and sys.stdin.isatty():
-        shown = _preview(client, repositories, "remove", 0)
-        if any(removals.unusual for removals in shown.repositories):
+        shown = _preview(client, repositories, "remove", MAX_SHOWN_ROWS)
+        if any(removals.unusual or is_interactive() for removals in shown.repositories):
+            with contextlib.redirect_stdout(sys.stderr):
+                _show_rows(shown)
             _confirm(f"Remove {_describe(shown.repositories)}?")
             plan = plan or shown.plan
             yes = True
@@ -263,16 +263,26 @@ def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bo
 
 @pin.command("delete")
 @click.argument("name")
+@dry_run_option
+@yes_option
 @pass_client
-def delete_pin(client: ApiClient, name: str) -> None:
+@json_option
+def delete_pin(client: ApiClient, name: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Delete a pin by the name that `meridian retention pin list` shows.
 
     \b
     Example:
       meridian retention pin delete auto-3f1c9a7e5b2d48c6a0e1f7b9
     """
-    removed = client.call(pins.remove_pin, pins.UnpinRequest(name))
-    click.echo(f"deleted the pin on {removed.repository}@{removed.digest}")
+    client.timeout = SLOW_TIMEOUT_SECONDS
+    request = pins.UnpinRequest(name, dry_run)
+    confirm_impact(client, pins.remove_pin, request, skip=yes or dry_run)
+    removed = client.call(pins.remove_pin, request)
+    if as_json:
+        show_json(removed)
+    else:
+        click.echo(f"deleted the pin on {removed.repository}@{removed.digest}{' (dry run)' if dry_run else ''}")
+        show_impact(removed.impact)
 
 
 @click.command("purge")
@@ -333,6 +343,14 @@ def _preview(client: ApiClient, glob: str, show: Literal["all", "remove"], limit
         if removals.unusual:
             warn(f"a run needs confirmation: in {removals.repository}, {removals.unusual}")
     return result
+
+
+def _show_rows(result: api.RetentionPreview) -> None:
+    if result.items:
+        rows = [row_of(decision, digest=short_digest(decision.digest)) for decision in result.items]
+        show_table(["repository", "tag", "digest", "action", "reason"], rows)
+    if result.total_items > len(result.items):
+        click.echo(f"{format_count(result.total_items - len(result.items), 'more row')} not shown")
 
 
 def _warn_of(unknown_regions: Sequence[str]) -> None:

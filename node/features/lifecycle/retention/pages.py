@@ -83,11 +83,12 @@ async def pin_image(view: View) -> Response:
 @PAGES.post("/policies/unpin")
 async def remove_pin(view: View) -> Response:
     """Remove a pin."""
-    if question := view.confirm("Remove the pin?", "Remove", "/policies", ["Policies can then remove the image."]):
-        return question
+    request = pins.UnpinRequest(view["name"], dry_run=not view.form.get("confirmed"))
+    result = await view.api.call(pins.remove_pin, request)
 
-    await view.api.call(pins.remove_pin, pins.UnpinRequest(view["name"]))
-    return _back(view, "The pin was removed.")
+    effects = ["Policies can then remove the image."]
+    question = view.confirm("Remove the pin?", "Remove", "/policies", effects, result.impact)
+    return question or _back(view, "The pin was removed.")
 
 
 @PAGES.post("/policies/purge")

@@ -6,8 +6,9 @@ writes of the request. Creations, updates, deletions and combinations of them th
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -49,13 +50,11 @@ class ImpactCheck:
         subject: What it checks, for messages, such as "admission".
         kinds: The kinds whose changes it evaluates.
         compare: Adds consequences to the comparison. It runs in a thread, and ends with TimeoutError at the deadline.
-        prepare: Returns `Comparison.prepared`, for information that only the members have.
     """
 
     subject: str
     kinds: Collection[str]
     compare: Callable[[Comparison], None]
-    prepare: Callable[[ClusterClient], Awaitable[object]] | None = None
 
 
 class _Items:
@@ -76,7 +75,7 @@ class Comparison:
         prefixes: The sorted, disjoint prefixes of the repositories that the change can affect.
         regions: The regions that have a member.
         deadline: A value of `clock.monotonic`.
-        prepared: The result of `ImpactCheck.prepare`, or None if that failed.
+        cluster, loop: The client for all members, and the event loop on which `ask_members` uses it.
         total_tags: The number of tags in the repositories concerned. A check may set it.
         unchecked: The reasons why the check may have missed consequences.
     """
@@ -89,7 +88,8 @@ class Comparison:
     prefixes: Sequence[str]
     regions: frozenset[str]
     deadline: float
-    prepared: Any = None
+    cluster: ClusterClient
+    loop: asyncio.AbstractEventLoop
     total_tags: int | None = None
     unchecked: set[str] = field(default_factory=set)
     _items: defaultdict[tuple[Effect, str], _Items] = field(default_factory=lambda: defaultdict(_Items))
@@ -108,6 +108,15 @@ class Comparison:
             if self.is_overdue():
                 raise TimeoutError
             yield item
+
+    def ask_members(self, call: Callable[[ClusterClient], Coroutine[Any, Any, T]]) -> T | None:
+        """Return the result of a call to the members, or None if it takes more than half of the remaining time."""
+        future = asyncio.run_coroutine_threadsafe(call(self.cluster), self.loop)
+        try:
+            return future.result((self.deadline - clock.monotonic()) / 2)
+        except TimeoutError:
+            future.cancel()
+            return None
 
     def repositories(self) -> Iterator[ListedRepository]:
         """Yield the repositories with manifests that the change can affect and that the caller may list."""

@@ -29,7 +29,6 @@ from node.resources.comparison import Comparison, ImpactCheck
 from node.schemas.impact import Consequence, EffectType, Impact
 
 WORK_SECONDS = 5.0  # For all checks of one preview.
-PREPARE_SECONDS = 2.0
 TIMEOUT_SECONDS = 15.0  # This includes the wait for other previews.
 MAX_OPEN_PER_SHARE = 8  # Waiting previews must not use up the request slots that real changes need.
 SQL_STEPS = 100_000  # SQLite checks the deadline after this many instructions.
@@ -66,9 +65,10 @@ class ImpactEstimator:
         self._open[share] += 1
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS), self._turns.setdefault(share, asyncio.Lock()):
-                prepared = [(check, await self._prepare(check)) for check in checks]
-                compare = partial(self._compare, prepared, writes, caller, scope, frozenset(self._cluster.regions))
-                return await asyncio.get_running_loop().run_in_executor(_executor(is_limited(share)), compare)
+                loop = asyncio.get_running_loop()
+                regions = frozenset(self._cluster.regions)
+                compare = partial(self._compare, checks, writes, caller, scope, regions=regions, loop=loop)
+                return await loop.run_in_executor(_executor(is_limited(share)), compare)
         except TimeoutError:
             return _impact([], [_BUSY])
         except Exception:  # The console and the CLI preview a change first, and must still be able to make it.
@@ -77,22 +77,15 @@ class ImpactEstimator:
         finally:
             self._open -= Counter([share])
 
-    async def _prepare(self, check: ImpactCheck) -> object:
-        if check.prepare is None:
-            return None
-        try:
-            async with asyncio.timeout(PREPARE_SECONDS):
-                return await check.prepare(self._cluster)
-        except TimeoutError:
-            return None
-
     def _compare(
         self,
-        checks: Sequence[tuple[ImpactCheck, object]],
+        checks: Sequence[ImpactCheck],
         writes: Sequence[ResourceWrite],
         caller: Caller,
         scope: Collection[str],
+        *,
         regions: frozenset[str],
+        loop: asyncio.AbstractEventLoop,
     ) -> Impact:
         deadline = clock.monotonic() + WORK_SECONDS
         if ALL_REPOSITORIES in scope and not caller.allows(Action.MANAGE):
@@ -109,7 +102,7 @@ class ImpactEstimator:
                     regions |= {member.region for member in membership.members}
                 after.observe(after.applied)  # The first read fixes the snapshot, which must match that of `before`.
 
-                for position, (check, prepared) in enumerate(checks):
+                for position, check in enumerate(checks):
                     seconds = (deadline - clock.monotonic()) / (len(checks) - position)
                     comparison = Comparison(
                         before=before,
@@ -120,7 +113,8 @@ class ImpactEstimator:
                         prefixes=_disjoint_prefixes(scope),
                         regions=regions,
                         deadline=clock.monotonic() + seconds,
-                        prepared=prepared,
+                        cluster=self._cluster,
+                        loop=loop,
                     )
                     if not may_list_all:
                         comparison.unchecked.add("the repositories that you may not list were not checked")

@@ -33,6 +33,32 @@ pytestmark = pytest.mark.timeout(300)
 RED, GREEN = "rgb(179, 32, 28)", "rgb(18, 104, 58)"
 
 
+def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> None:
+    def stored() -> object:
+        return call(site.cluster["eu"], "GET", "/resources/RetentionPolicy/previewed")["spec"]["keep_last"]
+
+    for tag in ("v1", "v2", "v3"):
+        site.push("previewed/app", image(f"previewed {tag}"), tag)
+    spec = {"repositories": ["previewed/**"], "keep_last": 3}
+    site.cluster["eu"].apply({"kind": "RetentionPolicy", "name": "previewed", "spec": spec})
+
+    site.open(page, "/settings/RetentionPolicy/resources/previewed")
+    page.locator('[name="spec.keep_last"]').fill("2")
+    submit(page, "Preview the change")
+    expect(page.locator("#impact")).to_contain_text("Retention would remove 1 of 3 tags")
+    expect(page.locator("#effective-spec")).to_contain_text("max_removed_percent: 50")
+
+    submit(page, "Apply")
+    expect(heading(page)).to_have_text("Apply RetentionPolicy previewed?")
+    expect(page.locator("#impact")).to_contain_text("previewed/app:v1")
+    assert accessibility_problems(page) == []
+    assert stored() == 3
+
+    submit(page, "Apply")
+    assert stored() == 2
+    call(site.cluster["eu"], "DELETE", "/resources/RetentionPolicy/previewed")
+
+
 def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp_path: Path) -> None:
     site.push("shop/cart", image("cart"), "1.4")
     site.open(page, "/repositories")

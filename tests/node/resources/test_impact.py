@@ -168,6 +168,12 @@ async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -
     assert (await repo.run())["tags"] == 3
 
 
+async def test_recent_pull_keeps_an_image(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
+    advance_wall_clock(monkeypatch, 3 * 86_400)
+    await repo.pull("v1")
+    assert await preview(repo.api, policy(keep_pulled_within_seconds="1d")) == [("remove", 3)]
+
+
 async def test_scheduling_a_manual_policy_removes_images(repo: Repo) -> None:
     await repo.api.apply(policy(keep_last=1, interval_seconds=0))
     assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]

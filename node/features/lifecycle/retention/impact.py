@@ -15,9 +15,9 @@ from consensus.system import clock
 from node.access import Action
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
 from node.features.lifecycle.retention.graph import ImageGraph, Item
-from node.features.lifecycle.retention.kinds import PIN, retention_policies
+from node.features.lifecycle.retention.kinds import PIN, RetentionPolicy, retention_policies
 from node.features.lifecycle.retention.planner import PlanInputs, circumstances_of
-from node.features.lifecycle.retention.pulls import ClusterPulls, collect_pulls
+from node.features.lifecycle.retention.pulls import collect_pulls
 from node.features.lifecycle.retention.timeline import Timeline
 from node.resources.comparison import UNTAGGED, Comparison, Effect, ImpactCheck
 
@@ -36,13 +36,12 @@ class _Removals(NamedTuple):
 
 
 def _compare(comparison: Comparison) -> None:
-    reported = comparison.prepared or ClusterPulls({}, sorted(comparison.regions), clock.cluster_ms())
-    # The inputs name no unknown regions, because an outage only postpones the removals.
-    inputs = PlanInputs(repositories=[], index=comparison.before.applied, now_ms=reported.now_ms, pulls=reported.pulls)
-    timeline = Timeline(comparison.before, inputs.now_ms)
-
     affected = list(_affected(comparison))
     comparison.total_tags = sum(repository.tags for repository in affected)
+    pulls = _latest_pulls(comparison, affected)
+    inputs = PlanInputs(repositories=[], index=comparison.before.applied, now_ms=clock.cluster_ms(), pulls=pulls)
+    timeline = Timeline(comparison.before, inputs.now_ms)
+
     for repository in comparison.until_deadline(affected):
         if repository.tags + repository.manifests > MAX_ITEMS:
             comparison.unchecked.add(
@@ -58,9 +57,6 @@ def _compare(comparison: Comparison) -> None:
         graph = ImageGraph(comparison.before, repository_id)
         old = circumstances_of(inputs, comparison.before, timeline, repository.name, repository_id)
         new = circumstances_of(inputs, comparison.after, timeline, repository.name, repository_id)
-        uses_pulls = new and any(policy.keep_pulled_within_seconds for policy in new.policies.values())
-        if uses_pulls and reported.unknown_regions:
-            comparison.unchecked.add("some regions have not reported their latest pulls, which may keep more images")
         _count(comparison, repository.name, graph, _removals(graph, old), _removals(graph, new))
 
 
@@ -75,6 +71,21 @@ def _affected(comparison: Comparison) -> Iterator[ListedRepository]:
             continue
         if name in with_changed_pins or _rules(comparison.before, name) != _rules(comparison.after, name):
             yield repository
+
+
+def _latest_pulls(comparison: Comparison, repositories: list[ListedRepository]) -> dict[str, dict[str, int]]:
+    """Return the pulls that are not in the log yet, if a policy needs them."""
+    policies: list[RetentionPolicy] = []
+    for repository in comparison.until_deadline(repositories):
+        for txn in (comparison.before, comparison.after):
+            policies += retention_policies(txn).of(repository.name).values()
+    if not any(policy.keep_pulled_within_seconds or policy.remove_untagged_after_seconds for policy in policies):
+        return {}
+
+    reported = comparison.ask_members(collect_pulls)
+    if reported is None or reported.unknown_regions:  # That only postpones the removals, so they still count.
+        comparison.unchecked.add("some regions have not reported their latest pulls, which may keep more images")
+    return reported.pulls if reported else {}
 
 
 def _rules(txn: ReadTxn, repository: str) -> tuple[object, object]:
@@ -112,4 +123,4 @@ def _count(comparison: Comparison, repository: str, graph: ImageGraph, before: _
             comparison.add(effect, f"{repository}@{Digest.from_bytes(item)}", ["nothing keeps it"], unit=UNTAGGED)
 
 
-CHECK = ImpactCheck("retention", (RETENTION_KIND, PIN_KIND, IMMUTABILITY_KIND), _compare, prepare=collect_pulls)
+CHECK = ImpactCheck("retention", (RETENTION_KIND, PIN_KIND, IMMUTABILITY_KIND), _compare)

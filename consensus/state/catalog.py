@@ -82,7 +82,7 @@ def repositories_with_manifests(txn: ReadTxn, prefix: str) -> list[ListedReposit
     """Return the repositories that have manifests and whose names start with `prefix`, in ASCII order."""
     query = (
         "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories"
-        " WHERE name >= ? AND name < ? AND manifests > 0 ORDER BY name"
+        " WHERE manifests > 0 AND name >= ? AND name < ? ORDER BY name"
     )
     return [ListedRepository(*row) for row in txn.query(query, prefix, f"{prefix}~")]
 

@@ -206,6 +206,15 @@ async def test_accounts_groups_and_roles_change_access(repo: Repo) -> None:
     assert "group:devs loses pull" in json.dumps(await repo.api.apply(deny, dry_run=True))
 
 
+async def test_changed_ci_identity_is_not_called_harmless(repo: Repo) -> None:
+    def identity(subject: str) -> Json:
+        return document("WorkloadIdentity", "ci", {"issuer": URL, "audience": "registry", "claims": {"sub": subject}})
+
+    await repo.api.apply(identity("main"))
+    (reason,) = (await repo.api.apply(identity("other"), dry_run=True))["impact"]["unchecked"]
+    assert "other logins" in reason
+
+
 async def test_effective_spec_has_no_secrets(repo: Repo) -> None:
     result = await repo.api.apply(rule("Mirror", url=URL, username="a", password="hunter2"), dry_run=True)
     assert result["changes"][0]["effective_spec"]["paused"] is False

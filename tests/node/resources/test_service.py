@@ -133,7 +133,7 @@ async def test_dry_run_reports_the_same_changes_but_makes_none(api: ManagedNode)
     assert actions(result) == {"changed": "updated", "new": "created", "pruned": "deleted"}
     for change in result["changes"][:2]:
         del change["after"]["version"]
-    assert preview["changes"] == result["changes"]
+    assert [change | {"effective_spec": None} for change in preview["changes"]] == result["changes"]
 
 
 async def test_prune_deletes_only_the_resources_of_its_owner_in_any_kind(api: ManagedNode) -> None:

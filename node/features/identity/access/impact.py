@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, project_of, split_name
+from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.access import ANONYMOUS, Action
 from node.auth.kinds import AUTHENTICATED, GROUP, ROBOT, ROLE, ROLE_BINDING, USER

@@ -10,7 +10,7 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         kinds=(ADMISSION_POLICY,),
-        impact_checks=(impact.CHECK,),
+        impact_checks=(impact.CHECK, impact.SCANNERS_CHECK),
         operations=(get_admission, preview_admission, preview_admission_draft),
         metrics=metrics.METRICS,
         pages=(pages.PAGES,),

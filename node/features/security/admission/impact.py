@@ -1,4 +1,4 @@
-"""The images whose verdict a change to policies, exceptions or scan settings would alter."""
+"""The images whose verdict a change to the security settings would alter, or that scanners would read."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import re
 from collections.abc import Iterator
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.policy import RESIDENCY_KIND
 from consensus.state import catalog
 from consensus.state.catalog import ListedRepository
 from consensus.system import clock
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.advisories.sources import SOURCE
+from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.registry.images.queries import child_edges
 from node.resources.comparison import PAGE_SIZE, TAG, UNTAGGED, Comparison, Effect, ImpactCheck
@@ -21,6 +23,7 @@ _PENDING = Effect("block", "admission would block {} until a scan or verificatio
 _BLOCKED_LATER = Effect("block", "admission would block {} when a grace period ends")
 _ADMITTED = Effect("admit", "admission would no longer block {}")
 _WARNED = Effect("warn", "pulls of {} would get a warning, and would be blocked with mode: enforce")
+_EXPOSED = Effect("expose", "external scanners would read {}")
 
 _ENTRY_PREFIX = re.compile(r"^its manifest \S+ is refused, because ")
 _SEVERITY = re.compile(r"\((unknown|low|medium|high|critical)\b")
@@ -113,4 +116,14 @@ def _reason(violation: PolicyViolation) -> str:
     return f"AdmissionPolicy {violation.policy}: {cause}"
 
 
+def _compare_scanners(comparison: Comparison) -> None:
+    before = ScanSettings(comparison.before)
+    after = ScanSettings(comparison.after)
+    for repository in comparison.repositories():
+        known_urls = {scanner.url for scanner in before.scanners(repository.name).values()}
+        names = [name for name, scanner in after.scanners(repository.name).items() if scanner.url not in known_urls]
+        comparison.add_repository(_EXPOSED, repository, [f"ExternalScanner {name} selects it" for name in names])
+
+
 CHECK = ImpactCheck("admission", (*SETTINGS_KINDS, SOURCE.name), _compare)
+SCANNERS_CHECK = ImpactCheck("external scanners", (EXTERNAL_SCANNER.name, RESIDENCY_KIND), _compare_scanners)

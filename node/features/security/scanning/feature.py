@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import catalogers, impact, metrics, pages, planner, worker
+    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
@@ -13,7 +13,6 @@ def _server_parts() -> ServerParts:
     return ServerParts(
         kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
         internal_kinds=(InternalKind(catalogers.CHOICE_KIND),),
-        impact_checks=(impact.CHECK,),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
         peer_calls=(catalogers.member_cataloger,),

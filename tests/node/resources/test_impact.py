@@ -6,6 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 
 from chaos.harness.access import binding
 from node.features.lifecycle.retention import impact as retention_impact
+from node.features.lifecycle.retention.pulls import PullRecorder
 from node.features.loaded import IMPACT_CHECKS, KINDS
 from node.resources import impact
 from node.resources.comparison import Comparison, ImpactCheck
@@ -170,7 +172,8 @@ async def test_ending_any_protection_from_retention_removes_images(repo: Repo) -
 
 async def test_recent_pull_keeps_an_image(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     advance_wall_clock(monkeypatch, 3 * 86_400)
-    await repo.pull("v1")
+    with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:
+        recorder.record(repo.name, (await repo.tags())["v1"], "user:alice")
     assert await preview(repo.api, policy(keep_pulled_within_seconds="1d")) == [("remove", 3)]
 
 
@@ -208,7 +211,7 @@ async def test_accounts_groups_and_roles_change_access(repo: Repo) -> None:
 
 async def test_changed_ci_identity_is_not_called_harmless(repo: Repo) -> None:
     def identity(subject: str) -> Json:
-        return document("WorkloadIdentity", "ci", {"issuer": URL, "audience": "registry", "claims": {"sub": subject}})
+        return document("WorkloadIdentity", "ci", {"issuer": URL, "audience": "registry", "claims": {"sub": [subject]}})
 
     await repo.api.apply(identity("main"))
     (reason,) = (await repo.api.apply(identity("other"), dry_run=True))["impact"]["unchecked"]

@@ -285,7 +285,8 @@ def check_scan_operations(call: ValidatingClient, manifest: bytes) -> None:
     call("GET /scans/{repository}?reference=v1", 200, repository="team/app", until=lambda each: not each["in_progress"])
     assert not call("GET /search/contents?package=missing", 200)["items"]
     call("GET /cluster/catalogers", 200)
-    call("POST /import-reservations", 200, {"project": "imported"})
+    call("PUT /import-reservations/{project}", 200, {"origin": "harbor/1"}, project="imported")
+    call("GET /import-reservations/{project}", 200, project="imported")
 
 
 def check_advisory_operations(call: ValidatingClient) -> None:

@@ -30,7 +30,13 @@ from node.features.registries.distribution.session import RemoteError
 from node.features.registries.harbor.client import HarborImages
 from node.features.registries.harbor.conversion import convert, name_in_harbor
 from node.features.registries.harbor.draft import Draft, Omission, owner_for
-from node.features.registries.harbor.reservations import MERGED, ReservationRequest, reserve_project
+from node.features.registries.harbor.reservations import (
+    MERGED,
+    ReservationQuery,
+    ReservationRequest,
+    get_reservation,
+    reserve_project,
+)
 from node.features.registries.harbor.settings import HarborExport, ProjectExport, SettingsReader
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
 
@@ -145,9 +151,7 @@ class HarborImport:
             if name is None or name in existing or project.repositories == []:
                 continue
             origin = MERGED if project.name in merged else draft.origin(project.project.project_id)
-            reservation = self.client.call(reserve_project, ReservationRequest(name, origin))
-            if reservation.origin != origin:
-                raise CopyError("target", RemoteError(f"has just reserved {name} for images from {reservation.origin}"))
+            self.client.call(reserve_project, ReservationRequest(name, origin))
 
     def _asks_for_merge(self, draft: Draft, project: str) -> bool:
         """A new name without a `Project` is a rename, which must not turn into a merge in a later run."""
@@ -194,7 +198,7 @@ class _OwnershipCheck:
             if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
                 return f"already caches another registry under {name}/"
 
-        reservation = await asyncio.to_thread(self.client.call, reserve_project, ReservationRequest(name))
+        reservation = await asyncio.to_thread(self.client.call, get_reservation, ReservationQuery(name))
         is_reserved = reservation.origin == self.draft.origin(project.project.project_id)
         if reservation.origin and not is_reserved:
             return f"has reserved {name}/ for images from {reservation.origin}"

@@ -1,4 +1,4 @@
-"""The operation with which an import records where a project's images come from, before its `Project` exists."""
+"""The operations with which an import records where a project's images come from, before its `Project` exists."""
 
 from __future__ import annotations
 
@@ -20,24 +20,37 @@ from node.schemas.api import ApiRequest
 MERGED = "several sources"  # The origin of a merged project. It replaces any other.
 
 
-class ReservationRequest(ApiRequest, frozen=True):
-    """A request to reserve a project's name for the images of one origin. Without an origin, it changes nothing."""
+class ReservationQuery(ApiRequest, frozen=True):
+    """The name of a project, which need not exist."""
 
     project: ProjectName
-    origin: Annotated[str, Meta(max_length=100)] = ""
 
 
-@operation("POST", "/import-reservations", Action.INSPECT, Conflict)
+class ReservationRequest(ReservationQuery, frozen=True):
+    """A request to reserve a project's name for the images of one origin."""
+
+    origin: Annotated[str, Meta(min_length=1, max_length=100)] = MERGED
+
+
+@operation("GET", "/import-reservations/{project}", Action.INSPECT)
+async def get_reservation(services: Services, query: ReservationQuery) -> Reservation:
+    """Get the origin for which an import has reserved a project's name."""
+    origin, _ = await services.read(partial(reserved_origin, query.project))
+    return Reservation(origin)
+
+
+@operation("PUT", "/import-reservations/{project}", Action.PUSH, Conflict, delegated=Action.PUSH)
 async def reserve_project(services: Services, request: ReservationRequest) -> Reservation:
-    """Reserve a project's name for an import, unless another has it. Return the reservation that then holds.
+    """Reserve a project's name for an import. This needs the permission inspect, and push in the project.
 
-    Reserving needs the permission push in the project. A reservation ends after a day if the project has no images.
+    A reservation ends after a day if the project has no images.
     """
-    holder, version = await services.read(partial(reserved_origin, request.project))
-    if not request.origin or (holder and request.origin not in (holder, MERGED)):
-        return Reservation(holder)
-
+    services.caller.authorize(Action.INSPECT)
     services.caller.authorize(Action.PUSH, repositories_of(request.project))
+    holder, version = await services.read(partial(reserved_origin, request.project))
+    if holder and request.origin not in (holder, MERGED):
+        raise Conflict(f"the project {request.project} is reserved for images from {holder}; use --map-project")
+
     reservation = Reservation(request.origin)
     write = ResourceWrite(RESERVATION_KIND, request.project, msgspec.json.encode(reservation), version)
     result = await services.proposer.propose(WriteResources((write,)))

@@ -4,12 +4,13 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.registries.harbor.reservations import reserve_project
+    from node.features.registries.harbor.reservations import get_reservation, reserve_project
     from node.resources.kinds import InternalKind
     from node.resources.origins import RESERVATION_KIND
 
     return ServerParts(
-        operations=(reserve_project,), internal_kinds=(InternalKind(RESERVATION_KIND, is_restored=True),)
+        operations=(get_reservation, reserve_project),
+        internal_kinds=(InternalKind(RESERVATION_KIND, is_restored=True),),
     )
 
 

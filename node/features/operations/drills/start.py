@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -13,6 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from msgspec import Meta
 
+from consensus.system.locks import flock
 from node.access import Action
 from node.auth.principal import Principal
 from node.client.logins import is_loopback_url, may_send_secrets
@@ -155,7 +155,7 @@ def _planning_lock(services: Services) -> Iterator[None]:
     """Allow one child that has no run yet for all gateways of the node, which bounds their memory. Raises Conflict."""
     with (runtime_directory(services.config) / LOCK_FILE).open("w") as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            flock(file.fileno(), wait=False)
         except BlockingIOError:
             raise Conflict("another drill is being planned. Retry in a few seconds.") from None
         yield

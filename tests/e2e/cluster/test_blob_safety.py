@@ -70,6 +70,11 @@ def push(layout: Path, node: NodeProcess) -> None:
     pytest.skip("neither crane nor skopeo is installed")
 
 
+def single_copies_match_the_stores(first: NodeProcess, second: NodeProcess) -> bool:
+    reported = [member["single_copy_blobs"] for member in safety(second)["members"]]
+    return reported == [len(blobs_at(first) - blobs_at(second)), len(blobs_at(second) - blobs_at(first))]
+
+
 @pytest.mark.timeout(300)
 def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_path: Path) -> None:
     settings = {name: {"cluster.default_copies": 2} for name in MEMBERS}
@@ -118,7 +123,8 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
                 for name, layer in layers.items():
                     assert client.get(f"/v2/scratch/{name}/blobs/{digest_of(layer)}").content == layer
         # The cached blob is now recorded on ap, and the copied one in both regions. Both have pulled both layers.
-        eventually(lambda: [each["single_copy_blobs"] for each in safety(us)["members"]] == [2, 1])
+        assert cached in blobs_at(ap) - blobs_at(us)
+        eventually(lambda: single_copies_match_the_stores(ap, us))
         assert safety(us)["images"] == []
         eventually(lambda: gauge(us, "meridian_lost_blobs") == 0)
 

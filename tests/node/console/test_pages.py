@@ -30,7 +30,7 @@ LIST_PARAMETERS = {  # Each is sent alone, because a refused parameter would hid
 FORM = {"name": "ci", "repository": "team/app", "reference": "v1", "region": "eu", "days": "1", "version": "1"}
 FORM |= {"role": "admin", "repositories": "**", "password": "a new long password", "digest": "", "member": ""}
 FORM |= {"run": "1", "id": "1"}
-FORM |= {"target": "team/other"}
+FORM |= {"target": "team/other", "change": "describe", "tag:v1": "sha256:" + "0" * 64}
 
 
 def check(response: httpx.Response) -> None:
@@ -95,7 +95,7 @@ async def test_a_reader_can_change_nothing(secured: SecuredNode) -> None:
     browser, applied = await create_reader(secured), secured.services.state.applied()
     own = ("/ui/login", "/ui/logout", "/ui/access", "/ui/access/revoke")  # These concern the reader's own account.
     for path in (each for each in paths("POST", name=["ci"]) if each not in own):
-        for extra in ({}, {"existing": "yes"}):
+        for extra in ({}, {"existing": "yes", "change": "rename"}, {"change": "delete", "deletion": "1"}):
             response = await browser.send_form(path, FORM | extra | {"digest": old, "confirmed": "1", "apply": "1"})
             assert response.status_code == 403, path
     assert secured.services.state.applied() == applied
@@ -114,6 +114,8 @@ async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
         for tag, each in {"v1": image, "index": index, "chart": build_manifest(chart, [file])}.items():
             await push_built(node.admin.node, "team/app", each, tag)
         await node.robot("ci", description=SCRIPT)
+        texts = {"description": SCRIPT, "readme": f"{SCRIPT}\n\n[a](javascript:alert(1)) [b](//example.com)"}
+        (await node.admin.client.put("/repository-descriptions/team/app", json=texts)).raise_for_status()
         report = drill_summary(errors=[SCRIPT], faults=[{"title": SCRIPT, "phases": {"<xss>": 1}}])
         drill = await node.admin.post("/drill-reports", report=report)
         await node.client.get("/token", auth=(SCRIPT, SCRIPT))

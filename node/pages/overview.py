@@ -105,9 +105,12 @@ async def show_overview(view: View) -> Response:
         view.api.stale_seconds = math.ceil(own_lease.confirmed_seconds_ago or 0)
     leader = own_lease.leader if own_lease and not own_lease.partitioned else None
 
+    names = [region.region for region in health.regions]
+    width = WIDTH if len(names) <= MAX_FULL_MESH else 2 * WIDTH
+    positions = _positions(names, view.config.node.region, width)
     regions = [
-        _figures(region, leases.members, replication.members, leader, _position(number, len(health.regions)))
-        for number, region in enumerate(health.regions)
+        _figures(region, leases.members, replication.members, leader, positions[region.region])
+        for region in health.regions
     ]
     links = [
         _link(first, second)
@@ -115,7 +118,9 @@ async def show_overview(view: View) -> Response:
         if len(regions) <= MAX_FULL_MESH or view.config.node.region in (first.name, second.name)
     ]
     is_standalone = this_member.state == "standalone"
-    return view.render("overview", regions=regions, links=links, leader=leader, is_standalone=is_standalone)
+    return view.render(
+        "overview", regions=regions, links=links, width=width, leader=leader, is_standalone=is_standalone
+    )
 
 
 @PAGES.get("/single-copies")
@@ -163,7 +168,15 @@ def _describe_problem(status: RegionMember) -> str:
     return f"{status.member}: {reason}"
 
 
-def _position(number: int, count: int) -> tuple[float, float]:
+def _positions(names: Sequence[str], own_region: str, width: int) -> dict[str, tuple[float, float]]:
+    """Place the regions. If the diagram shows only the links of this member's region, that one is in the middle."""
+    outer = [name for name in names if len(names) <= MAX_FULL_MESH or name != own_region]
+    positions = {name: _position(number, len(outer), width) for number, name in enumerate(outer)}
+    positions.setdefault(own_region, (width / 2, HEIGHT / 2))
+    return positions
+
+
+def _position(number: int, count: int, width: int) -> tuple[float, float]:
     """Spread the regions evenly around an ellipse that fills the diagram."""
     rotation = math.pi / 2 if count == 2 else 0  # Two regions stand side by side.
     angles = [rotation + 2 * math.pi * step / count for step in range(count)]
@@ -175,7 +188,7 @@ def _position(number: int, count: int) -> tuple[float, float]:
         fraction = (values[number] - min(values)) / spread if spread else 0.5
         return round(margin + (length - 2 * margin) * fraction, 1)
 
-    return scale(xs, WIDTH, 75), scale(ys, HEIGHT, 50)
+    return scale(xs, width, 75), scale(ys, HEIGHT, 50)
 
 
 def _link(first: RegionFigures, second: RegionFigures) -> RegionLink:

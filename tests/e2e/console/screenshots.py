@@ -1,4 +1,7 @@
-"""Saves a screenshot of every page in both themes, on a real cluster with 12 regions and 40 projects.
+"""Saves a screenshot of every page in both themes, with 40 projects and 12 regions.
+
+One real node has the projects. The regions are simulated: the console runs in this process, and the node's entry in
+each of the API's lists of regions or members is repeated for eleven more. This shows the layout, not replication.
 
 Run `python -m tests.e2e.console.screenshots DIRECTORY [PATTERN]`. The pattern is a regular expression for the paths.
 """
@@ -6,23 +9,37 @@ Run `python -m tests.e2e.console.screenshots DIRECTORY [PATTERN]`. The pattern i
 from __future__ import annotations
 
 import argparse
+import asyncio
+import json
 import re
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
 
-from playwright.sync_api import Page, expect, sync_playwright
+import httpx
+import msgspec
+from playwright.async_api import Route, async_playwright, expect
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from bench.harness.console_pages import every_page, project_documents, record_drill
 from chaos.harness.access import RBAC, apply, create_robot, create_user
-from chaos.harness.cluster import REGION_NAMES
+from chaos.harness.cluster import REGION_NAMES, ProcessCluster
+from node.config.schema import Config
 from node.local.samples import sample_resources
+from node.pages.console import CONSOLE
 from tests.e2e.console.conftest import CHROMIUM_FLAGS, WIDE, Site, image
 from tests.support.identity.programs import find_program
-from tests.support.nodes import running_cluster
+from tests.support.nodes import running_node
 from tests.support.waiting import TIMEOUT_SECONDS
 
-LEARNERS = (
+REGIONS = (
+    "eu",
+    "us",
+    "ap",
     "af-south-1",
     "ap-northeast-1",
     "ap-southeast-2",
@@ -33,7 +50,6 @@ LEARNERS = (
     "sa-east-1",
     "us-west-2",
 )
-REGIONS = (*REGION_NAMES, *LEARNERS)
 TEAMS = (
     "ads",
     "billing",
@@ -68,15 +84,59 @@ def fill(site: Site) -> list[str]:
     return [*paths, *(f"/settings/{kind}/new" for kind in OTHER_FORMS)]
 
 
-def save_pages(page: Page, site: Site, paths: Iterable[str], directory: Path) -> None:
+def with_all_regions(value: Any) -> Any:
+    """Return a response of the API in which each list of regions or members has an entry for every region."""
+    match value:
+        case {"regions": ["eu"], "subjects": _}:
+            return value | {"regions": sorted(REGIONS)}
+        case [{"region": "eu"} as entry] if "time" not in entry:
+            text = json.dumps(entry)
+            return [json.loads(re.sub(r'"eu(-a)?"', rf'"{region}\1"', text)) for region in REGIONS]
+        case dict():
+            return {name: with_all_regions(child) for name, child in value.items()}
+        case list():
+            return list(map(with_all_regions, value))
+    return value
+
+
+def console_for(node: httpx.AsyncClient) -> ASGIApp:
+    """Return a console without a login form, which sends its API requests with the client."""
+
+    async def forward(scope: Scope, receive: Receive, send: Send) -> None:
+        request = Request(scope, receive)
+        target = f"{request.url.path}?{request.url.query}"
+        headers = {"content-type": "application/json"}
+        reply = await node.request(request.method, target, content=await request.body(), headers=headers)
+        await JSONResponse(with_all_regions(reply.json()), reply.status_code)(scope, receive, send)
+
+    config = msgspec.convert({"auth": {"mode": "none"}, "node": {"name": "eu-a", "region": "eu"}}, Config)
+    return CONSOLE.mount(forward, config, Mock())
+
+
+async def save_pages(site: Site, paths: Iterable[str], directory: Path) -> None:
     """Save each page as NAME-light.png and NAME-dark.png."""
-    for path in paths:
-        page.goto(site.url(path))
-        expect(page.locator("[data-waiting]")).to_have_count(0, timeout=1000 * TIMEOUT_SECONDS)
-        name = "-".join(re.findall(r"\w+", path.partition("?")[0])) or "start"
-        for theme in ("light", "dark"):
-            page.emulate_media(color_scheme="dark" if theme == "dark" else "light")
-            page.screenshot(path=directory / f"{name}-{theme}.png", full_page=True, caret="initial")
+    address = f"http://{site.cluster['eu'].address}"
+    async with (
+        httpx.AsyncClient(base_url=address, auth=site.admin, timeout=TIMEOUT_SECONDS, trust_env=False) as node,
+        httpx.AsyncClient(transport=httpx.ASGITransport(console_for(node))) as console,
+        async_playwright() as playwright,
+    ):
+
+        async def respond(route: Route) -> None:
+            reply = await console.get(route.request.url, headers={"meridian-live": "1"})
+            await route.fulfill(status=reply.status_code, headers=dict(reply.headers), body=reply.content)
+
+        browser = await playwright.chromium.launch(executable_path=find_program("chromium"), args=CHROMIUM_FLAGS)
+        page = await browser.new_page(viewport={"width": WIDE, "height": 800})
+        await page.route("**", respond)
+        for path in paths:
+            await page.goto(f"https://registry.example.com/ui{path}")
+            await expect(page.locator("[data-waiting]")).to_have_count(0, timeout=1000 * TIMEOUT_SECONDS)
+            name = "-".join(re.findall(r"\w+", path.partition("?")[0])) or "start"
+            for theme in ("light", "dark"):
+                await page.emulate_media(color_scheme="dark" if theme == "dark" else "light")
+                await page.screenshot(path=directory / f"{name}-{theme}.png", full_page=True, caret="initial")
+        await page.unroute_all(behavior="ignoreErrors")
 
 
 def main() -> None:
@@ -85,20 +145,13 @@ def main() -> None:
     parser.add_argument("pattern", nargs="?", default="")
     options = parser.parse_args()
 
-    settings = {name: {**RBAC, "node.region": name} for name in REGIONS}
-    with (
-        tempfile.TemporaryDirectory() as data,
-        running_cluster(
-            Path(data), *REGION_NAMES, learners=LEARNERS, gateways=1, settings=settings, relayed=()
-        ) as cluster,
-    ):
-        site = Site(cluster, create_user(cluster["eu"], "ada", "admin"), create_robot(cluster["eu"], "ci", "writer"))
+    settings = {**RBAC, "node.name": "eu-a"}
+    with tempfile.TemporaryDirectory() as data, running_node(Path(data), gateways=1, settings=settings) as node:
+        site = Site(
+            ProcessCluster("", {"eu": node}), create_user(node, "ada", "admin"), create_robot(node, "ci", "writer")
+        )
         paths = [path for path in fill(site) if re.search(options.pattern, path)]
-        with sync_playwright() as playwright:
-            browser = playwright.chromium.launch(executable_path=find_program("chromium"), args=CHROMIUM_FLAGS)
-            page = browser.new_page(viewport={"width": WIDE, "height": 800})
-            site.open(page, "/")
-            save_pages(page, site, paths, options.directory)
+        asyncio.run(save_pages(site, paths, options.directory))
 
 
 if __name__ == "__main__":

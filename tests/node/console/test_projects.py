@@ -87,3 +87,14 @@ async def test_pickers_offer_a_maintainer_nothing_of_other_projects(secured: Sec
         values = await offered(carol, project)
         assert values >= {"pay", "user:carol", "robot:pay/ci", "writer"}
         assert not values & forbidden
+
+
+async def test_long_lists_of_rules_lead_to_their_last_rule(secured: SecuredNode, admin: Browser) -> None:
+    for path, kind, fields in (
+        ("/ui/policies/tags", "ImmutabilityRule", {}),
+        ("/ui/policies", "RetentionPolicy", {"keep_last": 1}),
+    ):
+        spec = {"repositories": ["pay/**"], **fields}
+        await secured.admin.apply(*(document(kind, f"rule-{number:02}", spec) for number in range(30)))
+        (link,) = re.findall(r'href="(\?after=.*?)"', (await admin.get(path)).text)
+        assert "rule-29" in (await admin.get(path + link)).text

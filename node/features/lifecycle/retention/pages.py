@@ -15,10 +15,10 @@ from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.lifecycle.retention import api, pins
 from node.features.lifecycle.retention.purge import PurgeRequest, purge_digest
-from node.schemas.api import MAX_PAGE_SIZE
 from node.schemas.resources import ProjectRequest
 from node.units import format_count
 
+POLICIES_PER_PAGE = 25
 PREVIEW_ROWS = 500
 MAX_LISTED = 10
 
@@ -29,11 +29,11 @@ PAGES = PageGroup(__file__, Tab("Retention", "/policies", position=10, actions=(
 async def show_retention(view: View) -> Response:
     """List the retention policies, the last runs and the pins."""
     project = view["project"]
-    query = ResourcesQuery(kind=RETENTION_KIND, limit=MAX_PAGE_SIZE, project=project, cluster_rules=bool(project))
+    query = ResourcesQuery(view["after"], POLICIES_PER_PAGE, project, kind=RETENTION_KIND, cluster_rules=bool(project))
     repositories = repositories_of(project) if project else ALL_REPOSITORIES
     return view.render(
         "retention",
-        policies=(await view.api.call(list_resources, query)).items,
+        policies=await view.api.call(list_resources, query),
         runs=(await view.api.call(api.list_retention_runs, ProjectRequest(project=project))).items[:MAX_LISTED],
         pins=(await view.api.call(pins.list_pins, pins.PinQuery(repositories))).items,
     )

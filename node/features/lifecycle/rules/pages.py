@@ -10,7 +10,8 @@ from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.lifecycle.rules.api import QuotaQuery, list_quotas
-from node.features.lifecycle.rules.kinds import MAX_RULES
+
+RULES_PER_PAGE = 25
 
 PAGES = PageGroup(
     __file__,
@@ -22,9 +23,11 @@ PAGES = PageGroup(
 @PAGES.get("/policies/tags")
 async def show_tag_rules(view: View) -> Response:
     """List the immutability rules and the tag naming rules."""
-    immutability = await view.api.call(list_resources, ResourcesQuery(kind=IMMUTABILITY_KIND, limit=MAX_RULES))
-    naming = await view.api.call(list_resources, ResourcesQuery(kind=NAMING_KIND, limit=MAX_RULES))
-    return view.render("tag_rules", immutability=immutability.items, naming=naming.items)
+    immutability = await view.api.call(
+        list_resources, ResourcesQuery(view["after"], RULES_PER_PAGE, kind=IMMUTABILITY_KIND)
+    )
+    naming = await view.api.call(list_resources, ResourcesQuery(view["naming_after"], RULES_PER_PAGE, kind=NAMING_KIND))
+    return view.render("tag_rules", immutability=immutability, naming=naming)
 
 
 @PAGES.get("/policies/quotas")

@@ -9,6 +9,7 @@ large repository. The reader may pull only the repository that sorts last, which
 from __future__ import annotations
 
 import argparse
+import asyncio
 import itertools
 import statistics
 import threading
@@ -127,6 +128,7 @@ def measure(directory: Path, repositories: int, repetitions: int, *, with_pulls:
     node = NodeProcess(directory, {**RBAC, "node.region": "eu", "node.gateways": 1, "telemetry.access_log": False})
     try:
         node.start_and_wait()
+        asyncio.run(node.wait_ready())  # Projects need the current cluster version.
         _create_projects(node, repositories // 10)
         node.stop()
         fill(node.data_dir, CatalogWorkload(10 * repositories, clock.wall_ms()))

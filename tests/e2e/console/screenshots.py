@@ -80,7 +80,7 @@ def fill(site: Site) -> list[str]:
     for project in TEAMS:
         site.push(f"{project}/api", image("api"), "1.0")
 
-    paths = every_page("demo/shop/web", ("latest", "2.0.0"), record_drill(node))
+    paths = every_page("demo/shop/web", ("latest", "1.8.0"), record_drill(node))
     return [*paths, *(f"/settings/{kind}/new" for kind in OTHER_FORMS)]
 
 

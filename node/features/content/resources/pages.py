@@ -36,7 +36,7 @@ _GROUP_PURPOSES = {
     KindGroup.INTEGRATIONS: "Connect other registries, and send events to other systems.",
     KindGroup.CLUSTER: "Set defaults, and control backups, history and upgrades.",
 }
-RESOURCES_PER_KIND = 10  # On the page of a group.
+RESOURCES_PER_KIND = 5  # On the page of a group.
 
 PAGES = PageGroup(__file__, Tab("Settings", "/settings", position=10))
 

@@ -12,7 +12,7 @@ from node.console.view import View
 from node.features.content.resources.api import ResourcesQuery, list_resources
 from node.features.security.admission import api as admission
 
-PAGE_SIZE = 200
+PAGE_SIZE = 20
 
 PAGES = PageGroup(__file__, Tab("Admission", "/security/admission", position=20, actions=("inspect", "grant")))
 

@@ -42,6 +42,7 @@ ROUNDS = 5
 ROUND_SECONDS = 5
 PAGES_PER_SECOND = 5  # Ten people who watch live pages cause about this many.
 
+LIVE = {"meridian-live": "1"}  # A live update waits for all of the page's data.
 GOAL_MS = 200
 PROJECTS_PER_REQUEST = 100
 
@@ -78,7 +79,6 @@ class CatalogWorkload(EventWorkload):
 def _log_in(client: httpx.Client, username: str, password: str) -> None:
     client.get("/ui/login")
     client.post("/ui/login", data={"username": username, "password": password, "csrf": client.cookies["meridian_csrf"]})
-    client.headers["meridian-live"] = "1"  # A live update waits for all of the page's data.
 
 
 def _time_page(client: httpx.Client, path: str, repetitions: int, *, may_be_refused: bool = False) -> str:
@@ -92,6 +92,9 @@ def _time_page(client: httpx.Client, path: str, repetitions: int, *, may_be_refu
 
     median = statistics.median(times)
     cell = f"{median:.0f} ({max(times):.0f})"
+    if "data-waiting" in response.text:
+        update = client.get(f"/ui{path}", headers=LIVE).raise_for_status()
+        cell += f" + {1000 * update.elapsed.total_seconds():.0f}"
     return f"**{cell}**" if median >= GOAL_MS else cell
 
 
@@ -106,7 +109,7 @@ def _create_projects(node: NodeProcess, count: int) -> None:
 
 def _browse(client: httpx.Client, paths: Iterator[str], done: threading.Event) -> None:
     while not done.wait(1 / PAGES_PER_SECOND):
-        client.get(f"/ui{next(paths)}").raise_for_status()
+        client.get(f"/ui{next(paths)}", headers=LIVE).raise_for_status()
 
 
 def _pull_rows(client: httpx.Client, paths: list[str]) -> list[list[str]]:
@@ -151,7 +154,8 @@ def measure(directory: Path, repositories: int, repetitions: int, *, with_pulls:
     paragraphs = [
         f"The node has {repositories // 10:,} projects, {repositories:,} repositories and {10 * repositories:,} tags, "
         f"of which half are in `{LARGE}`. Each cell has the median of {repetitions} requests in milliseconds, and the "
-        f"maximum, which includes the compilation of templates. Bold cells miss the goal of {GOAL_MS} ms.",
+        f"maximum, which includes the compilation of templates. Bold cells miss the goal of {GOAL_MS} ms. "
+        "A number after a plus sign is the time of the live update that completes the page.",
         table(["page", "administrator", "maintainer", "reader"], pages),
     ]
     if pulls:

@@ -11,7 +11,7 @@ import pytest
 from node.errors import Conflict
 from node.features.security.scanning.api import ImageSelector
 from tests.support.access import SecuredNode
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import LIVE, Browser, Document
 from tests.support.management import document
 from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, speed_up
@@ -21,7 +21,7 @@ REPORT = "/ui/security/images/team/app"
 
 
 async def text_of(browser: Browser, path: str) -> str:
-    response = await browser.get(path)
+    response = await browser.get(path, headers=LIVE)
     assert response.status_code == 200, Document(response).text
     assert "<xss>" not in response.text
     return " ".join(html.unescape(re.sub("<[^>]*>", " ", response.text)).split())

@@ -39,7 +39,15 @@ FirstDay = Annotated[
 LastDay = Annotated[date | None, Meta(description="The last day in UTC, which is included. It defaults to today.")]
 
 
-class UsageQuery(ApiRequest, frozen=True):
+class PeriodQuery(ApiRequest, frozen=True, kw_only=True):
+    """The option that all requests for usage have."""
+
+    flush: Annotated[
+        bool, Meta(description="Whether to wait about a second for the counts of the last five minutes.")
+    ] = True
+
+
+class UsageQuery(PeriodQuery, frozen=True):
     """A request for a page of projects with their usage."""
 
     first_day: FirstDay = None
@@ -48,7 +56,7 @@ class UsageQuery(ApiRequest, frozen=True):
     limit: Limit = 100
 
 
-class ProjectUsageQuery(ApiRequest, frozen=True):
+class ProjectUsageQuery(PeriodQuery, frozen=True):
     """A request for the usage of one project."""
 
     project: AccountedProject
@@ -120,7 +128,7 @@ async def list_usage(services: Services, query: UsageQuery) -> UsagePage:
     A caller without the permission inspect sees the projects in which a role lets it pull every repository. That a
     project is public is not enough.
     """
-    report = await _prepare(services, query.first_day, query.last_day, is_first_page=not query.after)
+    report = await _prepare(services, query, is_first_page=not query.after)
     names = await services.this_member.read(lambda txn: queries.projects_with_usage(txn, report.days))
 
     visible: list[str] = []
@@ -142,7 +150,7 @@ async def get_project_usage(services: Services, query: ProjectUsageQuery) -> Pro
     """
     project = query.project
     _authorize(services.caller, repositories_of(project))
-    report = await _prepare(services, query.first_day, query.last_day)
+    report = await _prepare(services, query)
     await _require_project(services, report.days, project)
 
     async def most_pulled(kind: UsageKind) -> tuple[PullCount, ...]:
@@ -171,7 +179,7 @@ async def list_project_pulls(services: Services, query: ProjectPullsQuery) -> Pu
     if query.repository and project_of(query.repository) != query.project:
         raise InvalidRequest(f"the repository is not in the project {query.project}")
     _authorize(services.caller, query.repository or repositories_of(query.project))
-    report = await _prepare(services, query.first_day, query.last_day, is_first_page=not query.after)
+    report = await _prepare(services, query, is_first_page=not query.after)
     if query.repository:
         await _require_repository(services, report.days, query.repository)
     else:
@@ -235,9 +243,7 @@ class _Report:
         return await self.services.this_member.read(lambda txn: compute(UsageReader(txn, self.days, self.members)))
 
 
-async def _prepare(
-    services: Services, first_day: date | None, last_day: date | None, *, is_first_page: bool = True
-) -> _Report:
+async def _prepare(services: Services, query: UsageQuery | ProjectUsageQuery, *, is_first_page: bool = True) -> _Report:
     """Have the members send their counts if the period needs them, and find out what is still missing.
 
     Raises:
@@ -246,8 +252,8 @@ async def _prepare(
     """
     today = clock.cluster_ms() // DAY_MS
     oldest = first_kept_day(today)
-    last = today if last_day is None else min(day_of(last_day), today)
-    first = last - DEFAULT_DAYS + 1 if first_day is None else day_of(first_day)
+    last = today if query.last_day is None else min(day_of(query.last_day), today)
+    first = last - DEFAULT_DAYS + 1 if query.first_day is None else day_of(query.first_day)
     if last < oldest:
         raise InvalidRequest(f"usage is kept for {HISTORY_DAYS} days. Choose a period from {date_of(oldest)} on.")
     if first > last:
@@ -261,7 +267,9 @@ async def _prepare(
     sources = current_sources(await services.read(queries.usage_sources), members)
     is_complete = len(sources) == len(members) and all(source.until_ms // DAY_MS > last for source in sources.values())
     needs_flush = is_first_page and (last == today or not is_complete)
-    current_members = await flush_all(services) if needs_flush else members
+    current_members = set(members)
+    if needs_flush:
+        current_members = await flush_all(services) if query.flush else set()
 
     await services.read(queries.usage_sources)  # Afterwards, this member's state has the batches of the others.
     gaps = await services.this_member.read(lambda txn: UsageReader(txn, days, members).gaps(current_members, today))

@@ -37,7 +37,7 @@ class ProjectTotals(NamedTuple):
 @PAGES.get("/activity/usage")
 async def show_usage(view: View) -> Response:
     """List the projects that store the most, or send the CSV of all projects."""
-    query = api.UsageQuery(*_chosen_days(view), limit=MAX_PAGE_SIZE)
+    query = api.UsageQuery(*_chosen_days(view), limit=MAX_PAGE_SIZE, flush=_needs_newest_counts(view))
     page = await view.api.call(api.list_usage, query)
     period = page.period
     projects = [*page.items]
@@ -56,7 +56,9 @@ async def show_usage(view: View) -> Response:
 async def show_project_usage(view: View) -> Response:
     """Show the charts and tables of a project, or send its CSV."""
     days = _chosen_days(view)
-    report = await view.api.call(api.get_project_usage, api.ProjectUsageQuery(view["project"], *days))
+    report = await view.api.call(
+        api.get_project_usage, api.ProjectUsageQuery(view["project"], *days, flush=_needs_newest_counts(view))
+    )
     if view["format"] != "csv":
         is_project_tab = view.request.scope["path"].startswith(f"{PREFIX}/projects/")
         project = await find_project(view) if is_project_tab else None
@@ -69,6 +71,11 @@ async def show_project_usage(view: View) -> Response:
     images = await _all_pulls(view, replace(query, by="image"))
     text = usage_csv(report.period, [report.total], repositories, images)
     return _csv_response(f"usage-{report.total.project}", report.period, text)
+
+
+def _needs_newest_counts(view: View) -> bool:
+    """A page first shows the recorded counts. Its one live update then waits for the members to send the rest."""
+    return view.is_live or view["format"] == "csv"
 
 
 def _chosen_days(view: View) -> tuple[date | None, date | None]:

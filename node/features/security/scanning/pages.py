@@ -21,5 +21,10 @@ async def search_vulnerabilities(view: View) -> Response:
     severity = next((level for level in SEVERITIES if level == view["severity"]), None)
     is_search = bool(vulnerability or package or severity)
     query = search.ContentQuery(vulnerability, package, severity or ("" if is_search else "critical"), view["after"])
-    images = await view.api.call(search.search_contents, query) if view.can("pull") else None
-    return view.render("vulnerabilities", images=images, is_search=is_search, severities=SEVERITIES)
+
+    # A search reads every image, so the section's first page shows its form at once and gets the list as a live update.
+    is_deferred = not (is_search or view["after"] or view.is_live)
+    images = await view.api.call(search.search_contents, query) if view.can("pull") and not is_deferred else None
+    return view.render(
+        "vulnerabilities", images=images, is_search=is_search, is_deferred=is_deferred, severities=SEVERITIES
+    )

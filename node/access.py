@@ -5,10 +5,11 @@ This module defines the interface. `node.auth` implements it, and is used unless
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from consensus.model.globs import ANY_SEGMENT, first_segment
 from consensus.model.projects import project_of
 from consensus.model.shares import address_share, project_share
 
@@ -103,6 +104,19 @@ class Caller:
     def granted_globs(self, action: Action) -> set[str]:
         """Return the globs on which the action is granted. `allows` can still refuse it, as with a deny rule."""
         return {ALL_REPOSITORIES}
+
+    def repository_filter(self, *actions: Action) -> Callable[[str], bool]:
+        """Return a test of whether any of the actions is allowed on a repository, for use on many names.
+
+        It rejects the names in projects without a grant before it evaluates any rule.
+        """
+        segments = {first_segment(glob) for action in actions for glob in self.granted_globs(action)}
+
+        def is_allowed(repository: str) -> bool:
+            may_be_granted = ANY_SEGMENT in segments or repository.partition("/")[0] in segments
+            return may_be_granted and any(self.allows(action, repository) for action in actions)
+
+        return is_allowed
 
     def is_exempt_from_admission(self, repository: str, *, is_signing: bool) -> bool:
         """Return whether the caller may pull blocked images. `is_signing` means that its client is a signing tool."""

@@ -127,6 +127,9 @@ def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag
     size = "(SELECT image_bytes FROM manifests m WHERE m.content = t.content AND m.repository = ?1)"
     direction = "DESC" if listing.descending else "ASC"
     updated = with_tag_order(txn, f"{_TAG_RANK} {direction}, {{set_index}}")
+    if listing.sort == "updated" and not _has_imported_tags(txn, repository):
+        # The rank then follows the log, which is several times faster to sort by.
+        updated = with_tag_order(txn, f"{{set_index}} {direction}, t.time_ms")
     sort_columns = {"updated": updated, "size": size}
     order = _order(sort_columns.get(listing.sort), "t.name", listing.descending)
 
@@ -147,6 +150,11 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
 
     query = f"SELECT c.digest FROM {_MANIFESTS} WHERE m.repository = ?1 AND {condition} {order} LIMIT ?2 OFFSET ?3"  # noqa: S608
     return [digest for (digest,) in txn.query(query, repository, listing.limit, listing.offset)]
+
+
+def _has_imported_tags(txn: ReadTxn, repository: int) -> bool:
+    query = "SELECT 1 FROM tags t WHERE t.repository = ?1 AND {source_ms} IS NOT NULL LIMIT 1"
+    return bool(txn.query(with_tag_order(txn, query), repository))
 
 
 def _order(column: str | None, unique_column: str, descending: bool) -> str:

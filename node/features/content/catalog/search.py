@@ -91,10 +91,9 @@ def visible_repositories(
     """
     if caller.allows(Action.PULL):
         return queries.find_repositories(txn, text, sort, descending=descending)
+    may_pull = caller.repository_filter(Action.PULL)
     rows = queries.find_repositories(txn, "", sort, descending=descending)
-    return [
-        repository for repository in rows if caller.allows(Action.PULL, repository.name) and text in repository.name
-    ]
+    return [repository for repository in rows if may_pull(repository.name) and text in repository.name]
 
 
 def _find_repositories(txn: ReadTxn, caller: Caller, query: RepositorySearch) -> list[queries.FoundRepository]:

@@ -154,6 +154,7 @@ async def list_events(services: Services, query: EventQuery) -> EventPage:
 @operation("GET", "/events/recent", Action.INSPECT, delegated=Action.PULL)
 async def list_recent_events(services: Services, query: RecentEventQuery) -> Page[EventRecord]:
     """List the events that the caller may see, newest first. A page can be empty although `next` is set."""
+    may_see = services.caller.repository_filter(Action.PULL, Action.AUDIT)
     read = partial(
         events.recent_events,
         before=int(query.after) if query.after else None,
@@ -162,7 +163,7 @@ async def list_recent_events(services: Services, query: RecentEventQuery) -> Pag
         types=query.types,
         actor=query.actor,
         hide_routine=query.hide_system,
-        is_visible=partial(_is_visible, services.caller),
+        is_visible=lambda name: may_see(name) if name else services.caller.allows(Action.INSPECT),
         is_own_resource=partial(_is_own_resource, services),
     )
     found, cursor = await read_in_background(services, read)

@@ -93,6 +93,7 @@ async def test_long_lists_of_rules_lead_to_their_last_rule(secured: SecuredNode,
     for path, kind, fields in (
         ("/ui/policies/tags", "ImmutabilityRule", {}),
         ("/ui/policies", "RetentionPolicy", {"keep_last": 1}),
+        ("/ui/policies/webhooks", "Webhook", {"url": "https://ci.example"}),
     ):
         spec = {"repositories": ["pay/**"], **fields}
         await secured.admin.apply(*(document(kind, f"rule-{number:02}", spec) for number in range(30)))

@@ -31,7 +31,7 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.outcomes import propose
 from node.registry.purposes import Purpose
-from node.schemas.api import Page, Time
+from node.schemas.api import MAX_PAGE_SIZE, NameCursor, Page, Time, page_of
 from node.schemas.base import Schema
 from node.schemas.resources import ProjectRequest
 from node.telemetry.logs import timestamp
@@ -39,6 +39,13 @@ from node.telemetry.logs import timestamp
 TEST_EVENT = "webhook.test"
 MAX_COUNTED_EVENTS = 2000
 MAX_COUNTED_IN_PROJECT = 200
+
+
+class WebhooksQuery(ProjectRequest, frozen=True):
+    """A request for the state of webhooks."""
+
+    after: NameCursor = ""
+    limit: Annotated[int, Meta(ge=0, le=MAX_PAGE_SIZE, description="The size of the page, or 0 for all.")] = 0
 
 
 class WebhookRequest(ProjectRequest, frozen=True):
@@ -107,21 +114,24 @@ class WebhookDelivery(Schema, frozen=True):
 
 
 @operation("GET", "/webhooks", Action.INSPECT, delegated=Action.GRANT)
-async def list_webhooks(services: Services, request: ProjectRequest) -> Page[WebhookStatus]:
+async def list_webhooks(services: Services, request: WebhooksQuery) -> Page[WebhookStatus]:
     """List the state of all webhooks, or of those of one project. A maintainer sees those of their projects."""
     caller = services.caller
     if request.project:
         authorize_in_project(caller, Action.INSPECT, request.project)
 
-    def read(txn: ReadTxn) -> tuple[WebhookStatus, ...]:
-        statuses = []
+    def read(txn: ReadTxn) -> Page[WebhookStatus]:
+        visible = []
         for stored in list_section(txn, Section(WEBHOOK.name, request.project or None)):
             project, _ = split_name(stored.name)
-            if allows_in_project(caller, Action.INSPECT, project):
-                statuses.append(_status(txn, stored, progress_of_webhook(txn, stored.name)))
-        return tuple(statuses)
+            if allows_in_project(caller, Action.INSPECT, project) and stored.name > request.after:
+                visible.append(stored)
 
-    return Page(items=await read_in_background(services, read), next=None)
+        page = page_of(visible, request.limit or len(visible), lambda stored: stored.name)
+        statuses = tuple(_status(txn, stored, progress_of_webhook(txn, stored.name)) for stored in page.items)
+        return Page(items=statuses, next=page.next)
+
+    return await read_in_background(services, read)
 
 
 @operation("GET", "/webhooks/{name}/deliveries", Action.INSPECT, NotFound, delegated=Action.GRANT)

@@ -12,7 +12,6 @@ from node.client.connection import pass_client
 from node.client.output import json_option, row_of, show_json, show_table
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.lifecycle.webhooks import api
-from node.schemas.resources import ProjectRequest
 
 TEST_TIMEOUT_SECONDS = 90.0  # Longer than any webhook's `timeout_seconds`.
 
@@ -38,7 +37,7 @@ def list_webhooks(client: ApiClient, project: str, as_json: bool) -> None:
     Examples:
       meridian webhook list
     """
-    page = client.call(api.list_webhooks, ProjectRequest(project=project))
+    page = client.call(api.list_webhooks, api.WebhooksQuery(project=project))
     if as_json:
         show_json(page.items)
     else:

@@ -14,8 +14,8 @@ from node.console.view import View
 from node.features.content.history.events import LATEST
 from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.webhooks import api
-from node.schemas.resources import ProjectRequest
 
+WEBHOOKS_PER_PAGE = 25
 _PATH = "/policies/webhooks"
 
 PAGES = PageGroup(__file__, Tab("Webhooks", "/policies/webhooks", position=40, actions=("inspect", "grant")))
@@ -24,15 +24,16 @@ PAGES = PageGroup(__file__, Tab("Webhooks", "/policies/webhooks", position=40, a
 @PAGES.get(_PATH)
 async def show_webhooks(view: View) -> Response:
     """List the webhooks."""
-    listing = await view.api.call(api.list_webhooks, ProjectRequest(project=view["project"]))
-    return view.render("webhooks", webhooks=listing.items, attempts=None)
+    query = api.WebhooksQuery(view["after"], WEBHOOKS_PER_PAGE, project=view["project"])
+    listing = await view.api.call(api.list_webhooks, query)
+    return view.render("webhooks", webhooks=listing.items, next=listing.next, attempts=None)
 
 
 @PAGES.get("/projects/{project}/webhooks")
 async def show_project_webhooks(view: View) -> Response:
     """List a project's webhooks on a tab of the project's page."""
     project = await find_project(view)
-    listing = await view.api.call(api.list_webhooks, ProjectRequest(project=project.name))
+    listing = await view.api.call(api.list_webhooks, api.WebhooksQuery(project=project.name))
     return view.render("webhooks", project=project, webhooks=listing.items, attempts=None)
 
 
@@ -40,7 +41,7 @@ async def show_project_webhooks(view: View) -> Response:
 async def show_webhook(view: View) -> Response:
     """Show one webhook with its delivery log."""
     attempts = (await view.api.call(api.list_webhook_deliveries, _request(view))).items
-    statuses = (await view.api.call(api.list_webhooks, ProjectRequest(project=view["project"]))).items
+    statuses = (await view.api.call(api.list_webhooks, api.WebhooksQuery(project=view["project"]))).items
     webhooks = [status for status in statuses if (status.project, status.name) == (view["project"], view["webhook"])]
     return view.render("webhooks", webhooks=webhooks, attempts=attempts)
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from consensus.proposer import Actor, current_actor
+from consensus.proposer import current_actor
+from consensus.state.commands import Actor
 from consensus.state.events import is_routine
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from tests.support.access import SecuredNode

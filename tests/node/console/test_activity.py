@@ -9,7 +9,7 @@ from consensus.state.commands import Actor
 from consensus.state.events import is_routine
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from tests.support.access import SecuredNode
-from tests.support.console.client import Browser
+from tests.support.console.client import LIVE, Browser
 
 
 async def test_system_events_are_hidden_without_an_empty_page(
@@ -22,7 +22,8 @@ async def test_system_events_are_hidden_without_an_empty_page(
     current_actor.reset(token)
     monkeypatch.setattr("consensus.state.events.MAX_SCANNED", 2)
 
-    page = await admin.get("/ui/activity")
+    assert "data-waiting" in (await admin.get("/ui/activity")).text
+    page = await admin.get("/ui/activity", headers=LIVE)
     assert "by-a-person" in page.text
     assert "routine-" not in page.text
     for query in ("system=on", "actor=system:test"):

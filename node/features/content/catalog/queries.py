@@ -28,7 +28,8 @@ _SELECT_MANIFESTS = (
     " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
     " WHERE t.repository = ?1 AND t.content = m.content LIMIT ?2))"
 )
-_MANIFESTS = "manifests m INDEXED BY manifests_by_repository CROSS JOIN contents c ON c.id = m.content"
+_MANIFESTS_BY_REPOSITORY = "manifests m INDEXED BY manifests_by_repository"
+_MANIFESTS = f"{_MANIFESTS_BY_REPOSITORY} CROSS JOIN contents c ON c.id = m.content"
 # Tags such as `sha256-<hex>.sig` attach artifacts to an image. They match only a search that asks for them.
 _TAG_MATCHES = (
     "instr(lower(t.name), ?2) AND (?2 GLOB 'sha256*' OR NOT (t.name GLOB 'sha256-*' AND length(t.name) > 70))"
@@ -145,7 +146,14 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
     A manifest counts as untagged unless it has a tag, is in an index, or refers to a manifest that exists.
     """
     sort_columns = {"updated": "m.time_ms", "size": "m.image_bytes"}
-    order = _order(sort_columns.get(listing.sort), "c.digest", listing.descending)
+    column = sort_columns.get(listing.sort)
+    if column and not only_untagged:  # Looking up only the digests of the page is faster than joining all.
+        order = _order(column, "m.content", listing.descending)
+        query = f"SELECT m.content FROM {_MANIFESTS_BY_REPOSITORY} WHERE m.repository = ? {order} LIMIT ? OFFSET ?"  # noqa: S608
+        rows = txn.query(query, repository, listing.limit, listing.offset)
+        return [txn.query("SELECT digest FROM contents WHERE id = ?", content)[0][0] for (content,) in rows]
+
+    order = _order(column, "c.digest", listing.descending)
     condition = _IS_UNTAGGED if only_untagged else "1"
 
     query = f"SELECT c.digest FROM {_MANIFESTS} WHERE m.repository = ?1 AND {condition} {order} LIMIT ?2 OFFSET ?3"  # noqa: S608

@@ -33,7 +33,7 @@ async def show_activity(view: View) -> Response:
     if events.items or not events.next:
         return view.render("activity", events=events, refresh_seconds=REFRESH_SECONDS)
 
-    older = await view.soon(_skip_empty_pages(view, replace(query, after=events.next)))
+    older = await _skip_empty_pages(view, replace(query, after=events.next)) if view.is_live else None
     return view.render("activity", events=older, refresh_seconds=SLOW_REFRESH_SECONDS)
 
 

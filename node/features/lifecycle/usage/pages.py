@@ -20,7 +20,7 @@ from node.features.lifecycle.usage.periods import parse_month
 from node.features.lifecycle.usage.reports import ProjectUsage
 from node.schemas.api import MAX_PAGE_SIZE
 
-MAX_LISTED_PROJECTS = 100
+MAX_LISTED_PROJECTS = 50
 
 PAGES = PageGroup(__file__, Tab("Usage", "/activity/usage", position=90, actions=("pull", "inspect")))
 

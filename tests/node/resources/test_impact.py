@@ -83,7 +83,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("ExternalScanner", url=URL, registry_url=URL), [("expose", 4)], []),
         (rule("RoleBinding", subjects=["anonymous"], role="reader"), [("expose", 4)], [("block", 4)]),
         (document("Project", "team", {"public": True}), [("expose", 4)], [("block", 4)]),
-        (document("Upstream", "hub", upstream), [("remove", 4)], [("restrict", 4)]),
+        (document("Upstream", "hub", upstream), [("remove", 4)], [("block", 4), ("restrict", 4)]),
         (document("BackupSchedule", "daily", {"destination": "/backups"}), [("copy", 5)], [("restrict", 5)]),
         (document("ClusterSettings", "default", {"default_quota": {"max_tags": 2}}), [("restrict", 1)], []),
         (document("ClusterSettings", "default", {"require_project": True}), [("restrict", 2)], []),
@@ -216,6 +216,55 @@ async def test_changed_ci_identity_is_not_called_harmless(repo: Repo) -> None:
     await repo.api.apply(identity("main"))
     (reason,) = (await repo.api.apply(identity("other"), dry_run=True))["impact"]["unchecked"]
     assert "other logins" in reason
+
+
+async def test_deleted_feed_is_not_called_harmless(repo: Repo) -> None:
+    await repo.api.apply(document("AdvisorySource", "osv", {"url": URL}), rule("AdmissionPolicy", vulnerabilities={}))
+    response = await repo.api.client.delete("/resources/AdvisorySource/osv", params={"dry_run": "true"})
+    (reason,) = response.json()["impact"]["unchecked"]
+    assert "admission may block" in reason
+
+
+async def test_exemption_from_admission_counts_as_access(repo: Repo) -> None:
+    plain = document("Role", "custom", {"actions": ["pull"]})
+    exempt = document("Role", "custom", {"actions": ["pull", "pull-unverified"]})
+    await repo.api.apply(plain, binding("devs", "group:devs", "custom", "team/**"))
+    assert await preview(repo.api, exempt) == [("expose", 4)]
+    await repo.api.apply(exempt)
+    assert await preview(repo.api, plain) == [("block", 4)]
+
+
+async def test_cached_images_can_lose_the_names_of_their_upstream(repo: Repo) -> None:
+    spec: Json = {"url": URL, "prefix": "team", "default": True, "hosts": ["alias.example"]}
+    await repo.api.apply(document("Upstream", "hub", spec))
+    assert await preview(repo.api, document("Upstream", "hub", spec | {"default": False})) == [("block", 4)]
+    assert await preview(repo.api, document("Upstream", "hub", spec | {"hosts": []})) == [("block", 4)]
+    assert await preview(repo.api, document("Upstream", "hub", spec | {"tag_ttl_seconds": 1})) == []
+
+
+async def test_previews_and_image_views_work_at_cluster_version_10(tmp_path: Path) -> None:
+    async with managed_node(tmp_path, cluster_version=10) as api:
+        await Repo(api).images("v1", "v2")
+        for resource in (
+            rule("AdmissionPolicy", vulnerabilities={}),
+            rule("ResidencyRule", regions=["eu"]),
+            rule("ReplicationRule", regions=["eu"], tags=["v*"]),
+            rule("ImmutabilityRule", tags=["v1"]),
+            rule("Quota", max_tags=1),
+            rule("Mirror", url=URL),
+            rule("RoleBinding", subjects=["anonymous"], role="reader"),
+            document("Upstream", "hub", {"url": URL, "prefix": "team", "overwrite_tags": True}),
+            policy(keep_last=1),
+        ):
+            assert await preview(api, resource), resource
+
+        await api.apply(rule("Quota", max_tags=5))
+        assert await preview(api, rule("Quota", max_tags=1)) == [("restrict", 1)]
+        assert len(await api.items("/tag-details/team/app")) == 2
+        assert (await api.get("/pull-checks/team/app", reference="v1"))["digest"]
+        assert (await api.get("/packages/team/app", reference="v1"))["scan"] == "not_scanned"
+        assert not (await api.get("/comparisons/team/app", reference="v1", old_reference="v2"))["identical"]
+        assert (await api.get("/choices"))["regions"] == ["eu"]
 
 
 async def test_effective_spec_has_no_secrets(repo: Repo) -> None:

@@ -22,7 +22,8 @@ _GRANTED = Effect("expose", "more accounts would have access to {}")
 _BLOCKED = Effect("block", "some clients could no longer pull {}")
 _READ_ONLY = Effect("restrict", "some clients could no longer change {}")
 
-_ACTIONS = (Action.PULL, Action.PUSH, Action.DELETE)
+_PULL_ACTIONS = {Action.PULL, Action.PULL_UNVERIFIED}
+_ACTIONS = (*_PULL_ACTIONS, Action.PUSH, Action.DELETE)
 _ACCOUNT_TYPES = {USER.name: "user", ROBOT.name: "robot", WORKLOAD_IDENTITY.name: "workload"}
 _PROVIDER_KINDS = (OIDC_PROVIDER.name, LDAP_PROVIDER.name)
 
@@ -95,7 +96,7 @@ def _differences(
     if gained := new - old - public:
         yield _PUBLIC if subject == ANONYMOUS else _GRANTED, f"{subject} gains {', '.join(sorted(gained))}"
     if lost := old - new:
-        yield _BLOCKED if Action.PULL in lost else _READ_ONLY, f"{subject} loses {', '.join(sorted(lost))}"
+        yield _BLOCKED if lost & _PULL_ACTIONS else _READ_ONLY, f"{subject} loses {', '.join(sorted(lost))}"
 
     loses_networks = after.networks and (not before.networks or before.networks - after.networks)
     if loses_networks and Action.PULL in old & new:

@@ -33,8 +33,8 @@ def _compare(comparison: Comparison) -> None:
     now_ms = clock.cluster_ms()
     old_settings = ScanSettings(comparison.before)
     new_settings = ScanSettings(comparison.after)
-    has_new_feed = any(SOURCE.get(comparison.after, name) for name in comparison.changed(SOURCE.name))
-    changes_findings = has_new_feed or old_settings.policy.use_syft != new_settings.policy.use_syft
+    changes_feeds = bool(comparison.changed(SOURCE.name))  # Without its feed, an ecosystem is not covered.
+    changes_findings = changes_feeds or old_settings.policy.use_syft != new_settings.policy.use_syft
 
     affected = []
     for repository in comparison.repositories():
@@ -43,7 +43,7 @@ def _compare(comparison: Comparison) -> None:
         if (old.policies or new.policies) and _inputs(old, repository.name) != _inputs(new, repository.name):
             affected.append((repository, old, new))
         if changes_findings and _enforces_scans(new):
-            comparison.unchecked.add("admission may block images for findings that are known only after the change")
+            comparison.unchecked.add("admission may block images for findings or gaps that appear after the change")
 
     comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
     for repository, old, new in affected:

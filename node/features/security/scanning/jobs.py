@@ -444,8 +444,12 @@ class JobRun:
 
 
 def _with_found_times(report: ExternalReport, previous: ExternalReport, now_ms: int) -> ExternalReport:
-    """Give each finding its time from the previous report, or `now_ms` if it is new or has another severity."""
-    known_since = {(finding.id, finding.package, finding.severity): finding.found_ms for finding in previous.findings}
+    """Give each finding its time from the previous report, or `now_ms` if it is new or has a higher severity."""
+    known_since: dict[tuple[str, str, str], int] = {}
+    for finding in previous.findings:
+        for severity in SEVERITIES[: SEVERITIES.index(finding.severity) + 1]:
+            key = (finding.id, finding.package, severity)
+            known_since[key] = min(finding.found_ms, known_since.get(key, finding.found_ms))
 
     findings = []
     for finding in report.findings:

@@ -188,9 +188,10 @@ def addition_times(earlier: EarlierScan, inventory: PackageList, now_ms: int) ->
 
     known = {*(row.url for row in earlier.packages), *earlier.result.not_covered}
     for text in current:
-        if text not in known:
-            added_ms = times_ms.get(_addition_key(_without_qualifiers(text)), now_ms)
-            times_ms.setdefault(_addition_key(text), added_ms)
+        key = _addition_key(text)
+        own_ms = earlier.result.added_ms.get(key, 0 if text in known else now_ms)
+        if own_ms or key in times_ms:
+            times_ms[key] = min(own_ms, times_ms.get(_addition_key(_without_qualifiers(text)), own_ms))
     return dict(islice(times_ms.items(), MAX_ADDITIONS))
 
 

@@ -241,24 +241,25 @@ class ApiClient:
                     fields = (line.partition(b": ") for line in message.split(b"\n"))
                     yield {name: value for name, _, value in fields}
 
-    def has_repository(self, name: str) -> bool:
-        """Return whether the user's list of repositories has this name.
+    def first_repository(self, prefix: str) -> str:
+        """Return the first name in the user's list of repositories that starts with a non-empty prefix, or "".
 
         A request for the repository itself would put a denial into the audit trail if the name is in no project.
         """
         sender = self.socket or self
-        preceding_name = name[:-1] + chr(ord(name[-1]) - 1) + "~"
+        preceding_name = prefix[:-1] + chr(ord(prefix[-1]) - 1) + "~"
         with self._translate_errors("GET"):
             query = {"after": preceding_name, "limit": "1"}
             response = sender._http.get(
                 "/api/v1/repositories", params=query, headers=sender.credentials(), timeout=self.timeout
             )
         if response.status_code in (401, 403):
-            return False
+            return ""
 
         self._check(response)
         page = self.decode(response.content, Page[dict[str, Any]])
-        return any(repository.get("name") == name for repository in page.items)
+        name = str(page.items[0].get("name")) if page.items else ""
+        return name if name.startswith(prefix) else ""
 
     def decode(self, content: bytes, response_type: type[T]) -> T:
         """Decode JSON that the server sent. Raises ClickException if it does not have the expected type."""

@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 import click
 
 from consensus.errors import InvalidName
+from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from node.client.api import ApiClient
 from node.client.connection import cluster_urls
@@ -114,12 +115,16 @@ def _canonical(host_name: str) -> str:
 
 
 def _is_repository(client: ApiClient, text: str) -> bool:
-    """Return whether the whole text, apart from a tag or a digest, names a repository that the user can see."""
+    """Return whether the whole text, apart from a tag or a digest, may select a repository that the user can see."""
+    name = re.split("[:@]", text)[0]
+    if globs.has_wildcard(name):
+        return bool(client.first_repository(globs.literal_prefix(name)))
+
     try:
-        repository = RepositoryName.parse(re.split("[:@]", text)[0])
+        repository = RepositoryName.parse(name)
     except InvalidName:
         return False
-    return client.has_repository(repository.value)
+    return client.first_repository(repository.value) == repository.value
 
 
 def _validated(parse: Callable[[str], T], text: str) -> T:

@@ -11,7 +11,13 @@ from node.client.references import parse_image, parse_repositories, repository_o
 
 DIGEST = f"sha256:{'0' * 64}"
 REPOSITORIES = {"docker.io/library/alpine", "registry.example.com/odd"}
-CLIENT = Mock(server="https://registry.example.com", config=None, has_repository=REPOSITORIES.__contains__)
+
+
+def first_repository(prefix: str) -> str:
+    return min((name for name in REPOSITORIES if name.startswith(prefix)), default="")
+
+
+CLIENT = Mock(server="https://registry.example.com", config=None, first_repository=first_repository)
 
 
 @pytest.fixture(autouse=True)
@@ -68,3 +74,9 @@ def test_only_a_reading_command_takes_an_image_for_its_repository() -> None:
     assert repository_of(CLIENT, "registry.example.com/team/app:v1").value == "team/app"
     with pytest.raises(click.UsageError, match="whole repository"):
         parse_repositories(CLIENT, "registry.example.com/team/app:v1")
+
+
+def test_glob_of_repositories_that_are_named_after_the_host_is_not_widened() -> None:
+    assert parse_repositories(CLIENT, "registry.example.com/team/**") == "team/**"
+    with pytest.raises(click.UsageError, match="ambiguous"):
+        parse_repositories(CLIENT, "registry.example.com/**")

@@ -36,13 +36,15 @@ async def without_copied_blobs(
         if not any(may_have_copy(group.stores) for group in counted):
             continue
 
-        pages[page] = [group for group in counted if not may_have_copy(group.stores)]
+        pages[page] = []  # Blobs may have changed their group since they were counted.
         for group in await read_page(read, page):
             examined += group.blobs
             if may_have_copy(group.stores):
                 remaining = await _count_without_copy(config, read, group, available - group.stores)
                 if remaining:
                     pages[page].append(remaining)
+            else:
+                pages[page].append(GroupCount(group.stores, group.blobs, group.size_bytes, group.oldest_ms))
     return BlobCounts(counts.cursor, pages)
 
 

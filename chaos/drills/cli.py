@@ -28,6 +28,7 @@ from consensus.model.names import RepositoryName
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, RequestFailed
 from node.client.connection import ca_option, open_client, pass_client
 from node.client.logins import is_loopback_url
+from node.client.options import can_ask
 from node.client.output import json_option, show_json, show_table
 from node.config.addresses import parse_ip
 from node.config.loader import environment
@@ -264,9 +265,9 @@ def run(
             return
 
         deletes_data = any(fault.action == "wipe" for fault in definition.faults)
-        needs_confirmation = target.kind == "live" or (deletes_data and sys.stdin.isatty())
+        needs_confirmation = target.kind == "live" or (deletes_data and can_ask())
         if needs_confirmation and not yes:
-            if not sys.stdin.isatty():
+            if not can_ask():
                 raise click.UsageError("a drill on a live cluster needs confirmation: use a terminal, or add --yes")
             click.confirm("Inject these faults?", abort=True, err=True)
             if asyncio.run(make_plan(definition, target, repository)).steps != plan.steps:

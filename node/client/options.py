@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -107,6 +108,12 @@ def find_config(path: Path | None) -> Path | None:
         return Path(from_environment)
     default = Path("meridian.toml")
     return default if default.is_file() else None
+
+
+def can_ask() -> bool:
+    """Return whether a person can answer a question. A CI job, which sets `CI`, may have a terminal but cannot."""
+    is_ci_job = environment().get("CI", "").lower() not in ("", "0", "false")
+    return not is_ci_job and sys.stdin is not None and sys.stdin.isatty()
 
 
 def parse_principal(text: str) -> str:

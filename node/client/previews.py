@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from node.client.api import ApiClient, ApiError, ApiUnavailable
+from node.client.options import can_ask
 from node.client.output import printable, spinner, warn
 from node.management.operation import Operation
 from node.schemas.api import ApiRequest
@@ -23,7 +24,7 @@ dry_run_option = click.option("--dry-run", is_flag=True, help="Show the conseque
 
 def is_interactive() -> bool:
     """Return whether a person can see and answer a question. Any redirected standard stream indicates a script."""
-    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+    return can_ask() and all(stream is not None and stream.isatty() for stream in (sys.stdout, sys.stderr))
 
 
 def show_impact(impact: Impact | None) -> None:

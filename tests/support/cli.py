@@ -19,7 +19,7 @@ def clean_environment(extra: Mapping[str, str]) -> dict[str, str]:
     """
     excluded_prefixes = ("MERIDIAN_", "REGIONS", "BASE_PORT", "AUTH", "PROMETHEUS_", "COVERAGE_")
     kept = {name: value for name, value in os.environ.items() if not name.startswith(excluded_prefixes)}
-    return kept | {"XDG_CONFIG_HOME": os.devnull} | dict(extra)
+    return kept | {"XDG_CONFIG_HOME": os.devnull, "CI": ""} | dict(extra)
 
 
 def meridian(*arguments: str, cwd: Path, **extra: str) -> subprocess.CompletedProcess[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import TextIO
 
@@ -13,7 +12,7 @@ from consensus.model.names import RepositoryName
 from consensus.state.repositories.commands import MAX_README_CHARACTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import yes_option
+from node.client.options import can_ask, yes_option
 from node.client.output import json_option, printable, row_of, show_json, show_table
 from node.client.references import parse_repositories, repository_of, split_reference
 from node.features.lifecycle.repositories import deletion, descriptions, rename, tags
@@ -100,7 +99,7 @@ def rename_repository(client: ApiClient, *, old: str, new: str, dry_run: bool, y
     client.timeout = SLOW_TIMEOUT_SECONDS
     request = rename.RenameRequest(_repository(client, old), _repository(client, new), dry_run)
     subject = f"{request.repository} to {request.target}"
-    must_ask = not (yes or dry_run) and sys.stdin.isatty()
+    must_ask = not (yes or dry_run) and can_ask()
     if must_ask:
         preview = client.call(rename.rename_repository, replace(request, dry_run=True))
         _confirm(f"Rename {subject}?", preview.consequences)
@@ -286,7 +285,7 @@ def _read_readme(file: TextIO) -> str:
 
 
 def _confirm(question: str, consequences: Sequence[str]) -> None:
-    if not sys.stdin.isatty():
+    if not can_ask():
         raise click.UsageError("nothing was changed: add --yes to confirm, or --dry-run to see the consequences")
     click.echo("\n".join(consequences), err=True)
     if not click.confirm(question, err=True):

@@ -13,7 +13,7 @@ from consensus.model.projects import is_within, repositories_of
 from node.access import ALL_REPOSITORIES
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError
 from node.client.connection import pass_client
-from node.client.options import Duration, yes_option
+from node.client.options import Duration, can_ask, yes_option
 from node.client.output import json_option, row_of, short_digest, show_json, show_table, spinner, warn
 from node.client.previews import confirm_impact, dry_run_option, is_interactive, show_impact
 from node.client.references import parse_image, parse_repositories, split_reference
@@ -110,7 +110,7 @@ def run(client: ApiClient, *, repositories: str, project: str, plan: str, yes: b
       meridian retention run --repository team/app --yes
     """
     repositories = _limit_to(client, project, repositories)
-    if not yes and sys.stdin.isatty():
+    if not yes and can_ask():
         shown = _preview(client, repositories, "remove", MAX_SHOWN_ROWS)
         if any(removals.unusual or is_interactive() for removals in shown.repositories):
             with contextlib.redirect_stdout(sys.stderr):
@@ -313,7 +313,7 @@ def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bo
 
     client.timeout = RUN_TIMEOUT_SECONDS
     if not (dry_run or yes):
-        if not sys.stdin.isatty():
+        if not can_ask():
             raise click.UsageError("a purge cannot be undone; check it with --dry-run, and then add --yes")
         with contextlib.redirect_stdout(sys.stderr):
             _show_purge(client.call(purge_digest, PurgeRequest(digest, repositories, force, dry_run=True)))

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-
 import click
 
 from consensus.model.members import MAX_MEMBERS
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import yes_option
+from node.client.options import can_ask, yes_option
 from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.features.placement.gc.erasure import ERASE_SECONDS
 from node.features.placement.gc.preview import get_gc_status
@@ -85,7 +83,7 @@ def unknown(client: ApiClient, member: str, delete: bool, yes: bool, as_json: bo
     client.timeout = MAX_MEMBERS * ERASE_SECONDS
     query = UnknownContentQuery(member, ERASE_SECONDS)
     if delete and not yes:
-        if as_json or not sys.stdin.isatty():
+        if as_json or not can_ask():
             raise click.UsageError("the deletion cannot be undone; check it without --delete, and then add --yes")
         _show_unknown(client.call(get_unknown_blobs, query))
         click.confirm("Delete these blobs permanently?", abort=True)

@@ -13,7 +13,7 @@ import msgspec
 from consensus.model.names import RepositoryName
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
-from node.client.options import parse_time, yes_option
+from node.client.options import can_ask, parse_time, yes_option
 from node.client.output import json_option, row_of, show_json, show_table
 from node.client.references import (
     ReferenceParts,
@@ -113,7 +113,7 @@ def rollback(
         _require_digest(client, parts)
 
     request = RollbackRequest(repositories=repositories, tags=tags, to=to, at=at, keep_new=keep_new, dry_run=dry_run)
-    _roll_back(client, request, is_glob=is_glob, may_ask=not yes and sys.stdin.isatty(), as_json=as_json)
+    _roll_back(client, request, is_glob=is_glob, may_ask=not yes and can_ask(), as_json=as_json)
 
 
 def _roll_back(client: ApiClient, request: RollbackRequest, *, is_glob: bool, may_ask: bool, as_json: bool) -> None:

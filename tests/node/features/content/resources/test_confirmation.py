@@ -19,10 +19,13 @@ from tests.support.terminal import terminal as terminal
 QUESTION = "[y/N]"
 
 
-async def on_terminal(team: Team, command: str, answer: str = "n", *, code: int = 0, is_piped: bool = False) -> str:
+async def on_terminal(
+    team: Team, command: str, answer: str = "n", *, code: int = 0, is_piped: bool = False, ci: str = ""
+) -> str:
     """Run a command as the administrator, and return what the terminal shows."""
     name, secret = team.users["root"]
     variables = {"MERIDIAN_SERVER": team.terminal.url, "MERIDIAN_USERNAME": name, "MERIDIAN_PASSWORD": secret}
+    variables["CI"] = ci
 
     def run() -> str:
         controller, device = os.openpty()
@@ -59,6 +62,12 @@ async def test_apply_asks_before_it_blocks_images(team: Team, tmp_path: Path) ->
     assert await team.node.pull("pay/app", team.users["carol"]) == 403
     assert QUESTION not in await on_terminal(team, "delete AdmissionPolicy all")
     assert QUESTION not in await on_terminal(team, "apply -f policy.json --yes")
+
+
+async def test_ci_job_with_a_terminal_is_not_asked(team: Team) -> None:
+    await push(team.node, "pay/app")
+    assert "add --yes" in await on_terminal(team, "repo delete pay/app", code=2, ci="true")
+    assert QUESTION not in await on_terminal(team, "project delete pay --force", ci="true")
 
 
 async def test_retention_run_asks_a_person_but_not_a_script(team: Team) -> None:

@@ -3,7 +3,7 @@
 The two histories have the same events up to some cursor, which their hash chains reveal. This member's later events
 name the objects that it changed, and its state has their final values. Those values are written to the cluster, unless
 the cluster's own later events name the same object. A value that the cluster already has is left alone, so a replay is
-safe to repeat.
+safe to repeat. Nothing is written under a name that renames have given to different repositories in the two histories.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.features.content.history.events import EventPage, EventRecord
 from node.features.operations.divergence import queries
+from node.features.operations.divergence.renames import Renames, new_name
 from node.management.operation import PREFIX
 from node.registry.images import queries as image_queries
 from node.resources.kinds import KindCatalog
@@ -73,6 +74,9 @@ class Salvage:
         self._cursor = 0  # The cluster's events have been read up to here.
         self._changed: dict[str, str] = {}  # The type of the cluster's last change to each object.
         self._tagged: set[str] = set()  # Manifests that must not be deleted, because a tag may still point at them.
+        self._own_renames = Renames()  # The two attributes above use the current names of this member.
+        self._cluster_renames = Renames()
+        self._rename_events: list[Event] = []
 
     async def run(self) -> list[Write]:
         """Return the writes that this member made after the histories parted, each with its outcome.
@@ -83,7 +87,7 @@ class Salvage:
         self._cursor = await self._last_common_cursor()
         latest: dict[str, Event] = {}
         original: dict[str, str] = {}  # The targets that the tags had when the histories parted.
-        for event in _events_after(self._txn, self._cursor):
+        for event in self._own_events():
             name = _name(event)
             latest.pop(name, None)  # This keeps the objects in the order of their last changes.
             latest[name] = event
@@ -109,6 +113,26 @@ class Salvage:
             )
             writes.append(write)
         return writes
+
+    def _own_events(self) -> Iterator[Event]:
+        """Yield this member's events since the histories parted. All except renames have their current repository."""
+        self._rename_events = list(filter(new_name, _events_after(self._txn, self._cursor)))
+        for event in self._rename_events:
+            self._own_renames.follow(event)
+
+        earlier = Renames()
+        for event in _events_after(self._txn, self._cursor):
+            earlier.follow(event)
+            if new_name(event):
+                yield event
+            elif event.type != EventType.REPOSITORY_RENAMED:
+                yield event._replace(repository=self._own_renames.current(earlier.original(event.repository)))
+
+    def _own_name(self, cluster_name: str) -> str:
+        return self._own_renames.current(self._cluster_renames.original(cluster_name))
+
+    def _is_repeated(self, rename: Event) -> bool:
+        return all(self._own_name(name) == name for name in (rename.repository, new_name(rename)))
 
     async def _last_common_cursor(self) -> int:
         """Find by bisection the last event that both histories have."""
@@ -143,7 +167,9 @@ class Salvage:
         """Read the cluster's new events. Call this after reading the value on which a conditional write relies."""
         while True:
             page = _event_page(await self._get_events(self._cursor, MAX_PAGE_SIZE))
-            for event in page.items:
+            for record in page.items:
+                self._cluster_renames.follow(record)
+                event = msgspec.structs.replace(record, repository=self._own_name(record.repository))
                 if event.type != EventType.IMAGE_REPLICATED:
                     self._changed[_name(event)] = event.type
                 if event.type == "tag.set":
@@ -158,11 +184,18 @@ class Salvage:
             return await self._salvage_resource(event)
         if not event.repository:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
+        if event.type == EventType.REPOSITORY_RENAMED:
+            await self._read_changes()
+            if self._is_repeated(event):
+                return "present", ""
+            return "failed", f"run `meridian repo rename {event.repository} {new_name(event)}`, and salvage again"
         if event.type.startswith("repository."):
             return "failed", "changes to a whole repository are not replayed, so repeat this one with `meridian repo`"
         if event.type.endswith(".purged"):
             return "failed", "purges are not replayed, so purge the image again on the cluster"
+        return await self._salvage_content(event)
 
+    async def _salvage_content(self, event: Event) -> tuple[Status, str]:
         repository = RepositoryName(event.repository)
         digest = Digest.parse(event.digest)
         is_blob = event.type == EventType.BLOB_DELETED
@@ -173,10 +206,15 @@ class Salvage:
         url = f"/v2/{repository}/{'blobs' if is_blob else 'manifests'}/{event.tag or digest}"
         current = await self._digest_at(url)
         wanted = None if is_deletion else event.digest
+        await self._read_changes()
+        if self._own_name(event.repository) != event.repository:
+            return "conflict", (
+                f"only one of the histories has a rename from or to {repository}. Repeat or reverse it on the cluster, "
+                "and salvage again"
+            )
         if current == wanted:
             return "present", ""
 
-        await self._read_changes()
         if _name(event) in self._changed:
             return "conflict", f"the cluster has changed it since, and now has {current or 'nothing'} there"
         if event.type == EventType.MANIFEST_DELETED and _name(event) in self._tagged:
@@ -215,6 +253,8 @@ class Salvage:
         await self._read_changes()
         if event.resource in self._changed:
             return "conflict", "the cluster has changed it since"
+        if any(rename.cursor < event.cursor and not self._is_repeated(rename) for rename in self._rename_events):
+            return "failed", "it could expose a repository that was renamed before, so repeat that rename first"
         if has_secrets:
             return "failed", "it has secret fields, so apply it again from its source"
         if not self._replay:
@@ -278,6 +318,8 @@ def _name(event: Event | EventRecord) -> str:
     """Return the name of the object that an event changes."""
     if not event.repository:
         return event.resource or "cluster"
+    if new_name(event):
+        return f"{event.repository} to {new_name(event)}"
     if event.type.startswith("repository."):
         return event.repository
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"

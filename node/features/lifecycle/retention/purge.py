@@ -7,6 +7,7 @@ collector of such a member deletes them when it sees the event `blob.purged`.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from functools import partial
 from graphlib import TopologicalSorter
 from hashlib import sha256
@@ -108,6 +109,7 @@ class PurgeResult(Schema, frozen=True):
 class _Purge(NamedTuple):
     """The plan for one repository. `deletions` leave its manifests restorable, and `expiries` then forget them."""
 
+    repository_id: int
     content: PurgedContent
     deletions: list[RemovalStep]
     expiries: list[RemovalStep]
@@ -191,7 +193,10 @@ async def _remove_from_repositories(services: Services, request: PurgeRequest, p
 
         for purge in purges:
             await _apply(services, purge, Digest.parse(request.digest), force=request.force)
-        purges, _ = await read_in_background(services, partial(_plan, request))  # A client may have pushed meanwhile.
+
+        # A client may have pushed meanwhile, or renamed a repository to a name that the request does not select.
+        planned = {purge.repository_id for purge in purges}
+        purges, _ = await read_in_background(services, partial(_plan, request, also_in=planned))
     raise Conflict(f"clients keep pushing {request.digest}; revoke their access and purge it again")
 
 
@@ -215,12 +220,14 @@ async def _apply(services: Services, purge: _Purge, digest: Digest, *, force: bo
     PURGED_MANIFESTS.inc(len(purge.content.manifests))
 
 
-def _plan(request: PurgeRequest, txn: ReadTxn) -> tuple[list[_Purge], tuple[SharedBlob, ...]]:
+def _plan(
+    request: PurgeRequest, txn: ReadTxn, also_in: Container[int] = ()
+) -> tuple[list[_Purge], tuple[SharedBlob, ...]]:
     digest = Digest.parse(request.digest)
     purges = [
         _plan_repository(txn, repository, name, digest)
         for repository, name in queries.repositories_containing(txn, digest).items()
-        if globs.matches((request.repositories,), name)
+        if repository in also_in or globs.matches((request.repositories,), name)
     ]
     return purges, _shared_blobs(txn, purges)
 
@@ -270,6 +277,7 @@ def _plan_repository(txn: ReadTxn, repository: int, name: str, digest: Digest) -
         blobs=tuple(str(blob) for blob in is_purged if is_purged[blob]),
     )
     return _Purge(
+        repository_id=repository,
         content=content,
         deletions=[_step(graph, item) for item in removed],
         expiries=[_step(graph, manifest) for manifest in manifests],

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -215,3 +216,18 @@ async def test_purge_names_the_copies_that_it_leaves_on_members(repo: Repo) -> N
     digest = await repo.image("v1", seed="secret")
     result = await repo.api.post("/purges", digest=digest)
     assert any("text of manifests" in description for description in result["other_copies"])
+
+
+async def test_purge_follows_a_repository_that_is_renamed_meanwhile(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def rename_first(*arguments: Any, force: bool) -> None:
+        monkeypatch.setattr(purge, "_apply", apply)
+        await repo.api.post(f"/repository-renames/{repo.name}", target="team/moved")
+        await apply(*arguments, force=force)
+
+    apply = purge._apply
+    monkeypatch.setattr(purge, "_apply", rename_first)
+    leaked, clean = await repo.images("leaked", "clean")
+    await repo.api.post("/purges", digest=leaked, repositories=repo.name)
+    assert await Repo(repo.api, "team/moved", repo.pushed).manifests() == {clean}

@@ -22,6 +22,7 @@ _MAX_SKEW_MS = 60_000
 _SELECT = "SELECT cursor, time_ms, detail FROM events WHERE type = 'repository.renamed' AND repository = ?"
 _BEFORE = f"{_SELECT} AND cursor < ? ORDER BY cursor DESC LIMIT ?"
 _NEXT_NAME = f"{_SELECT} AND cursor > ? AND detail GLOB 'renamed to *' ORDER BY cursor LIMIT 1"
+_MOVES_SINCE = f"{_SELECT} AND time_ms >= ? AND detail GLOB 'renamed to *' ORDER BY cursor LIMIT ?"
 
 
 class _State(Protocol):
@@ -37,6 +38,14 @@ class NamePeriod(NamedTuple):
     name: str
     after: int
     before: int
+
+
+class NameTimes(NamedTuple):
+    """A name that a repository had between two Unix times in milliseconds, which are widened for clock skew."""
+
+    name: str
+    since_ms: int
+    until_ms: int
 
 
 def is_removed(state: _State, repository: int) -> bool:
@@ -56,6 +65,22 @@ def name_periods(state: _State, name: str) -> Iterator[NamePeriod]:
         name = detail.removeprefix(RENAMED_FROM)
         before = cursor - 1
     yield NamePeriod(name, 0, before)
+
+
+def name_times(state: _State, name: str) -> Iterator[NameTimes]:
+    """Yield the same periods as `name_periods`, as times."""
+    until_ms = MAX_INTEGER
+    for period in name_periods(state, name):
+        rows = state.rows("SELECT time_ms FROM events WHERE cursor = ?", period.after)
+        renamed_ms = rows[0][0] if rows else 0
+        yield NameTimes(period.name, renamed_ms - _MAX_SKEW_MS, until_ms)
+        until_ms = renamed_ms + _MAX_SKEW_MS
+
+
+def renamed_since(state: _State, name: str, time_ms: int) -> dict[str, int]:
+    """Return the first repositories that lost `name` after a time: the `until_ms` of each, by its current name."""
+    renames = _renames(state, _MOVES_SINCE, name, time_ms - _MAX_SKEW_MS, _MAX_RECENT_NAMES)
+    return {current_name(state, name, cursor - 1): renamed_ms + _MAX_SKEW_MS for cursor, renamed_ms, _ in renames}
 
 
 def current_name(state: _State, name: str, cursor: int) -> str:

@@ -19,7 +19,7 @@ import msgspec
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS, RETENTION_KIND, pinned_until_ms
-from consensus.state.repositories.names import name_periods
+from consensus.state.repositories.names import name_times
 from consensus.state.view import ReadTxn, StateReader
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
@@ -228,8 +228,9 @@ def main() -> None:
 def _pending_pulls(txn: ReadTxn, request: PlanInputs, repository: str) -> dict[bytes, int]:
     """Return the last pulls by packed digest. Members report them under the name that the repository had then."""
     pulls: dict[bytes, int] = {}
-    for name in {period.name for period in name_periods(txn, repository)}:
+    for name, _, until_ms in name_times(txn, repository):
         for text, time_ms in request.pulls.get(name, {}).items():
             packed = Digest.parse(text).packed
-            pulls[packed] = max(time_ms, pulls.get(packed, 0))
+            own_ms = min(time_ms, until_ms)  # A pull from the name's next repository can have replaced the time.
+            pulls[packed] = max(own_ms, pulls.get(packed, 0))
     return pulls

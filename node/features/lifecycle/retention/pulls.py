@@ -22,7 +22,8 @@ from typing import NamedTuple, TypeVar
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import LastPull, RecordPulls
-from consensus.state.view import StateReader
+from consensus.state.repositories.names import renamed_since
+from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember
@@ -191,12 +192,22 @@ async def log_pulls(context: ControllerContext) -> None:
 
         after = ("", "")
         while pulls := await with_pulls_file(data_dir, partial(read_due, after=after)):
-            last_pulls = tuple(
-                LastPull(RepositoryName(pull.repository), Digest.parse(pull.digest), pull.time_ms) for pull in pulls
-            )
-            await context.propose(RecordPulls(last_pulls))
+            first_ms = await with_pulls_file(data_dir, partial(queries.first_pull_times, pulls=pulls))
+            last_pulls = await context.read(partial(_with_renames, first_ms))
+            for start in range(0, len(last_pulls), BATCH_SIZE):
+                await context.propose(RecordPulls(tuple(last_pulls[start : start + BATCH_SIZE])))
             await with_pulls_file(data_dir, partial(queries.forget_pulls, pulls=pulls))
             after = pulls[-1].key
+
+
+def _with_renames(first_ms: dict[PendingPull, int], txn: ReadTxn) -> list[LastPull]:
+    """Record each pull also for the repositories that had its name during the earlier pulls that it has replaced."""
+    last_pulls = []
+    for pull, since_ms in first_ms.items():
+        until_ms = renamed_since(txn, pull.repository, since_ms) | {pull.repository: pull.time_ms}
+        for name, latest_ms in until_ms.items():
+            last_pulls.append(LastPull(RepositoryName(name), Digest.parse(pull.digest), min(pull.time_ms, latest_ms)))
+    return last_pulls
 
 
 async def with_pulls_file(data_dir: Path, function: Callable[[sqlite3.Connection], T]) -> T:

@@ -277,12 +277,16 @@ def owned_specs(txn: ReadTxn, kind: str, owner: str) -> dict[str, bytes]:
 def removal_events(txn: ReadTxn, detail: str, after: int) -> list[RemovalEvent]:
     """Return up to 2,000 events that follow a cursor and have the detail of a run, oldest first, with current names."""
     query = (
-        "SELECT cursor, repository, tag, digest FROM events WHERE cursor > ? AND detail = ? ORDER BY cursor LIMIT 2000"
+        "SELECT cursor, entry, repository, tag, digest FROM events WHERE cursor > ? AND detail = ?"
+        " ORDER BY cursor LIMIT 2000"
     )
-    return [
-        RemovalEvent(cursor, current_name(txn, name, cursor), tag, digest)
-        for cursor, name, tag, digest in txn.query(query, after, detail)
-    ]
+    names: dict[int, str] = {}  # By log entry, each of which changes one repository.
+    removals = []
+    for cursor, entry, name, tag, digest in txn.query(query, after, detail):
+        if entry not in names:
+            names[entry] = current_name(txn, name, cursor)
+        removals.append(RemovalEvent(cursor, names[entry], tag, digest))
+    return removals
 
 
 def count_events(txn: ReadTxn, detail: str, first_cursor: int) -> dict[str, int]:
@@ -346,6 +350,12 @@ def read_pulls(
         " AND (first_ms <= ? OR time_ms > ?) ORDER BY repository, digest LIMIT ?"
     )
     return [PendingPull(*row) for row in connection.execute(query, (*after, cutoff_ms, future_ms, limit))]
+
+
+def first_pull_times(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> dict[PendingPull, int]:
+    """Return for each pull the Unix time in milliseconds of the earliest one that it has replaced, or else its own."""
+    query = "SELECT min(first_ms) FROM pulls WHERE repository = ? AND digest = ?"
+    return {pull: connection.execute(query, pull.key).fetchone()[0] or pull.time_ms for pull in pulls}
 
 
 def forget_pulls(connection: sqlite3.Connection, pulls: Sequence[PendingPull]) -> None:

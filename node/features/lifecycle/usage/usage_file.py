@@ -104,7 +104,7 @@ class UsageFile:
         )
         return self._connection.execute(update, (clock.cluster_ms(),)).rowcount > 0
 
-    def unsent_pulls(self, repository: str, digests: Collection[str], days: range) -> list[UnsentPulls]:
+    def unsent_pulls(self, repository: str, digests: Collection[str], days: Collection[int]) -> list[UnsentPulls]:
         """Return the pulls of some manifests on some days, including those in a batch that is not acknowledged."""
         query = (
             "SELECT detail, sum(amount) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"

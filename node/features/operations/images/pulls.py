@@ -16,8 +16,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.projects import PROJECTS_VERSION
-from consensus.state.repositories.names import name_periods, names_since
+from consensus.model.projects import PROJECTS_VERSION, project_of
+from consensus.state.repositories.names import NameTimes, name_times
 from consensus.state.usage.commands import DAY_MS
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -80,26 +80,22 @@ async def recent_pulls(context: MemberContext, query: RecentPullsQuery) -> Recen
     """Return the pulls of some manifests that are still in the member's files."""
     member = context.this_member
     data_dir = member.state_dir.parent
+    names = await member.read(partial(_recent_names, query.repository))
 
     def read_counts() -> list[UnsentPulls]:
+        counts = []
         with closing(UsageFile(data_dir)) as file:
-            return file.unsent_pulls(query.repository, query.digests, _counted_days())
+            for name, days in _counted_days(names).items():
+                counts += file.unsent_pulls(name, query.digests, days)
+        return counts
 
     unsent = await asyncio.to_thread(read_counts)
-    times_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, query.repository, query.digests))
-    for name in await member.read(partial(_former_names, query.repository)):
-        earlier_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, name, query.digests))
-        times_ms = await member.read(partial(_before_rename, name, query.repository, earlier_ms)) | times_ms
+    times_ms = await with_pulls_file(data_dir, partial(queries.unlogged_last_pulls_ms, names, query.digests))
     return RecentPulls(member.member, member.region, unsent, times_ms)
 
 
-def _former_names(repository: str, txn: ReadTxn) -> list[str]:
-    return [period.name for period in islice(name_periods(txn, repository), 1, MAX_FORMER_NAMES + 1)]
-
-
-def _before_rename(old: str, new: str, times_ms: dict[str, int], txn: ReadTxn) -> dict[str, int]:
-    """Leave out the later pulls of the old name, which belong to another repository."""
-    return {digest: time_ms for digest, time_ms in times_ms.items() if new in names_since(txn, old, time_ms)}
+def _recent_names(repository: str, txn: ReadTxn) -> list[NameTimes]:
+    return list(islice(name_times(txn, repository), MAX_FORMER_NAMES + 1))
 
 
 @operation("GET", "/pull-counts/{repository}", Action.PULL, TooLarge)
@@ -137,17 +133,31 @@ def _add_logged_pulls(
             if unsent.sequence > logged_batches.get(unsent.source, 0):  # Otherwise it has reached the log meanwhile.
                 recent[unsent.digest] += unsent.pulls
 
+    days_by_name = _counted_days(_recent_names(repository.value, txn))
     images = {}
     for digest in digests:
         pulls = None
         if has_counts:
-            pulls = queries.logged_pulls(txn, repository, digest, _counted_days()) + recent[str(digest)]
+            logged = sum(queries.logged_pulls(txn, name, digest, days) for name, days in days_by_name.items())
+            pulls = logged + recent[str(digest)]
         times_ms = [reply.last_pulls_ms.get(str(digest), 0) for reply in replies]
         last_ms = max([queries.logged_last_pull_ms(txn, repository, digest), *times_ms])
         images[str(digest)] = ManifestPulls(pulls, timestamp(last_ms) if last_ms else None)
     return images
 
 
-def _counted_days() -> range:
-    tomorrow = clock.cluster_ms() // DAY_MS + 1
-    return range(tomorrow - PULL_DAYS, tomorrow)
+def _counted_days(names: list[NameTimes]) -> dict[str, set[int]]:
+    """Return the days that count under each name of a repository. `names` starts with the current one.
+
+    Counts are daily, so the day of a rename can include another repository's pulls. It is left out in other projects.
+    """
+    today = clock.cluster_ms() // DAY_MS
+    days_by_name: dict[str, set[int]] = {}
+    for name, since_ms, until_ms in names:
+        first_day = since_ms // DAY_MS
+        last_day = until_ms // DAY_MS
+        days = {day for day in range(today + 1 - PULL_DAYS, today + 1) if first_day <= day <= last_day}
+        if project_of(name) != project_of(names[0].name):
+            days -= {first_day, last_day}
+        days_by_name.setdefault(name, set()).update(days)
+    return days_by_name

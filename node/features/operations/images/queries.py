@@ -6,17 +6,17 @@ import sqlite3
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
+from consensus.state.repositories.names import NameTimes
 from consensus.state.usage.commands import UsageKind
 from consensus.state.view import ReadTxn
 
 
-def logged_pulls(txn: ReadTxn, repository: RepositoryName, digest: Digest, days: range) -> int:
-    """Return the downloads of a manifest that the log has for some days. This needs cluster version 11."""
+def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int:
+    """Return the downloads of a manifest that the log has for a name and days. This needs cluster version 11."""
     query = (
         "SELECT coalesce(sum(amount), 0) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"
         " AND kind = ? AND project = ? AND subject = ? AND detail = ?"
     )
-    name = repository.value
     rows = txn.rows(query, str(list(days)), UsageKind.IMAGE_PULLS, project_of(name), name, str(digest))
     return int(rows[0][0])
 
@@ -36,10 +36,16 @@ def logged_last_pull_ms(txn: ReadTxn, repository: RepositoryName, digest: Digest
     return int(rows[0][0]) if rows else 0
 
 
-def unlogged_last_pulls_ms(repository: str, digests: tuple[str, ...], pulls_file: sqlite3.Connection) -> dict[str, int]:
-    """Return the Unix times of the last pulls that are still in a member's file, by digest."""
-    query = "SELECT digest, time_ms FROM pulls WHERE repository = ? AND digest = ?"
+def unlogged_last_pulls_ms(
+    names: list[NameTimes], digests: tuple[str, ...], pulls_file: sqlite3.Connection
+) -> dict[str, int]:
+    """Return the Unix times of the last pulls that are still in a member's file, by digest. `names` is newest first."""
+    query = (
+        "SELECT digest, min(time_ms, ?3) FROM pulls"
+        " WHERE repository = ?1 AND time_ms >= ?2 AND first_ms <= ?3 AND digest = ?4"
+    )
     times_ms: dict[str, int] = {}
-    for digest in digests:
-        times_ms.update(pulls_file.execute(query, (repository, digest)))
+    for name in reversed(names):
+        for digest in digests:
+            times_ms.update(pulls_file.execute(query, (*name, digest)))
     return times_ms

@@ -7,12 +7,13 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import LastPull, RecordPulls
+from consensus.state.usage.commands import DAY_MS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE
@@ -33,6 +34,17 @@ def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
 def pending(repo: Repo) -> int:
     with closing(sqlite3.connect(repo.api.node.directory / PULLS_FILE)) as connection:
         return int(connection.execute("SELECT count(*) FROM pulls").fetchone()[0])
+
+
+async def move_to_log(repo: Repo, monkeypatch: pytest.MonkeyPatch, remaining: int) -> None:
+    monkeypatch.setattr(pulls, "CHECK_SECONDS", 0.01)
+    node = repo.api.node
+    context = Mock(config=node.config, propose=node.proposer.propose, read=AsyncMock(wraps=node.state_reader.read))
+    task = asyncio.create_task(pulls.log_pulls(cast("Any", context)))
+    await until(lambda: pending(repo) == remaining)
+    task.cancel()
+    with suppress(asyncio.CancelledError):
+        await task
 
 
 async def test_only_pulls_by_users_keep_an_image(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,13 +127,7 @@ async def test_pulls_move_to_the_log_after_an_hour(repo: Repo, monkeypatch: pyte
     record(repo, first)
     advance_wall_clock(monkeypatch, 3700)
     record(repo, second)
-    monkeypatch.setattr(pulls, "CHECK_SECONDS", 0.01)
-    context = Mock(config=repo.api.node.config, propose=repo.api.node.proposer.propose)
-    task = asyncio.create_task(pulls.log_pulls(cast("Any", context)))
-    await until(lambda: pending(repo) == 1)
-    task.cancel()
-    with suppress(asyncio.CancelledError):
-        await task
+    await move_to_log(repo, monkeypatch, remaining=1)
     await repo.run()
     assert [*await repo.tags()] == ["first", "second"]
 
@@ -137,3 +143,44 @@ async def test_unreadable_pulls_stop_only_last_pull_rules(repo: Repo, monkeypatc
     assert (await repo.decisions())["app"] == "keep: waiting for the pulls of region eu"
     assert (await repo.run())["unknown_regions"] == ["eu"]
     assert [*await repo.tags()] == ["app", "ci-2"]
+
+
+async def test_pull_survives_many_renames_and_a_pull_of_the_old_name(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pulled, idle = await repo.images("pulled", "idle")
+    await repo.api.apply(policy(keep_pulled_within_seconds=10_000))
+    advance_wall_clock(monkeypatch, 20_000)
+    record(repo, pulled)
+    name = repo.name
+    for _ in range(17):
+        await repo.api.post(f"/repository-renames/{name}", target=f"{name}x")
+        name += "x"
+
+    advance_wall_clock(monkeypatch, 600)
+    record(repo, pulled, idle)
+    advance_wall_clock(monkeypatch, 3700)
+    await move_to_log(repo, monkeypatch, remaining=0)
+    renamed = Repo(repo.api, name, repo.pushed)
+    await renamed.run()
+    assert await renamed.manifests() == {pulled}
+
+
+@pytest.mark.parametrize(("target", "expected"), [("team/api", 11), ("shop/api", 1)])
+async def test_pull_counts_follow_a_rename(
+    repo: Repo, monkeypatch: pytest.MonkeyPatch, target: str, expected: int
+) -> None:
+    digest = await repo.image("v1")
+    day = clock.cluster_ms() // DAY_MS + 1
+    noon_ms = day * DAY_MS + DAY_MS // 2
+    advance_wall_clock(monkeypatch, (noon_ms - clock.cluster_ms()) // 1000)
+    await repo.api.post(f"/repository-renames/{repo.name}", target=target)
+    advance_wall_clock(monkeypatch, DAY_MS // 1000)
+
+    counts = tuple(
+        UsageCount(day + offset, UsageKind.IMAGE_PULLS, "team", repo.name, digest, amount)
+        for offset, amount in ((-1, 1), (0, 10), (1, 100))
+    )
+    await repo.api.node.proposer.propose(RecordUsage("file", 1, "", "", "", since_ms=0, until_ms=0, counts=counts))
+    reply = await repo.api.get(f"/pull-counts/{target}", digests=digest)
+    assert reply["images"][digest]["pulls"] == expected

@@ -146,6 +146,16 @@ def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegion
     retry_on_503(lambda: promote(regions, US, {"build/app:v1": "mirror/app"})).raise_for_status()
     eventually(lambda: layers[1] <= blobs_at(ap))
 
+    def push_and_rename(target: str) -> set[str]:
+        blobs = push_layers(regions.clients[EU], "v1", noise(5000, target), repository="build/new")
+        path = "/api/v1/repository-renames/build/new"
+        retry_on_503(lambda: regions.clients[US].post(path, json={"target": target})).raise_for_status()
+        return blobs
+
+    assert push_and_rename("durable/renamed") <= blobs_at(us) & blobs_at(ap)
+    replicated = push_and_rename("mirror/renamed")
+    eventually(lambda: replicated <= blobs_at(ap))
+
 
 @pytest.mark.slow
 def test_immutable_image_is_signed_twice_and_verifies_after_promotion(regions: IsolatedRegions, tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ from consensus.state.commands import (
     WriteResources,
 )
 from consensus.state.machine import StateMachine
+from consensus.state.repositories.commands import RenameRepository
 from consensus.state.rules import quotas
 from consensus.state.view import StateReader
 from consensus.system import clock
@@ -455,3 +456,16 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
     registry.file_of(blob).unlink()
     assert [damaged.file for damaged in await registry.verify()] == [registry.archive.object_name(blob), name]
     assert path.read_bytes() == content
+
+
+async def test_rename_during_a_backup_leaves_it_complete(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def rename(*_: object) -> None:
+        registry.node.apply(RenameRepository(APP, 1, RepositoryName("shop/api")))
+        assert not registry.node.views.read(lambda txn: txn.blob(APP, blob))
+
+    blob = registry.push("v1")
+    monkeypatch.setattr("node.features.operations.backup.create._wait_for_pruning", rename)
+    assert (await registry.create()).manifest.blobs == 1
+    await registry.restore()
+    with closing(StateReader(registry.root / "new" / "state")) as reader:
+        assert reader.read(lambda txn: txn.blob(APP, blob))

@@ -19,8 +19,8 @@ from consensus.state.events import EventType
 from consensus.state.repositories.commands import DeleteRepository, RestoreRepository
 from consensus.state.repositories.descriptions import RepositoryTexts, read_texts, write_texts
 
-BATCH_SIZE = 500  # Tags and manifests.
-BATCH_BYTES = 256 * 1024  # A batch ends once its manifests have this size, which bounds their references.
+BATCH_SIZE = 100  # Tags and manifests. All other writes wait for a batch.
+BATCH_BYTES = 64 * 1024  # A batch ends once its manifests have this size, which bounds their references.
 MAX_SCANNED_EVENTS = 50_000
 
 _SELECT = "SELECT * FROM repository_deletions WHERE repository = ?"

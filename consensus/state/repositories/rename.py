@@ -108,15 +108,15 @@ def tag_violation(
     return None
 
 
-def is_too_large(connection: sqlite3.Connection, rules: Rules, command: RenameRepository) -> bool:
-    """Return whether the rename would move more than MAX_MOVED_ROWS. Under the same quotas, no size is too large."""
+def moved_rows(connection: sqlite3.Connection, rules: Rules, command: RenameRepository) -> int:
+    """Count the rows that move to other quotas or are taken over. The count is exact up to MAX_MOVED_ROWS."""
     old = command.repository.value
     new = command.target.value
     limit = MAX_MOVED_ROWS + 1
     (rows,) = connection.execute(_COUNT_DELETED_ROWS, (repository_id_of(connection, new), limit)).fetchone()
     if quotas.counting(rules, old) != quotas.counting(rules, new):
         rows += connection.execute(_COUNT_LIVE_ROWS, (command.repository_id, limit)).fetchone()[0]
-    return bool(rows > MAX_MOVED_ROWS)
+    return int(rows)
 
 
 def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandResult:
@@ -128,7 +128,7 @@ def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandRe
     new_tags = ctx.rows(_NEW_TAGS, command.checked_index, command.repository_id, MAX_NEW_TAGS + 1)
     if len(new_tags) > MAX_NEW_TAGS or _is_outdated(ctx, command):
         return resources.conflict(ctx)
-    if is_too_large(ctx.connection, ctx.rules(), command):
+    if moved_rows(ctx.connection, ctx.rules(), command) > MAX_MOVED_ROWS:
         return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
     if violation := tag_violation(ctx.connection, ctx.rules(), command, sorted(new_tags)):
         raise TagRuleBroken(violation)

@@ -141,6 +141,7 @@ byId("editor")?.addEventListener("input", () => {
   byId("show-yaml").hidden = false;
 });
 document.querySelectorAll("[data-refresh]").forEach(keepUpdated);
+byId("next-step")?.submit(); // A change that takes several requests continues without a click.
 byId("theme").addEventListener("click", switchTheme);
 document.addEventListener("click", (event) => {
   const button = event.target.closest("[data-copy]");

@@ -141,7 +141,8 @@ def delete_repository(client: ApiClient, repository: str, dry_run: bool, yes: bo
     result = client.call(deletion.delete_repository, request)
     while result.has_more:
         click.echo(f"deleted {_content(result.tags, result.manifests)} so far", err=True)
-        result = replace(client.call(deletion.delete_repository, request), consequences=result.consequences)
+        further = client.call(deletion.delete_repository, replace(request, deletion=result.deletion))
+        result = replace(further, consequences=result.consequences)
 
     if as_json:
         show_json(result)
@@ -189,8 +190,13 @@ def restore_repository(
         show_json(result)
     elif dry_run:
         click.echo(f"would restore up to {content} of {result.repository} (dry run)")
+    elif result.is_partly_expired:
+        click.echo(f"restored a part of {result.repository}")
     else:
         click.echo(f"restored {content} of {result.repository}")
+
+    if result.is_partly_expired:
+        raise click.ClickException(deletion.PARTLY_EXPIRED)
     if result.skipped_tags or result.skipped_manifests:
         skipped = _content(result.skipped_tags, result.skipped_manifests)
         raise click.ClickException(f"{skipped} were not restored, because they were pushed again, expired or purged")

@@ -13,6 +13,7 @@ from msgspec import Meta
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS_BY_REPOSITORY
+from consensus.state import events
 from consensus.state.commands import Command, CommandResult, ResultStatus
 from consensus.state.repositories.commands import DeleteRepository, RestoreRepository
 from consensus.state.repositories.descriptions import read_texts
@@ -35,13 +36,15 @@ from node.units import format_count, format_size
 
 REQUEST_SECONDS = 15.0
 MAX_LISTED_DELETIONS = 20
+PARTLY_EXPIRED = "the first part of the deletion has left the rollback window, so it cannot be undone"
 
 
 class RepositoryDeletionRequest(ApiRequest, frozen=True):
-    """A request to delete a repository."""
+    """A request to delete a repository. With `deletion`, it only continues the unfinished deletion with that id."""
 
     repository: Repository
     dry_run: bool = False
+    deletion: Annotated[int, Meta(ge=1, le=MAX_INTEGER)] | None = None
 
 
 class RepositoryRestoreRequest(ApiRequest, frozen=True):
@@ -57,7 +60,7 @@ class DeletedRepository(Schema, frozen=True):
 
     Attributes:
         deletion: The id with which to undo the deletion, or null for a dry run.
-        has_more: Whether the repository was too large for one request. Repeat the request to continue.
+        has_more: Whether the repository was too large for one request. Repeat it with `deletion` to continue.
     """
 
     dry_run: bool
@@ -76,6 +79,8 @@ class RestoredRepository(Schema, frozen=True):
         skipped_tags: The number of tags that this request left out, because they were set again or lack their image.
         skipped_manifests: The number of manifests that this request left out, because they have expired or were purged.
         has_more: Whether the deletion was too large for one request. Repeat the request with `deletion` to continue.
+        is_partly_expired: Whether the deletion's first events have been trimmed. Their tags and manifests stay deleted,
+            and are not counted as skipped.
     """
 
     dry_run: bool
@@ -86,6 +91,7 @@ class RestoredRepository(Schema, frozen=True):
     skipped_tags: int
     skipped_manifests: int
     has_more: bool
+    is_partly_expired: bool
 
 
 class RestorableDeletion(Schema, frozen=True):
@@ -121,7 +127,7 @@ async def delete_repository(services: Services, request: RepositoryDeletionReque
     name = request.repository
     services.caller.authorize(Action.PULL, name)
     require_removable(services.config, name)
-    counts, consequences = await read_in_background(services, partial(_plan_deletion, name))
+    counts, consequences = await read_in_background(services, partial(_plan_deletion, name, request.deletion))
     if request.dry_run:
         return DeletedRepository(request.dry_run, name, counts.tags, counts.manifests, consequences)
 
@@ -168,6 +174,7 @@ async def restore_repository(services: Services, request: RepositoryRestoreReque
         progress = f"The restore of {repository} has stopped. Repeat it to continue."
         results = await _propose_batches(services, RestoreRepository(repository, deletion.id, sparse), progress)
 
+    oldest_event = await services.read(events.anchor)
     return RestoredRepository(
         dry_run=request.dry_run,
         repository=request.repository,
@@ -177,6 +184,7 @@ async def restore_repository(services: Services, request: RepositoryRestoreReque
         skipped_tags=sum(len(result.tags) for result in results),
         skipped_manifests=sum(len(result.digests) for result in results),
         has_more=bool(results) and not results[-1].created,
+        is_partly_expired=deletion.id < oldest_event.cursor,
     )
 
 
@@ -197,10 +205,16 @@ async def _propose_batches(services: Services, command: Command, progress: str) 
             return results
 
 
-def _plan_deletion(name: str, txn: ReadTxn) -> tuple[queries.RepositoryCounts, tuple[str, ...]]:
+def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[queries.RepositoryCounts, tuple[str, ...]]:
     """Check the whole repository, so that a rule does not stop the deletion halfway. Return its consequences."""
     require_version(txn)
     counts = queries.counts(txn, name)
+    if continued:  # The first request has checked the tags, and apply checks each batch.
+        newest = queries.deletions(txn, counts.id, MAX_INTEGER, limit=1)
+        if not any(row.id == continued and row.is_open for row in newest):
+            raise Conflict(f"cannot continue deletion {continued}: {name} has been deleted, restored or renamed since")
+        return counts, ()
+
     texts = txn.inspect(partial(read_texts, repository=counts.id))
     if not counts.manifests and not any(texts):
         raise NotFound(f"repository {name} not found")

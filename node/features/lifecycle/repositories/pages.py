@@ -91,14 +91,17 @@ async def restore(view: View) -> Response:
 
     request = deletion.RepositoryRestoreRequest(repository, view.number("deletion"))
     result = await view.api.call(deletion.restore_repository, request)
-    warning = ""
-    if result.skipped_tags or result.skipped_manifests:
-        skipped = f"{format_count(result.skipped_tags, 'tag')} and {format_count(result.skipped_manifests, 'manifest')}"
-        warning = f" Warning: {skipped} were not restored, because they were pushed again, expired or purged."
-
+    skipped = result.skipped_tags + result.skipped_manifests
+    if view["skipped"]:
+        skipped += view.number("skipped")
     if result.has_more:
-        message = f"Warning: only a part of this large repository is restored. Restore it again to continue.{warning}"
-        return view.redirect(_DELETED + repository, message)
+        return view.render("repository_progress", activity=f"Restoring {repository}", values={"skipped": skipped})
+
+    warning = ""
+    if skipped:
+        warning += f" Warning: {skipped:,} of its tags and manifests were left out: pushed again, expired or purged."
+    if result.is_partly_expired:
+        warning += f" Warning: {deletion.PARTLY_EXPIRED}."
     return view.redirect(f"/repositories/{repository}", f"Restored {repository}.{warning}")
 
 
@@ -137,11 +140,12 @@ async def _rename(view: View, repository: str) -> Response:
 
 
 async def _delete(view: View, repository: str) -> Response:
-    request = deletion.RepositoryDeletionRequest(repository, dry_run=not view.form.get("confirmed"))
+    continued = view.number("deletion") if view["deletion"] else None
+    request = deletion.RepositoryDeletionRequest(repository, dry_run=not view.form.get("confirmed"), deletion=continued)
     result = await view.api.call(deletion.delete_repository, request)
     if result.has_more:
-        message = "Warning: only a part of this large repository is deleted. Delete it again to continue."
-        return view.redirect(_SETTINGS + repository, message)
+        values = {"deletion": result.deletion}
+        return view.render("repository_progress", activity=f"Deleting {repository}", values=values)
 
     question = view.confirm(f"Delete {repository}?", "Delete", _SETTINGS + repository, result.consequences)
     return question or view.redirect(_DELETED + repository, f"Deleted {repository}.")

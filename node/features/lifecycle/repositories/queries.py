@@ -27,6 +27,7 @@ class DeletionRow(NamedTuple):
     time_ms: int
     tags: int
     manifests: int
+    is_open: bool  # Whether it has been neither finished nor partly undone.
 
 
 def counts(txn: ReadTxn, name: str) -> RepositoryCounts:
@@ -65,10 +66,30 @@ def uncounted_bytes(txn: ReadTxn, repository: int, quota: str) -> int:
     return int(txn.query(query, repository, quota)[0][0])
 
 
+def pending_sizes(txn: ReadTxn, repository: int) -> dict[bytes, int]:
+    """Return the sizes in bytes of the blobs that wait for a manifest, by digest."""
+    query = "SELECT digest, size_bytes FROM pending_links CROSS JOIN blobs ON id = blob WHERE repository = ?"
+    return dict(txn.query(query, repository))
+
+
+def count_jobs(txn: ReadTxn, name: str) -> int:
+    """Return the number of queued scans and verifications."""
+    return int(txn.query("SELECT count(*) FROM jobs WHERE repository = ?", name)[0][0])
+
+
+def has_former_content(txn: ReadTxn, repository: int) -> bool:
+    """Return whether a repository without manifests still has deleted ones, or a description."""
+    query = (
+        "SELECT 1 FROM deleted_manifests WHERE repository = ?1"
+        " UNION ALL SELECT 1 FROM repository_texts WHERE repository = ?1 LIMIT 1"
+    )
+    return bool(txn.query(query, repository))
+
+
 def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[DeletionRow]:
     """Return up to `limit` deletions that can be undone and whose id is at most `upto`, newest first."""
     query = (
-        "SELECT id, time_ms, tags, manifests FROM repository_deletions WHERE repository = ? AND id <= ?"
+        "SELECT id, time_ms, tags, manifests, is_open FROM repository_deletions WHERE repository = ? AND id <= ?"
         " ORDER BY id DESC LIMIT ?"
     )
     return [DeletionRow(*row) for row in txn.query(query, repository, upto, limit)]

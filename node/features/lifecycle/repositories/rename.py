@@ -16,12 +16,12 @@ from consensus.db.usage_schema import REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import PROJECT_KIND, project_of
-from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PINS_BY_REPOSITORY, attachment_subject
+from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PINS_BY_REPOSITORY, Violation, attachment_subject
 from consensus.proposer import current_actor
 from consensus.state.commands import ResultStatus
 from consensus.state.repositories.commands import RenameRepository
 from consensus.state.repositories.names import MAX_RENAMES, name_periods
-from consensus.state.repositories.rename import MAX_MOVED_ROWS, is_too_large, tag_violation
+from consensus.state.repositories.rename import MAX_MOVED_ROWS, moved_rows, tag_violation
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn
 from node import errors
@@ -38,7 +38,7 @@ from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.checks import ROLLBACK_ACTIONS, ContentDestination
 from node.registry.purposes import Purpose
-from node.registry.rules import Addition, check_deleted, limits_of
+from node.registry.rules import MAX_PENDING_BLOBS, PENDING_QUOTA_FACTOR, Addition, check_deleted, limits_of
 from node.schemas.api import ApiRequest, Repository
 from node.schemas.base import Schema
 from node.units import format_count
@@ -47,6 +47,9 @@ from replication.placement.rules import denied_regions, durability_of
 MAX_ATTEMPTS = 8
 MAX_CHECKED_IMAGES = 2000  # If the new name has other admission policies.
 MAX_COPIED_BLOBS = 50_000  # If the new name has a stricter durability rule.
+MAX_DELEGATED_ROWS = 50_000  # For anyone but an administrator, because all other writes wait for a rename.
+ROWS_PER_PIN = 50  # Moving a pin takes about as long as moving this many rows.
+BYTES_PER_ROW = 128  # The same for the metadata that is taken over from the new name.
 CONCURRENT_VERDICTS = 32
 COPY_BATCH_SIZE = 1000
 COPY_WAIT_SECONDS = 45.0
@@ -89,7 +92,8 @@ async def rename_repository(services: Services, request: RenameRequest) -> Renam
     """Rename a repository atomically, with its tag history, deleted images, scans, pins and description.
 
     The caller needs the permissions pull, push and delete on the old name, and push on the new one. A move to another
-    project also needs grant on the old name. A rename that would escape a rule is refused.
+    project also needs grant on the old name, and a new name with deleted images needs pull and delete. A rename that
+    would escape a rule is refused.
     """
     old = RepositoryName(request.repository)
     new = RepositoryName.parse(request.target)
@@ -140,6 +144,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     if not counts.manifests:
         raise NotFound(f"repository {old} not found")
     _check_names(services, txn, old, new)
+    taken_over = _check_former_content(txn, services.caller, new.value)
 
     kinds = selecting_kinds(services.resources.kinds.values())
     relied_on = (*(kind.name for kind in kinds), PROJECT_KIND, ROLE.name, "Group", "Upstream")
@@ -147,6 +152,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     _check_tags(txn, command)
     changes = RuleChanges(txn, kinds, services.caller, old.value, new.value)
     changes.authorize()
+    _check_size(txn, command, services.caller)
     _check_quotas(txn, command, counts, services.caller.name)
 
     policy = txn.policy().policy
@@ -157,7 +163,7 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
         policy=policy,
         images=_images_to_admit(txn, counts.id) if changes.may_block_images else [],
         blobs=_blobs_to_copy(txn, counts.id) if needs_copies else [],
-        consequences=[*_consequences(policy, old.value, new.value, counts), *changes.consequences()],
+        consequences=[*_consequences(policy, old.value, new.value, counts), *taken_over, *changes.consequences()],
     )
 
 
@@ -178,6 +184,41 @@ def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: Rep
             raise Forbidden(f"{refusal}: only an administrator can change Pin {pin}, which has the old name")
 
 
+def _check_former_content(txn: ReadTxn, caller: Caller, new: str) -> list[str]:
+    """Authorize replacing the history of the new name, and return the consequences."""
+    if not queries.has_former_content(txn, queries.counts(txn, new).id):
+        return []
+    if not all(caller.allows(action, new) for action in ROLLBACK_ACTIONS):
+        raise Forbidden(
+            f"the name {new} has been in use, so a rename to it needs the permissions pull and delete there. "
+            "Choose another name, or ask a maintainer."
+        )
+    return [
+        f"The tag history and the description of the former {new} are replaced.",
+        "Its deleted images become part of this repository, and a restore adds them to it.",
+    ]
+
+
+def _check_size(txn: ReadTxn, command: RenameRepository, caller: Caller) -> None:
+    old = command.repository.value
+    refusal = f"cannot rename {old} to {command.target}"
+    rows = txn.inspect(partial(moved_rows, rules=txn.rules(), command=command))
+    if rows > MAX_MOVED_ROWS:
+        raise TooLarge(
+            f"{refusal}: more than {MAX_MOVED_ROWS:,} manifests and references would move to other quotas, or be "
+            f"taken over from the new name. {_TOO_LARGE_ADVICE}"
+        )
+
+    rows += queries.count_jobs(txn, old)
+    rows += ROWS_PER_PIN * len(txn.indexed(PINS_BY_REPOSITORY).group(old))
+    rows += queries.counts(txn, command.target.value).metadata_bytes // BYTES_PER_ROW
+    if rows > MAX_DELEGATED_ROWS and not caller.allows(Action.MANAGE):
+        raise TooLarge(
+            f"{refusal}: moving this many images, pins and queued scans, or taking over the new name's deleted "
+            "images, would delay other projects. Ask an administrator to rename it."
+        )
+
+
 def _check_tags(txn: ReadTxn, command: RenameRepository) -> None:
     rules = txn.rules()
     tags = queries.all_tags(txn, command.repository_id)
@@ -192,12 +233,6 @@ def _check_tags(txn: ReadTxn, command: RenameRepository) -> None:
 def _check_quotas(txn: ReadTxn, command: RenameRepository, counts: queries.RepositoryCounts, account: str) -> None:
     """Check the quotas that only the new name has, so that a dry run fails as the state machine would."""
     rules = txn.rules()
-    if txn.inspect(lambda connection: is_too_large(connection, rules, command)):
-        raise TooLarge(
-            f"cannot rename {command.repository} to {command.target}: more than {MAX_MOVED_ROWS:,} manifests and "
-            f"references would move to other quotas, or be taken over from the new name. {_TOO_LARGE_ADVICE}"
-        )
-
     limits = limits_of(txn, command.target.value, account)
     is_new_name = not queries.counts(txn, command.target.value).id
     for name in sorted(quotas.counting(rules, command.target.value) - quotas.counting(rules, command.repository.value)):
@@ -213,6 +248,18 @@ def _check_quotas(txn: ReadTxn, command: RenameRepository, counts: queries.Repos
         max_bytes = limits[name].max_bytes
         if max_bytes is not None:
             check_deleted(txn, name, max_bytes, [None])
+            _check_pending_blobs(txn, counts.id, name, PENDING_QUOTA_FACTOR * max_bytes)
+
+
+def _check_pending_blobs(txn: ReadTxn, repository: int, quota: str, limit_bytes: int) -> None:
+    """Blobs without a manifest move too, so they must fit in the limit that their uploads would have had."""
+    moved = queries.pending_sizes(txn, repository)
+    present = dict(txn.inspect(partial(quotas.pending_blobs, name=quota, limit=MAX_PENDING_BLOBS)))
+    together = moved | present
+    total_bytes = sum(together.values())
+    if moved and (total_bytes > limit_bytes or len(together) > MAX_PENDING_BLOBS):
+        violation = Violation("bytes", quota, usage=total_bytes, needed=sum(moved.values()), limit=limit_bytes)
+        raise errors.TooManyPendingBlobs(violation)
 
 
 def _required_copies(policy: ReplicationPolicy, repository: RepositoryName) -> int:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from chaos.harness.images import digest_of
+from consensus.state.commands import TrimEvents
 from consensus.state.repositories import deletion as batches
 from node.features.lifecycle.repositories import deletion, rename
+from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
 from tests.support.management import Json, document, managed_node, problems
@@ -134,6 +138,68 @@ async def test_large_repository_is_deleted_and_restored(team: Team, monkeypatch:
     newer = await admin.node.push_image("pay/app", "v3", "newer")
     assert "1 tag and 0 manifests were not restored" in await undo(team, output, code=1)
     assert newer in await team.run("carol", "tag list pay/app --json")
+
+
+async def test_console_continues_a_large_deletion_and_restore(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def finish(page: str, form: dict[str, str]) -> dict[str, str]:
+        while (response := await browser.send_form(f"/ui/repositories/-/{page}/pay/app", form)).status_code == 200:
+            next_step = response.text.split('id="next-step"')[1]
+            form = dict(re.findall(r'name="(\w+)" value="([^"]*)"', next_step))
+        assert response.status_code == 303
+        return form
+
+    monkeypatch.setattr(batches, "BATCH_SIZE", 1)
+    monkeypatch.setattr(deletion, "REQUEST_SECONDS", 0)
+    async with console_node(data_dir) as node:
+        for tag in ("v1", "v2"):
+            await node.admin.node.push_image("pay/app", tag, tag)
+        browser = await Browser(node).log_in(await node.user("root", "admin"))
+        deleted = await finish("settings", {"change": "delete", "confirmed": "yes"})
+        await node.admin.node.push_image("pay/app", "v2", "newer")
+        assert (await finish("deleted", {"deletion": deleted["deletion"]}))["skipped"] == "1"
+        assert len(await node.admin.items("/repositories/pay/app/tags")) == 2
+
+
+async def test_deletion_does_not_continue_in_the_next_repository_with_the_name(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "BATCH_SIZE", 1)
+    monkeypatch.setattr(deletion, "REQUEST_SECONDS", 0)
+    admin = team.node.admin
+    await push(team.node, "pay/app")
+    started = await admin.post("/repository-deletions/pay/app")
+    await admin.post("/repository-renames/pay/app", target="pay/api")
+    await push(team.node, "pay/app")
+    response = await admin.client.post("/repository-deletions/pay/app", json={"deletion": started["deletion"]})
+    assert "cannot continue" in problems(response, 409)[""]
+
+
+async def test_restore_reports_that_the_first_events_of_the_deletion_are_trimmed(team: Team) -> None:
+    await push(team.node, "pay/app")
+    deleted = await team.json("carol", "repo delete pay/app --yes")
+    await team.node.admin.node.proposer.propose(TrimEvents(deleted["deletion"] + 1, 0))
+    assert deletion.PARTLY_EXPIRED in await team.run("carol", "repo restore pay/app", code=1)
+
+
+async def test_move_to_another_project_has_the_limits_of_a_writer(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    admin = team.node.admin
+    await admin.post("/projects", name="shop", maintainers=["user:bob"])
+    await admin.apply(document("RoleBinding", "guest", {"subjects": ["user:carol"], "role": "writer"}, project="shop"))
+    for name in ("pay/app", "shop/old"):
+        await push(team.node, name)
+    await team.run("bob", "repo delete shop/old --yes")
+    assert "needs the permissions pull and delete" in await team.run("carol", "repo rename pay/app shop/old", code=1)
+    assert "the former shop/old" in await team.run("root", "repo rename pay/app shop/old --dry-run")
+
+    await admin.apply(document("Quota", "small", {"repositories": ["shop/small"], "max_bytes": 5000}))
+    blob = bytes(20_000)
+    await admin.node.client.post("/v2/pay/app/blobs/uploads/", params={"digest": digest_of(blob)}, content=blob)
+    assert "without a manifest" in await team.run("carol", "repo rename pay/app shop/small", code=1)
+
+    monkeypatch.setattr(rename, "MAX_DELEGATED_ROWS", 1)
+    assert "Ask an administrator" in await team.run("carol", "repo rename pay/app shop/app", code=1)
+    await team.run("carol", "repo rename pay/app pay/api")
+    await team.run("root", "repo rename pay/api shop/app")
 
 
 async def test_tags_are_deleted_and_restored_together(team: Team) -> None:

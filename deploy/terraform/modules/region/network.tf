@@ -183,6 +183,7 @@ locals {
     for name, cidr in var.member_cidrs : {
       "Raft, ${name}"     = { cidr = cidr, port = 5200 }
       "Peer API, ${name}" = { cidr = cidr, port = 5300 }
+      "Drills, ${name}"   = { cidr = cidr, port = 5000 }
     }
   ]...)
   monitoring_rules = { for cidr in toset(var.monitoring_cidrs) : "Metrics, ${cidr}" => { cidr = cidr, port = 5100 } }

@@ -68,7 +68,7 @@ class DrillJob(Schema, frozen=True, kw_only=True):
 
 
 class PlannedDrill(Schema, frozen=True, kw_only=True):
-    """What a drill does.
+    """The steps and objectives of a drill.
 
     Attributes:
         id: The id of the run, or "" after a dry run.

@@ -357,7 +357,8 @@ class _Facts:
         if rule.only_fixable and not finding.fixed_in:
             return False
 
-        found_ms = int(1000 * datetime.fromisoformat(finding.found).timestamp()) if finding.found else None
+        times = [finding.found, *(rating.found for rating in finding.earlier_ratings if rule.denies(rating.severity))]
+        found_ms = min(int(1000 * datetime.fromisoformat(time).timestamp()) if time else 0 for time in times)
         return not self._is_in_grace_period(rule, found_ms)
 
     def _is_in_grace_period(self, rule: VulnerabilityRule, found_ms: int | None) -> bool:
@@ -450,6 +451,7 @@ def _finding_variable(finding: ScanFinding) -> dict[str, object]:
         "epss": finding.epss or 0.0,
         "aliases": list(finding.aliases),
         "scanners": list(finding.scanners),
+        "earlier_ratings": list(map(msgspec.structs.asdict, finding.earlier_ratings)),
     }
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import tempfile
+from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from node.features.security.advisories import feeds, notices, queries
 from node.features.security.advisories.metrics import MATCHING_SECONDS
 from node.features.security.advisories.queries import StoredPackage
 from node.features.security.inspection import model
-from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches
+from node.features.security.inspection.model import Advisory, PackageMatches, Severity, rating_times
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import Subscription, writes_while
@@ -279,23 +280,17 @@ def _with_times(new: PackageMatches, old: bytes | None, now_ms: int) -> PackageM
     if old is None:
         return new
 
-    known: dict[str, list[Advisory]] = {}
+    ratings = defaultdict[str, list[tuple[Severity, int]]](list)
     for advisory in msgspec.msgpack.decode(old, type=PackageMatches).advisories:
         for name in (advisory.id, *advisory.aliases):
-            known.setdefault(name, []).append(advisory)
+            ratings[name] += [(advisory.severity, advisory.found_ms), *advisory.lower_ratings_ms.items()]
 
-    dated = tuple(replace(advisory, found_ms=_found_ms(advisory, known, now_ms)) for advisory in new.advisories)
-    return replace(new, advisories=dated)
-
-
-def _found_ms(advisory: Advisory, known: dict[str, list[Advisory]], now_ms: int) -> int:
-    rank = SEVERITIES.index(advisory.severity)
-    times_ms = []
-    for name in (advisory.id, *advisory.aliases):
-        times_ms += [earlier.found_ms for earlier in known.get(name, ()) if SEVERITIES.index(earlier.severity) >= rank]
-
-    first_ms = min(times_ms, default=now_ms)
-    return 0 if clock.is_future(first_ms, now_ms) else first_ms
+    dated = []
+    for advisory in new.advisories:
+        earlier = [rating for name in (advisory.id, *advisory.aliases) for rating in ratings[name]]
+        found_ms, lower_ratings_ms = rating_times(advisory.severity, earlier, now_ms)
+        dated.append(replace(advisory, found_ms=found_ms, lower_ratings_ms=lower_ratings_ms))
+    return replace(new, advisories=tuple(dated))
 
 
 async def match_packages(context: ControllerContext) -> None:

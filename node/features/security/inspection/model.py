@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -99,6 +100,7 @@ class Advisory(_Value, frozen=True):
         known_exploited: Whether CISA's catalog of known exploited vulnerabilities lists it.
         found_ms: When an update of the advisories added this match or raised its severity, or 0 if the package had it
             from the start.
+        lower_ratings_ms: The `found_ms` of each lower severity that it had before.
     """
 
     id: str
@@ -110,6 +112,22 @@ class Advisory(_Value, frozen=True):
     epss: float | None = None
     known_exploited: bool = False
     found_ms: int = 0
+    lower_ratings_ms: dict[Severity, int] = {}
+
+
+def rating_times(
+    severity: Severity, earlier: Iterable[tuple[Severity, int]], now_ms: int
+) -> tuple[int, dict[Severity, int]]:
+    """Return `found_ms` and `lower_ratings_ms` of a finding, given its earlier severities with their Unix times."""
+    found_ms = now_ms
+    lower_ratings_ms: dict[Severity, int] = {}
+    for rating, recorded_ms in earlier:
+        time_ms = 0 if clock.is_future(recorded_ms, now_ms) else recorded_ms
+        if SEVERITIES.index(rating) >= SEVERITIES.index(severity):
+            found_ms = min(found_ms, time_ms)
+        else:
+            lower_ratings_ms[rating] = min(time_ms, lower_ratings_ms.get(rating, time_ms))
+    return found_ms, lower_ratings_ms
 
 
 class PackageMatches(_Value, frozen=True):

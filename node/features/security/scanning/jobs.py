@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
@@ -445,14 +446,12 @@ class JobRun:
 
 def _with_found_times(report: ExternalReport, previous: ExternalReport, now_ms: int) -> ExternalReport:
     """Give each finding its time from the previous report, or `now_ms` if it is new or has a higher severity."""
-    known_since: dict[tuple[str, str, str], int] = {}
-    for finding in previous.findings:
-        for severity in SEVERITIES[: SEVERITIES.index(finding.severity) + 1]:
-            key = (finding.id, finding.package, severity)
-            known_since[key] = min(finding.found_ms, known_since.get(key, finding.found_ms))
+    ratings = defaultdict[tuple[str, str], list[tuple[model.Severity, int]]](list)
+    for known in previous.findings:
+        ratings[known.id, known.package] += [(known.severity, known.found_ms), *known.lower_ratings_ms.items()]
 
     findings = []
     for finding in report.findings:
-        found_ms = known_since.get((finding.id, finding.package, finding.severity), now_ms)
-        findings.append(replace(finding, found_ms=found_ms))
+        found_ms, lower_ratings_ms = model.rating_times(finding.severity, ratings[finding.id, finding.package], now_ms)
+        findings.append(replace(finding, found_ms=found_ms, lower_ratings_ms=lower_ratings_ms))
     return replace(report, findings=tuple(findings))

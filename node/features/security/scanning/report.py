@@ -56,6 +56,13 @@ ScanStatus = Literal["completed", "pending", "failed"]
 decode_matches = msgspec.msgpack.Decoder(PackageMatches).decode
 
 
+class EarlierRating(Schema, frozen=True):
+    """A lower severity that a finding had, and the time from which it had it, if that was after the image's push."""
+
+    severity: Severity
+    found: Time | None
+
+
 class ScanFinding(Schema, frozen=True):
     """A vulnerability in one version of a package.
 
@@ -84,6 +91,7 @@ class ScanFinding(Schema, frozen=True):
     scanners: tuple[str, ...]
     found: Time | None
     suppressed_by: str = ""
+    earlier_ratings: tuple[EarlierRating, ...] = ()
 
 
 class ScanReport(Schema, frozen=True):
@@ -370,6 +378,7 @@ class ReportBuilder:
                 fixed_in=finding.fixed_in,
                 summary=finding.summary,
                 found_ms=finding.found_ms,
+                lower_ratings_ms=finding.lower_ratings_ms,
             )
             yield self._finding(_Package(finding.package, finding.version), advisory, image, scanner)
 
@@ -421,11 +430,17 @@ class ReportBuilder:
                 for gap in package_gaps(row.url, matches.not_covered):
                     self._record_gap(gap, [package.name], added_ms)
             for advisory in matches.advisories:
-                dated = replace(advisory, found_ms=added_ms) if added_ms > advisory.found_ms else advisory
-                yield self._finding(package, dated, image, scanner)
+                yield self._finding(package, advisory, image, scanner, added_ms)
 
-    def _finding(self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str) -> ScanFinding:
+    def _finding(
+        self, package: _Package, advisory: Advisory, image: ManifestInfo, scanner: str, added_ms: int = 0
+    ) -> ScanFinding:
+        def found(matched_ms: int) -> Time | None:
+            known_ms = max(matched_ms, added_ms)
+            return timestamp(known_ms) if known_ms > image.pushed_ms else None
+
         self._count()
+        ratings = [EarlierRating(severity, found(time_ms)) for severity, time_ms in advisory.lower_ratings_ms.items()]
         return ScanFinding(
             package=package.name,
             version=package.version,
@@ -439,7 +454,8 @@ class ReportBuilder:
             known_exploited=advisory.known_exploited,
             summary=advisory.summary,
             scanners=(scanner,),
-            found=timestamp(advisory.found_ms) if advisory.found_ms > image.pushed_ms else None,
+            found=found(advisory.found_ms),
+            earlier_ratings=tuple(ratings),
         )
 
     def _result(
@@ -511,6 +527,7 @@ def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions
         fixed_in=old.fixed_in or new.fixed_in,
         scanners=tuple(dict.fromkeys((*old.scanners, *new.scanners))),
         found=min(old.found, new.found) if old.found and new.found else None,
+        earlier_ratings=tuple(dict.fromkeys((*old.earlier_ratings, *new.earlier_ratings))),
         suppressed_by=reason if old.suppressed_by else "",
     )
 

@@ -73,6 +73,7 @@ class ExternalFinding(_Stored, frozen=True):
     summary: str = ""
     score: float | None = None
     found_ms: int = 0
+    lower_ratings_ms: dict[Severity, int] = {}
 
 
 class ExternalReport(_Stored, frozen=True):

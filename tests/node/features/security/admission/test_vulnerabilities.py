@@ -99,6 +99,18 @@ async def test_grace_period_covers_only_images_that_were_pushed_before_the_findi
     assert "PYSEC-2" in await node.refusal("prod/app", "old")
 
 
+async def test_higher_severity_starts_a_grace_period_only_if_the_lower_one_was_allowed(node: ScanningNode) -> None:
+    await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="high"))
+    await node.push("prod/app", CLEAN, "v1")
+    await node.report("prod/app", "v1")
+    await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
+
+    await node.api.apply(limit(deny_severity="critical", grace_period_seconds=3600))
+    assert not await node.refusal("prod/app", "v1")
+    await node.api.apply(limit(deny_severity="high", grace_period_seconds=3600))
+    assert "(critical" in await node.refusal("prod/app", "v1")
+
+
 async def test_what_cannot_be_judged_is_refused_by_default_and_a_failed_scan_always(node: ScanningNode) -> None:
     await node.push("prod/app", image_of(layer(npm_package("left-pad", "1.0.0"))), "npm")
     await node.push("prod/app", image_of(b"not a tar archive" * 100), "broken")

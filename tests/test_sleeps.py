@@ -40,6 +40,7 @@ TIMERS = {
     "lifecycle/webhooks": ["the retry of a delivery", "the retry of a call to the metadata server"],
     "operations/backup": ["the renewal of the destination's lock", "the release of that lock"],
     "operations/divergence": ["the age of the last check", "the hashes of other members"],
+    "operations/drills": ["the exit of the runner's process", "the retry of its interruption"],
     "operations/enrollment": ["other members to load their certificates"],
     "operations/faults": ["the fault file", "an injected delay", "the cache of that file", "the expiry of a fault"],
     "operations/members": ["the retry of a membership change", "the releases of other members"],

@@ -149,9 +149,12 @@ def test_any_command_that_encodes_can_be_applied(
 
 
 def visible_rows(path: Path) -> list[tuple[object, ...]]:
-    """Return all rows except those that track client sessions and log time."""
+    """Return all rows except those that track client sessions, log time and the hash of the log."""
     connection = files.open_reader(path)
-    query = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT IN ('meta', 'proposers', 'results')"
+    query = (
+        "SELECT name FROM sqlite_schema WHERE type = 'table'"
+        " AND name NOT IN ('meta', 'proposers', 'results', 'log_hashes')"
+    )
     tables = connection.execute(query).fetchall()
     rows = [row for (table,) in tables for row in connection.execute(f"SELECT * FROM {table}")]
     connection.close()

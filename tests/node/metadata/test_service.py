@@ -228,7 +228,7 @@ async def test_commands_are_counted_by_name_and_status(tmp_path: Path) -> None:
 def test_command_label_values_are_fixed() -> None:
     """Dashboards and alerts use these values, so renaming a command class must not change them."""
     assert command_name(record(1)) == "record_blobs"  # The label is the tag of the command's type.
-    assert [kind.__struct_config__.tag for kind in Command.__subclasses__()] == [
+    assert {kind.__struct_config__.tag for kind in Command.__subclasses__()} == {
         "register_proposer",
         "record_blobs",
         "mount_blob",
@@ -260,6 +260,10 @@ def test_command_label_values_are_fixed() -> None:
         "raise_cluster_version",
         "check_state",
         "open_intent",
+        "rename_repository",
+        "delete_repository",
+        "restore_repository",
+        "describe_repository",
         "end_intents",
         "record_pending_blob",
         "assign_jobs",
@@ -269,4 +273,4 @@ def test_command_label_values_are_fixed() -> None:
         "record_notices",
         "record_usage",
         "trim_usage",
-    ]
+    }

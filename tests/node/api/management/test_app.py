@@ -38,6 +38,7 @@ FIELDS: dict[str, Any] = {
     "repository": "team/app",
     "repositories": "team/app",
     "reference": "v1",
+    "old_reference": "v1",
     "tag": "v1",
     "tags": "v1",
     "digest": f"sha256:{'0' * 64}",
@@ -98,6 +99,10 @@ async def call(client: httpx.AsyncClient, operation: Operation[Any, Any], **head
         body["repositories"] = [FIELDS["repositories"]]
     if operation.name == "set_project_member":
         body["role"] = "reader"
+    if operation.name == "rename_repository":
+        body["target"] = "team/renamed"
+    if operation.name in ("delete_tags", "restore_tags"):
+        body["tags"] = [{"repository": "team/app", "tag": "v1"}]
     if operation.name == "pin_images":
         body["images"] = [{"repository": "team/app", "reference": "v1"}]
     if operation.name == "preview_admission_draft":

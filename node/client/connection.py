@@ -112,15 +112,22 @@ def open_registry_client(client: ApiClient) -> contextlib.AbstractContextManager
 
 def cluster_urls(client: ApiClient) -> set[str]:
     """Return the URLs that are known to lead to the client's cluster, without asking any server."""
+    return _own_urls(client).union(region_urls(client))
+
+
+def region_urls(client: ApiClient) -> dict[str, str]:
+    """Return the names of the regions by their URLs if the client's cluster is the local one, and otherwise nothing."""
+    regions = _local_regions()
+    is_local = any(regions[url].supervisor_pid() for url in _own_urls(client) & regions.keys())
+    return {url: region.name for url, region in regions.items()} if is_local else {}
+
+
+def _own_urls(client: ApiClient) -> set[str]:
     urls = {_as_address(client.server)}
     if client.config:
         urls.add(_as_address(_registry_url(client.config)))
         if client.config.http.external_url:
             urls.add(client.config.http.external_url)
-
-    regions = _local_regions()
-    if any(regions[url].supervisor_pid() for url in urls & regions.keys()):
-        urls.update(regions)
     return urls
 
 

@@ -19,7 +19,7 @@ from consensus.errors import InvalidName
 from consensus.model import globs
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from node.client.api import ApiClient
-from node.client.connection import cluster_urls
+from node.client.connection import cluster_urls, region_urls
 from node.client.logins import read_logins
 from node.client.output import warn
 
@@ -100,6 +100,15 @@ def without_host(client: ApiClient, text: str) -> str:
     if "*" not in text and not _is_repository(client, text):
         warn(f"{first_segment} is not the address of {client.server}, so it counts as a part of the repository's name")
     return text
+
+
+def region_of(client: ApiClient, text: str) -> str:
+    """Return the region that the host of a valid reference stands for, or "" for that of the connected server."""
+    first_segment, has_slash, _ = _SCHEME.sub("", text.strip()).partition("/")
+    host = _HOST.fullmatch(first_segment) if has_slash else None
+    if host is None:
+        return ""
+    return next((region for url, region in region_urls(client).items() if _is_address_of(host, url)), "")
 
 
 def _is_address_of(host: re.Match[str], url: str) -> bool:

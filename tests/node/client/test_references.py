@@ -7,7 +7,7 @@ import click
 import pytest
 
 from node.client.logins import SavedLogin, edit_logins
-from node.client.references import parse_image, parse_repositories, repository_of
+from node.client.references import parse_image, parse_repositories, region_of, repository_of
 
 DIGEST = f"sha256:{'0' * 64}"
 REPOSITORIES = {"docker.io/library/alpine", "registry.example.com/odd"}
@@ -80,3 +80,15 @@ def test_glob_of_repositories_that_are_named_after_the_host_is_not_widened() -> 
     assert parse_repositories(CLIENT, "registry.example.com/team/**") == "team/**"
     with pytest.raises(click.UsageError, match="ambiguous"):
         parse_repositories(CLIENT, "registry.example.com/**")
+
+
+def test_host_of_a_local_region_selects_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    regions = {"http://127.0.0.1:7401": Mock(), "http://127.0.0.1:7403": Mock()}
+    regions["http://127.0.0.1:7403"].name = "ap"
+    monkeypatch.setattr("node.client.connection._local_regions", lambda: regions)
+    client = Mock(server="http://127.0.0.1:7401", config=None)
+
+    assert region_of(client, "127.0.0.1:7403/team/app:1") == "ap"
+    assert region_of(client, "docker://localhost:7403/team/app:1") == "ap"
+    assert region_of(client, "localhost:7403") == ""
+    assert region_of(CLIENT, "127.0.0.1:7403/team/app:1") == ""

@@ -9,7 +9,7 @@ from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_principal
 from node.client.output import json_option, printable, row_of, show_json, show_table
-from node.client.references import parse_image
+from node.client.references import parse_image, region_of
 from node.features.operations.images.check.api import PullCheckQuery, check_pull
 from node.features.operations.images.check.results import PullCheck
 from node.units import format_size
@@ -20,7 +20,12 @@ _EXIT_CODES = {"allowed": 0, "refused": 1, "unknown": NOT_READY}
 @click.command("check")
 @click.argument("image", metavar="REF")
 @click.option("--as", "subject", default="", metavar="SUBJECT", help="An account, a group or anonymous. Default: you.")
-@click.option("--region", default="", metavar="REGION", help="The region to pull from. Default: the one that answers.")
+@click.option(
+    "--region",
+    default="",
+    metavar="REGION",
+    help="The region to pull from. Default: that of REF's host, or else the one that answers.",
+)
 @click.option("--platform", default="", metavar="OS/ARCH", help="Check only this platform of an index.")
 @click.option("--address", default="", metavar="IP", help="The client's address, for a robot with allowed_networks.")
 @pass_client
@@ -43,6 +48,7 @@ def check(
     """
     repository, reference = parse_image(client, image)
     subject = subject if subject == AUTHENTICATED else parse_principal(subject)
+    region = region or region_of(client, image)
     query = PullCheckQuery(str(repository), str(reference), subject, region, platform, address)
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(check_pull, query)

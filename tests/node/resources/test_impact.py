@@ -104,6 +104,34 @@ async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: 
     assert await preview(repo.api, *together) == [("block", 4), ("remove", 4)]
 
 
+async def test_residency_warns_of_visible_shared_layers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.cluster.client.ClusterClient.regions", {"eu", "us"})
+    residency = rule("ResidencyRule", denied_regions=["us"])
+    async with secured_node(tmp_path) as node:
+        await node.admin.apply(*projects("team"))
+        for name in ("team/app", "other/app"):
+            await Repo(node.admin, name).image("v1", seed="shared")
+        assert await preview(node.admin, residency) == [("block", 1), ("warn", 1)]
+        everywhere = rule("ResidencyRule", denied_regions=["us"], repositories=["**"])
+        assert await preview(node.admin, everywhere) == [("block", 2), ("remove", 2)]
+
+        await Repo(node.admin).image("v2")
+        assert await preview(node.admin, residency) == [("block", 2), ("remove", 2), ("warn", 2)]
+
+        await node.admin.apply(document("Role", "operator", {"actions": ["manage", "list"]}))
+        operator = await node.user("olga", "operator")
+        await node.admin.apply(rule("RoleBinding", subjects=["user:olga"], role="reader"))
+        response = await node.call(operator, "POST", "/apply", resources=[residency], dry_run=True)
+        assert counts(response.json()) == [("block", 2), ("remove", 2)]
+
+
+async def test_admission_previews_leave_out_the_advisories(repo: Repo) -> None:
+    await Repo(repo.api, "meridian/advisories").image("feed")
+    admission = rule("AdmissionPolicy", expression="false", repositories=["**"])
+    assert await preview(repo.api, admission) == [("block", 5)]
+    assert (await repo.api.post("/admission-preview", spec=admission["spec"]))["checked"] == 5
+
+
 async def test_new_quota_is_measured_as_the_state_machine_does(repo: Repo) -> None:
     await Repo(repo.api, "team/copy").images("v1")
     await repo.api.apply(rule("Quota"))

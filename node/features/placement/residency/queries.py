@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -16,6 +17,32 @@ _ONLY_IN_REPOSITORIES = (
     " (SELECT id FROM stores WHERE name = ?)) FROM blobs b WHERE digest BETWEEN ? AND ?"
     " AND (SELECT min(l.repository IN (SELECT value FROM json_each(?))) FROM links l WHERE l.blob = b.id)"
 )
+_SHARED = (
+    "WITH own AS (SELECT l.repository, l.blob FROM links l CROSS JOIN blobs b ON b.id = l.blob"
+    " WHERE l.repository IN (SELECT value FROM json_each(?1)) AND b.size_bytes > 2),"
+    " shared AS (SELECT blob, min(repository) AS other FROM links WHERE blob IN (SELECT blob FROM own)"
+    " AND +repository IN (SELECT value FROM json_each(?2)) GROUP BY blob)"
+    " SELECT repository, min(other), count(other) = count(*) FROM own LEFT JOIN shared USING (blob)"
+    " GROUP BY repository HAVING count(other)"
+)
+
+
+class SharedBlobs(NamedTuple):
+    """The id of one repository with which another one shares blobs, and whether all of its blobs are shared."""
+
+    other_id: int
+    is_all: bool
+
+
+def repository_names(txn: ReadTxn) -> dict[int, str]:
+    """Return the names of all repositories by their ids, including those without a manifest."""
+    return dict(txn.query("SELECT id, name FROM repositories"))
+
+
+def shared_blobs(txn: ReadTxn, ids: Sequence[int], other_ids: Sequence[int]) -> dict[int, SharedBlobs]:
+    """Return those of the repositories `ids` that share a blob with one of the others. The blob `{}` does not count."""
+    rows = txn.query(_SHARED, str(list(ids)), str(list(other_ids)))
+    return {repository_id: SharedBlobs(other_id, bool(is_all)) for repository_id, other_id, is_all in rows}
 
 
 def denied_repository_ids(txn: ReadTxn, region: str) -> list[int]:
@@ -23,7 +50,7 @@ def denied_repository_ids(txn: ReadTxn, region: str) -> list[int]:
     policy = txn.policy().policy
     if region not in policy.restricted_regions:
         return []
-    rows = txn.query("SELECT id, name FROM repositories")
+    rows = repository_names(txn).items()
     return [repository_id for repository_id, name in rows if region in denied_regions(policy, name)]
 
 

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
+from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import project_of, qualified_name
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -206,6 +207,8 @@ def _preview(
     last_repository, _, last_tag = request.after.partition(":")
     prefix = f"{request.project}/" if request.project else ""
     for repository in queries.tagged_repositories(txn, last_repository, prefix):
+        if repository == ADVISORY_REPOSITORY:  # The cluster reads its feeds without admission.
+            continue
         candidates = policies if draft or request.name else admission_policies(txn).of(repository)
         selected = {
             name: policy for name, policy in candidates.items() if globs.matches(policy.repositories, repository)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.state import catalog
 from consensus.state.catalog import ListedRepository
 from consensus.system import clock
@@ -38,6 +39,8 @@ def _compare(comparison: Comparison) -> None:
 
     affected = []
     for repository in comparison.repositories():
+        if repository.name == ADVISORY_REPOSITORY:  # The cluster reads its feeds without admission.
+            continue
         old = Criteria(admission_policies(comparison.before).of(repository.name), old_settings, now_ms)
         new = Criteria(admission_policies(comparison.after).of(repository.name), new_settings, now_ms)
         if (old.policies or new.policies) and _inputs(old, repository.name) != _inputs(new, repository.name):

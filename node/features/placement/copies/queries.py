@@ -35,6 +35,13 @@ _CHANGED_IN_TURNS = (
     f" FROM ({_CHANGED}) c CROSS JOIN repositories r ON r.id = c.repository)"
     " ORDER BY row_number() OVER (PARTITION BY project) LIMIT ?2"
 )
+_IS_DENIED = "(SELECT min(repository IN (SELECT value FROM json_each(?1))) FROM links WHERE blob = b.id)"
+_DENIED_BLOBS = f"SELECT id FROM blobs b WHERE id IN (SELECT value FROM json_each(?2)) AND {_IS_DENIED}"  # noqa: S608
+_DENIED_PAGES = (
+    "SELECT DISTINCT id / ?3 FROM blobs b WHERE id IN (SELECT l.blob FROM links l CROSS JOIN blob_locations h"  # noqa: S608
+    " ON h.blob = l.blob AND h.store = (SELECT id FROM stores WHERE name = ?2)"
+    f" WHERE l.repository IN (SELECT value FROM json_each(?1))) AND {_IS_DENIED}"
+)
 
 
 class BlobGroup(NamedTuple):
@@ -94,6 +101,16 @@ def sizes_and_times(txn: ReadTxn, ids: Sequence[int]) -> dict[Digest, tuple[int,
     """Return the size in bytes and the time of the push of each blob with one of these row ids."""
     rows = txn.rows_in("SELECT digest, size_bytes, pushed_ms FROM blobs WHERE id IN", ids)
     return {Digest.from_bytes(packed): (size_bytes, pushed_ms) for packed, size_bytes, pushed_ms in rows}
+
+
+def denied_blob_ids(txn: ReadTxn, denied_repositories: list[int], ids: list[int]) -> set[int]:
+    """Return those of the blobs `ids` that belong only to the denied repositories."""
+    return {blob_id for (blob_id,) in txn.query(_DENIED_BLOBS, str(denied_repositories), str(ids))}
+
+
+def pages_with_denied_blobs(txn: ReadTxn, denied_repositories: list[int], store: str) -> set[int]:
+    """Return the pages with a blob that is recorded in the store, and belongs only to the denied repositories."""
+    return {page for (page,) in txn.query(_DENIED_PAGES, str(denied_repositories), store, PAGE_SIZE)}
 
 
 def changed_blobs(txn: ReadTxn, after: int, limit: int) -> tuple[int, list[tuple[int, str]]]:

@@ -1,19 +1,30 @@
-"""Corrects the count of single copies for the copies that the log does not record.
+"""Corrects the count of single copies for the copies that the log does not record, and for those that will go.
 
-A blob that a member fetches for a replication rule or a pull is only advertised in that member's inventory.
+A blob that a member fetches for a replication rule or a pull is only advertised in that member's inventory. A copy
+that residency rules deny to its region will be deleted, so it is not a second copy.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from functools import partial
 
+from consensus.state.view import ReadTxn
 from node.cluster.inventory_db import advertised_by
 from node.config.schema import Config
 from node.features.placement.copies.counts import BlobCounts, GroupCount
 from node.features.placement.copies.plan import Layout
-from node.features.placement.copies.queries import BlobGroup, read_page, sizes_and_times
+from node.features.placement.copies.queries import (
+    BlobGroup,
+    denied_blob_ids,
+    pages_with_denied_blobs,
+    read_page,
+    sizes_and_times,
+)
+from node.features.placement.residency.queries import repository_names
 from node.metadata.background_reads import BackgroundReader
+from replication.placement.rules import denied_regions
 
 MAX_EXAMINED_BLOBS = 50_000  # Older blobs keep counting as single copies, so the risk is never understated.
 
@@ -21,42 +32,79 @@ MAX_EXAMINED_BLOBS = 50_000  # Older blobs keep counting as single copies, so th
 async def without_copied_blobs(
     config: Config, read: BackgroundReader, layout: Layout, counts: BlobCounts
 ) -> BlobCounts:
-    """Return the counts without the blobs that have one recorded copy, and another one on an available member."""
+    """Return the counts without the blobs that have one recorded copy, and another one on an available member.
+
+    A blob whose other copies are all in denied regions is counted as if it had only one store.
+    """
     in_use = {holder.store for holder in layout.holders}
     available = {holder.store for holder in layout.available}
 
     def may_have_copy(stores: frozenset[str]) -> bool:
         return len(stores & in_use) == 1 and layout.is_readable(stores) and bool(available - stores)
 
+    denied = await read(partial(_denied_repositories, layout)) if layout.policy.residency else {}
+    denied_pages = set[int]()
+    for store, repositories in denied.items():
+        denied_pages |= await read(partial(pages_with_denied_blobs, denied_repositories=repositories, store=store))
+
     pages = dict(counts.pages)
     examined = 0
     for page, counted in sorted(counts.pages.items(), reverse=True):
-        if examined >= MAX_EXAMINED_BLOBS:
-            break
-        if not any(may_have_copy(group.stores) for group in counted):
+        may_be_overstated = examined < MAX_EXAMINED_BLOBS and any(may_have_copy(group.stores) for group in counted)
+        if not may_be_overstated and page not in denied_pages:
             continue
 
         pages[page] = []  # Blobs may have changed their group since they were counted.
         for group in await read_page(read, page):
             examined += group.blobs
-            if may_have_copy(group.stores):
-                remaining = await _count_without_copy(config, read, group, available - group.stores)
-                if remaining:
-                    pages[page].append(remaining)
-            else:
+            has_denied_copies = page in denied_pages and not group.stores.isdisjoint(denied)
+            if not has_denied_copies and not may_have_copy(group.stores):
                 pages[page].append(GroupCount(group.stores, group.blobs, group.size_bytes, group.oldest_ms))
+                continue
+
+            ids_by_denial = await read(partial(_by_denying_stores, denied, group))
+            for denying, ids in ids_by_denial.items():
+                recorded = group.stores & in_use
+                lasting = recorded - denying
+                others = available - recorded - denying if may_have_copy(lasting) else set()
+                stores = lasting or frozenset({min(recorded)})  # The last copy is never deleted.
+                pages[page] += await _count_without_copy(config, read, ids, stores, others)
     return BlobCounts(counts.cursor, pages)
 
 
-async def _count_without_copy(
-    config: Config, read: BackgroundReader, group: BlobGroup, other_stores: set[str]
-) -> GroupCount | None:
-    """Count the blobs of a group that none of `other_stores` advertises. Return None if there are none."""
-    blobs = await read(partial(sizes_and_times, ids=group.ids))
-    copied = await asyncio.to_thread(advertised_by, config, other_stores, list(blobs))
-    single = [size_and_time for digest, size_and_time in blobs.items() if digest not in copied]
-    if not single:
-        return None
+def _denied_repositories(layout: Layout, txn: ReadTxn) -> dict[str, list[int]]:
+    """Return the ids of the repositories whose blobs each store must give up. Without an allowed store, all stay."""
+    in_use = {holder.store for holder in layout.holders}
+    by_store = defaultdict(list)
+    for repository_id, name in repository_names(txn).items():
+        denied = denied_regions(layout.policy, name)
+        allowed = {holder.store for holder in layout.holders if holder.region not in denied} if denied else in_use
+        if allowed:
+            for store in in_use - allowed:
+                by_store[store].append(repository_id)
+    return dict(by_store)
 
-    sizes, times = zip(*single, strict=True)
-    return GroupCount(group.stores, len(single), sum(sizes), min(times))
+
+def _by_denying_stores(denied: dict[str, list[int]], group: BlobGroup, txn: ReadTxn) -> dict[frozenset[str], list[int]]:
+    """Split the ids of a group's blobs by the stores that may not keep them."""
+    ids = group.ids
+    denied_blobs = {store: denied_blob_ids(txn, repositories, ids) for store, repositories in denied.items()}
+    parts = defaultdict(list)
+    for blob_id in ids:
+        denying = frozenset(store for store, blobs in denied_blobs.items() if blob_id in blobs)
+        parts[denying].append(blob_id)
+    return parts
+
+
+async def _count_without_copy(
+    config: Config, read: BackgroundReader, ids: list[int], stores: frozenset[str], other_stores: set[str]
+) -> list[GroupCount]:
+    """Count the blobs that none of `other_stores` advertises, as one group in `stores` if there are any."""
+    blobs = await read(partial(sizes_and_times, ids=ids))
+    copied = await asyncio.to_thread(advertised_by, config, other_stores, list(blobs)) if other_stores else set()
+    remaining = [size_and_time for digest, size_and_time in blobs.items() if digest not in copied]
+    if not remaining:
+        return []
+
+    sizes, times = zip(*remaining, strict=True)
+    return [GroupCount(stores, len(remaining), sum(sizes), min(times))]

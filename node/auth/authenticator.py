@@ -18,6 +18,7 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 from node.access import ANONYMOUS, AccessDenied, Caller, InvalidCredentials, RateLimited
 from node.auth import tokens
+from node.auth.credentials import KEY_FORMAT
 from node.auth.login import IssuedTokens, Logins
 from node.auth.principal import Login, Principal, TokenScope
 from node.auth.state import AccessState, StateCache
@@ -186,6 +187,11 @@ class RbacAuthenticator:
         scheme, _, token = header.partition(b" ")
         if scheme.lower() != b"bearer":
             return None
+        if KEY_FORMAT.fullmatch(token.strip().decode("latin-1")):
+            raise InvalidCredentials(
+                "a key is not a Bearer token. Send it as the password of Basic authentication, with the user name "
+                "that was shown with it, as in `curl --user NAME:KEY`."
+            )
         principal = Principal(state, *tokens.decode(state, token.strip(), tokens.ACCESS))
         if principal.expires_ms <= clock.cluster_ms():
             raise InvalidCredentials(f"the credentials of {principal.name} have expired")

@@ -120,11 +120,12 @@ def _import_advisories(client: httpx.Client, url: str, password: str) -> None:
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "demo.jsonl")
         path.write_text("\n".join(map(json.dumps, sample_advisories())))
-        records = convert_feed(ConvertRequest(str(path), directory)).records
+        summary = convert_feed(ConvertRequest(str(path), directory))
         part = {"content": base64.b64encode(Path(directory, "0").read_bytes()).decode()}
     digest = client.post(f"{url}/parts", json=part, auth=(ADMIN, password)).json()["digest"]
-    body = {"feeds": [{"origin": "meridian local demo", "parts": [digest], "records": records}]}
-    client.post(f"{url}/feeds", json=body, auth=(ADMIN, password))
+    newest_ms = dict.fromkeys(summary.newest_ms, 0)  # The samples have a fixed date, so their age counts from now.
+    feed = {"origin": "meridian local demo", "parts": [digest], "records": summary.records, "newest_ms": newest_ms}
+    client.post(f"{url}/feeds", json={"feeds": [feed]}, auth=(ADMIN, password))
 
 
 @contextlib.contextmanager

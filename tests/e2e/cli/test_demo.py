@@ -13,6 +13,9 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         assert "8 pushed, 0 already present" in machine.cli("local", "demo")
         assert "DEMO-2026-0001" in machine.cli("scan", "demo/shop/web:2.0.0", "--wait")
         assert "admitted with warnings" in machine.cli("admission", "check", "demo/shop/web:2.0.0")
+        status = machine.cli("advisories", "status")
+        assert "older release" not in status
+        assert "stale" not in status
         machine.cli("tag", "rollback", "demo/shop/web:latest")
         tags = machine.cli("tag", "list", "demo/shop/web", "--brief", "--json")
 
@@ -21,5 +24,7 @@ def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: 
         assert "0 pushed, 8 already present" in output
         assert "ReplicationRule/demo/web" in output
         assert machine.cli("tag", "list", "demo/shop/web", "--brief", "--json") == tags
+        host = machine.cluster.regions[1].directory.url().removeprefix("http://")
+        assert "in region us" in machine.cli("image", "check", f"{host}/demo/shop/web:2.0.0").splitlines()[0]
         machine.cli("delete", "RoleBinding", "user-admin")
         assert "warning: the sample resources were not applied" in machine.cli("local", "demo")

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from starlette.responses import Response
 
 from node.console.navigation import Tab
+from node.console.references import split_host
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.catalog import images, search
@@ -33,6 +34,8 @@ class RegionCopy(NamedTuple):
     @property
     def label(self) -> str:
         """The state in a few words."""
+        if self.member.denied and self.member.present_blobs:
+            return f"Forbidden by a residency rule, but {max(self.percent, 1)}% is still stored"
         if self.member.denied:
             return "Forbidden by a residency rule"
         if self.member.state == "complete" and self.uncached_platforms:
@@ -87,7 +90,7 @@ def copies_by_region(image: ImageStatus) -> list[RegionCopy]:
 @PAGES.get("/repositories")
 async def show_repositories(view: View) -> Response:
     """List the repositories. A search also lists the matching tags."""
-    text = view["q"].strip()
+    text = _search_text(view)
     found = None
     tags = None
     if view.can("pull") and ":" not in text:
@@ -103,7 +106,8 @@ async def show_project(view: View) -> Response:
     """List the repositories of a project."""
     project = await find_project(view)
     order = _order(view, "name")
-    query = search.RepositorySearch(view["q"].strip(), view["after"], project=project.name, **order)
+    name = _search_text(view).partition(":")[0]
+    query = search.RepositorySearch(name, view["after"], project=project.name, **order)
     found = await view.api.call(search.search_repositories, query) if view.can("pull") else None
     return view.render("repositories", project=project, repositories=found, tags=None, order=order)
 
@@ -114,7 +118,8 @@ async def show_repository(view: View) -> Response:
     repository = view["repository"]
     order = _order(view, "updated")
     listed: Any = view["view"] or "tags"
-    query = images.ImagesQuery(view["q"].strip(), view["after"], repository=repository, view=listed, **order)
+    text = _search_text(view).removeprefix(f"{repository}:")
+    query = images.ImagesQuery(text, view["after"], repository=repository, view=listed, **order)
     found = await view.api.call(images.list_images, query)
 
     columns = await _image_columns(view, repository, [image.digest for image in found.items])
@@ -137,6 +142,12 @@ async def _image_columns(view: View, repository: str, digests: list[str]) -> Ima
         verdicts={verdict.digest: verdict for verdict in verdicts.items} if verdicts else {},
         pulls=pulls,
     )
+
+
+def _search_text(view: View) -> str:
+    """Return the search field without the host and the digest of a pasted reference."""
+    _, reference = split_host(view, view["q"])
+    return reference.partition("@")[0] or reference
 
 
 def _order(view: View, default: str) -> dict[str, Any]:

@@ -23,6 +23,9 @@ _SELECT = "SELECT cursor, time_ms, detail FROM events WHERE type = 'repository.r
 _BEFORE = f"{_SELECT} AND cursor < ? ORDER BY cursor DESC LIMIT ?"
 _NEXT_NAME = f"{_SELECT} AND cursor > ? AND detail GLOB 'renamed to *' ORDER BY cursor LIMIT 1"
 _MOVES_SINCE = f"{_SELECT} AND time_ms >= ? AND detail GLOB 'renamed to *' ORDER BY cursor LIMIT ?"
+_REMOVAL_ENTRY = "(SELECT tags_mod_index FROM repositories WHERE name = ?)"
+_REMOVING_RENAME = f"{_SELECT} AND entry = {_REMOVAL_ENTRY} AND detail GLOB 'renamed to *'"
+_IS_REMOVAL_KEPT = f"SELECT entry < {_REMOVAL_ENTRY} FROM events ORDER BY cursor LIMIT 1"  # noqa: S608
 
 
 class _State(Protocol):
@@ -52,6 +55,14 @@ def is_removed(state: _State, repository: int) -> bool:
     """Return whether a repository has had no manifest since its deletion or rename. `tags_mod_index` covers this."""
     query = "SELECT 1 FROM repositories WHERE id = ? AND is_removed"
     return state.cluster_version >= REPOSITORIES_VERSION and bool(state.rows(query, repository))
+
+
+def successor(state: _State, name: str) -> str | None:
+    """Return the name that a removed repository got, "" if it was deleted, or None if the event has been trimmed."""
+    if renames := _renames(state, _REMOVING_RENAME, name, name):
+        _, _, detail = renames[0]
+        return detail.removeprefix(RENAMED_TO)
+    return "" if state.rows(_IS_REMOVAL_KEPT, name) == [(1,)] else None
 
 
 def name_periods(state: _State, name: str) -> Iterator[NamePeriod]:

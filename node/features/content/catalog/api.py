@@ -8,8 +8,9 @@ from functools import partial
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.tag_order import UNDATED
 from consensus.state import catalog
+from consensus.state.repositories.names import successor
 from consensus.state.view import ReadTxn
-from node.access import Action
+from node.access import Action, Caller
 from node.errors import NotFound
 from node.management.operation import operation
 from node.management.services import Services
@@ -124,7 +125,9 @@ async def list_repositories(services: Services, query: RepositoryQuery) -> Page[
 async def list_tags(services: Services, query: TagQuery) -> Page[TagSummary]:
     """List the tags of a repository, sorted by name. `list_tag_details` adds verdicts, findings and pulls."""
     rows = await services.read(
-        lambda txn: catalog.tags(txn, require_present(txn, query.repository), query.after, query.limit + 1)
+        lambda txn: catalog.tags(
+            txn, require_present(txn, services.caller, query.repository), query.after, query.limit + 1
+        )
     )
 
     summaries = [tag_summary(row) for row in rows]
@@ -136,7 +139,9 @@ async def list_manifests(services: Services, query: ManifestQuery) -> Page[Manif
     """List all manifests of a repository, including untagged ones, roughly in the order of their pushes."""
     after = int(query.after or 0)
     rows = await services.read(
-        lambda txn: catalog.manifests(txn, require_present(txn, query.repository), after, query.limit + 1)
+        lambda txn: catalog.manifests(
+            txn, require_present(txn, services.caller, query.repository), after, query.limit + 1
+        )
     )
     page = page_of(rows, query.limit, lambda row: str(row.content))
     items = tuple(
@@ -195,9 +200,18 @@ def require_repository(txn: ReadTxn, name: str) -> int:
     return repository
 
 
-def require_present(txn: ReadTxn, name: str) -> int:
+def require_present(txn: ReadTxn, caller: Caller, name: str) -> int:
     """Call `require_repository`, and also raise NotFound for a repository that has been deleted or renamed."""
     repository = require_repository(txn, name)
     if txn.tags(RepositoryName(name), None, 1) is None:
-        raise NotFound(f"repository {name} not found: it was deleted or renamed. See `meridian events`.")
+        raise NotFound(f"repository {name} not found: {_describe_removal(txn, caller, name)}")
     return repository
+
+
+def _describe_removal(txn: ReadTxn, caller: Caller, name: str) -> str:
+    new_name = successor(txn, name)
+    if new_name:
+        return f"it was renamed to {new_name}." if caller.allows(Action.PULL, new_name) else "it was renamed."
+
+    cause = "deleted or renamed" if new_name is None else "deleted"
+    return f"it was {cause}. Within the rollback window, `meridian repo restore {name}` undoes a deletion."

@@ -17,7 +17,7 @@ from consensus.state.repositories.commands import (
 )
 from consensus.state.repositories.descriptions import read_texts
 from consensus.state.view import ReadTxn
-from node.access import Action
+from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
 from node.features.content.catalog.api import require_present
 from node.features.lifecycle.repositories.conditions import require_version
@@ -58,7 +58,7 @@ class RepositoryDescription(Schema, frozen=True):
 @operation("GET", "/repository-descriptions/{repository}", Action.PULL, NotFound)
 async def get_repository_description(services: Services, query: DescriptionQuery) -> RepositoryDescription:
     """Get the description and the README of a repository."""
-    return await services.read(partial(_read, query.repository))
+    return await services.read(partial(_read, services.caller, query.repository))
 
 
 @operation("PUT", "/repository-descriptions/{repository}", Action.PUSH, NotFound, Conflict)
@@ -73,7 +73,7 @@ async def set_repository_description(services: Services, update: DescriptionUpda
         raise InvalidRequest(Problem("expected one line without control characters", "description"))
 
     await services.read(require_version)
-    old = await services.read(partial(_read, name))
+    old = await services.read(partial(_read, services.caller, name))
     if not update.dry_run:
         command = DescribeRepository(RepositoryName(name), update.description, update.readme)
         result = await services.proposer.propose(command)
@@ -89,8 +89,8 @@ async def set_repository_description(services: Services, update: DescriptionUpda
     )
 
 
-def _read(name: str, txn: ReadTxn) -> RepositoryDescription:
-    repository = require_present(txn, name)
+def _read(caller: Caller, name: str, txn: ReadTxn) -> RepositoryDescription:
+    repository = require_present(txn, caller, name)
     if txn.cluster_version < REPOSITORIES_VERSION:
         return RepositoryDescription(name, description="", readme="")
     return RepositoryDescription(name, *txn.inspect(partial(read_texts, repository=repository)))

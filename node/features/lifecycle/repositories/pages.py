@@ -33,13 +33,17 @@ _TAG_FIELD = "tag:"  # The name of a checkbox starts with this, and its value is
 async def repository_heading(view: View) -> dict[str, object]:
     """Return the values for the template `repository_heading`. `about` is None if the repository is gone."""
     repository = RepositoryName.parse(view["repository"]).value
+    removal = ""
     try:
         about = await _about(view)
     except Refusal as refusal:
         if refusal.status != 404:
             raise
         about = None
-    return {"repository": repository, "about": about, "may_delete": await has_permission(view, "delete", repository)}
+        removal = str(refusal)
+
+    may_delete = await has_permission(view, "delete", repository)
+    return {"repository": repository, "about": about, "removal": removal, "may_delete": may_delete}
 
 
 @PAGES.get(_README + "{repository:path}")

@@ -69,6 +69,8 @@ def preview(
     A row without a tag is a manifest: an untagged image, a child of an index, or a signature. --json has
     the full digests.
 
+    This uses the stored policies. To preview a policy before you apply it, run `meridian apply -f FILE --dry-run`.
+
     \b
     Examples:
       meridian retention preview

@@ -217,6 +217,11 @@ class Policy:
         roles = group.compiled(_Segment).roles_of(subjects)
         return any(not WRITING_ACTIONS.isdisjoint(self._actions(role, subject)) for subject, role in roles)
 
+    def names_as_member(self, subjects: frozenset[str], project: str) -> bool:
+        """Return whether a binding names the project without a wildcard, and gives a subject any role in it."""
+        group = self._bindings.group(("allow", "segment", project))
+        return bool(group) and any(group.compiled(_Segment).roles_of(subjects))
+
     def _granted(self, subjects: frozenset[str], action: Action) -> Iterator[set[str]]:
         for subject in subjects:
             globs_by_role = self._bindings.group(("allow", "subject", subject)).compiled(_globs_by_role)

@@ -62,6 +62,9 @@ async def test_start_page_lists_own_projects_and_searches_the_visible_ones(
     assert await listed(carol, "show=all") == public[:24]
     assert await listed(carol, f"show=all&after={public[23]}") == [*public[24:], "pay"]
 
+    reader = await Browser(secured).log_in(await secured.user("bob", "reader", "pay/**"))
+    assert await listed(reader) == ["pay"]
+
 
 async def test_project_lists_only_its_repositories_that_the_user_can_pull(secured: SecuredNode) -> None:
     await secured.admin.post("/projects", name="pay")

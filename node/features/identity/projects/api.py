@@ -32,6 +32,7 @@ from node.auth.kinds import (
     Description,
     Subject,
 )
+from node.auth.principal import Principal
 from node.auth.state import AccessState
 from node.errors import Conflict, InvalidRequest, NotFound, Problem
 from node.features.content.resources.api import DryRun
@@ -57,7 +58,7 @@ class ProjectsQuery(ApiRequest, frozen=True):
     after: NameCursor = ""
     limit: Limit = 100
     text: Annotated[str, Meta(max_length=400, description="A text in the name or description. Case is ignored.")] = ""
-    only_own: Annotated[bool, Meta(description="Whether to omit public projects that the caller can only read.")] = (
+    only_own: Annotated[bool, Meta(description="Whether to omit public projects of which the caller is no member.")] = (
         False
     )
 
@@ -298,6 +299,12 @@ def _has_action(caller: Caller, project: str, granted: Iterable[str], actions: f
     return any(caller.allows(action, name) for name in names for action in actions)
 
 
+def _is_member(caller: Caller, project: str, granted: Iterable[str]) -> bool:
+    """Return whether the caller has a role in a public project, or can do more in it than everyone."""
+    has_role = isinstance(caller, Principal) and caller.state.policy.names_as_member(caller.grants.subjects, project)
+    return has_role or _has_action(caller, project, granted, _MEMBER_ACTIONS)
+
+
 def _visible_projects(txn: ReadTxn, caller: Caller, query: ProjectsQuery) -> Iterator[StoredResource]:
     """Yield projects in order. Only a caller whose grants can cover any project causes a read of all of them."""
     granted = _granted_globs(caller)
@@ -312,11 +319,7 @@ def _visible_projects(txn: ReadTxn, caller: Caller, query: ProjectsQuery) -> Ite
         if stored is None or not _is_visible(caller, stored.name, granted[stored.name]):
             continue
         spec = msgspec.json.decode(stored.spec, type=PROJECT.spec_type)
-        if (
-            query.only_own
-            and spec.public
-            and not _has_action(caller, stored.name, granted[stored.name], _MEMBER_ACTIONS)
-        ):
+        if query.only_own and spec.public and not _is_member(caller, stored.name, granted[stored.name]):
             continue
         if query.text.lower() in f"{stored.name} {spec.description}".lower():
             yield stored

@@ -69,9 +69,12 @@ def format_duration(seconds: float | None) -> str:
         return "-"
     if seconds < 60:
         return f"{seconds:.1f} s"
+
     if seconds < 3600:
-        return f"{seconds / 60:.1f} min"
-    return f"{seconds / 3600:.1f} h" if seconds < 2 * 86400 else f"{seconds / 86400:.1f} d"
+        text = f"{seconds / 60:.1f} min"
+    else:
+        text = f"{seconds / 3600:.1f} h" if seconds < 2 * 86400 else f"{seconds / 86400:.1f} d"
+    return text.replace(".0 ", " ")
 
 
 def format_count(count: int, noun: str, plural: str = "") -> str:

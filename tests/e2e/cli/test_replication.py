@@ -347,4 +347,4 @@ def test_durations_sizes_and_images_are_parsed_and_formatted() -> None:
         "2.0 TiB",
         "3000.0 TiB",
     ]
-    assert [format_duration(text) for text in (None, 0.25, 90, 7200)] == ["-", "0.2 s", "1.5 min", "2.0 h"]
+    assert [format_duration(text) for text in (None, 0.25, 90, 7200)] == ["-", "0.2 s", "1.5 min", "2 h"]

@@ -85,7 +85,7 @@ def test_acknowledged_push_survives_loss_of_its_region(cluster: ProcessCluster) 
         lost.start()
         wait_until_ready(cluster[name])
     explained = retry_policy_command(cluster["ap"], "explain", "team/app:v0").stdout
-    assert "pushes to team/* wait up to 1.0 min for copies in 2 regions; this image is complete in: " in explained
+    assert "pushes to team/* wait up to 1 min for copies in 2 regions; this image is complete in: " in explained
 
 
 @pytest.mark.timeout(300)
@@ -96,7 +96,7 @@ def test_durable_push_survives_replicator_kill_during_mirroring(cluster: Process
     assert "resources.yaml:1: spec.copies: " in rejected.stderr
     set_policy(cluster["eu"], durability=[DURABLE | {"copies": 4}])
     shown = retry_policy_command(cluster["us"], "show")
-    assert "pushes to team/* wait up to 1.0 min for copies in 4 regions" in shown.stdout
+    assert "pushes to team/* wait up to 1 min for copies in 4 regions" in shown.stdout
     assert "pushes to team/* will be rejected: they need copies in 4 regions" in shown.stderr
     set_policy(cluster["eu"], durability=[DURABLE | {"copies": 3}])
     layer, eu = os.urandom(30 * MIB), cluster["eu"]

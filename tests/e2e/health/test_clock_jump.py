@@ -37,7 +37,7 @@ def test_clock_of_the_leader_jumps(tmp_path: Path) -> None:
             clock.set_offset(100 * DAY)  # By this clock, the certificates of all members have expired.
             regions.wait_for_healthz("eu", 503)
             for member in ("us", "eu"):
-                finding = regions.wait_for_finding(member, "eu", "clock", "100.0 d ahead of")
+                finding = regions.wait_for_finding(member, "eu", "clock", "100 d ahead of")
                 assert (finding["severity"], "NTP" in finding["fix"]) == ("error", True)
             eventually(lambda: asyncio.run(regions.cluster.leader()) != "eu")
             regions.pull("ap", regions.push("us", "team/during"))

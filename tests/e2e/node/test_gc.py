@@ -262,12 +262,12 @@ def test_gc_status_reports_unreferenced_blobs(tmp_path: Path) -> None:
     with running_node(tmp_path) as node, node.client() as client:
         push_image(client, "kept")
         output = meridian("cluster", "gc", "status", cwd=node.directory).stdout
-        assert "unreferenced blobs: 0, 0 B\ngrace period: 24.0 h;" in output
+        assert "unreferenced blobs: 0, 0 B\ngrace period: 24 h;" in output
         push_blob(client, b"unreferenced")
         status = json.loads(meridian("cluster", "gc", "status", "--json", cwd=node.directory).stdout)
         assert status["repositories"] == [{"repository": "team/app", "blobs": 1, "size_bytes": 12}]
         assert (
-            "unreferenced blobs: 1, 12 B\ngrace period: 24.0 h; marked for deletion: 0\n"
+            "unreferenced blobs: 1, 12 B\ngrace period: 24 h; marked for deletion: 0\n"
             in meridian("cluster", "gc", "status", cwd=node.directory).stdout
         )
 

@@ -14,7 +14,7 @@ from node.health.clock_check import ClockCheck
         (2, "ok", ""),
         (120, "warning", "120 s ahead of"),
         (-600, "failed", "600 s behind"),
-        (8640000, "failed", "100.0 d"),
+        (8640000, "failed", "100 d"),
     ],
 )
 def test_clock_is_compared_with_the_majority(skew_seconds: int, state: str, cause: str) -> None:
@@ -28,5 +28,5 @@ def test_standalone_node_warns_of_a_jump_until_it_is_undone(monkeypatch: pytest.
     real_ms = clock.wall_ms
     with monkeypatch.context() as jumped:
         jumped.setattr(clock, "wall_ms", lambda: real_ms() - 7_200_000)
-        assert "jumped back by 2.0 h" in check.outcome().cause
+        assert "jumped back by 2 h" in check.outcome().cause
     assert check.outcome().state == "ok"

@@ -194,7 +194,7 @@ def test_wrong_clock_that_breaks_tls_is_named_instead_of_the_ports(wrong: str) -
     others = sorted({"eu", "us", "ap"} - {wrong})
     links = [probe(source, wrong, "raft", "TLS failed") for source in others]
     links += [probe(source, wrong, "peer_api", "TLS failed", 100 * 86400) for source in others]
-    expected = f"error: the clock of {wrong} is 100.0 d ahead of that of {', '.join(others)} *of {wrong} with NTP"
+    expected = f"error: the clock of {wrong} is 100 d ahead of that of {', '.join(others)} *of {wrong} with NTP"
     expect(diagnose(links=links), expected)
 
 

@@ -41,7 +41,7 @@ from typing import ClassVar, NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.project_limits import is_creator_quota, is_project_quota
-from consensus.model.projects import project_of
+from consensus.model.projects import project_of, split_name
 from consensus.model.residency import DeniedRegions
 from consensus.model.rules import Rules, TagNamingRule, Violation, attachment_subject
 from node.units import format_duration, format_size
@@ -306,19 +306,21 @@ class TooManyDeletedBlobs(RuleViolated):
 def _describe_tag_rule(violation: Violation, rules: Rules | None) -> str:
     tag = f"tag {violation.repository}:{violation.tag}"
     name = violation.rule
+    project, _ = split_name(name)
+    owner = f"a maintainer of project {project}" if project else "an administrator"
     if violation.kind == "move":
         return f"{tag} is immutable: ImmutabilityRule {name} forbids moving it. Use a new tag."
     if violation.kind == "delete":
         return (
             f"{tag} is immutable: ImmutabilityRule {name} forbids deleting it or its image. "
-            "Ask an administrator to change the rule."
+            f"To allow that, {owner} can change the rule."
         )
 
     rule = rules.naming.all.get(name) if rules else None
     reason = describe_naming_rule(rule) if rule else "refuses it"
     advice = "Use another tag."
     if attachment_subject(violation.tag):
-        advice = "If a tool attaches it to an image, delete it at its source, or ask an administrator to allow it."
+        advice = f"If a tool attaches it to an image, delete it at its source, or ask {owner} to allow it."
     return f"{tag} is not allowed: TagNamingRule {name} {reason}. {advice}"
 
 

@@ -8,6 +8,7 @@ from typing import TextIO
 import click
 from msgspec.structs import replace
 
+from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.state.repositories.commands import MAX_README_CHARACTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
@@ -277,6 +278,11 @@ def _tag(client: ApiClient, text: str) -> tags.SelectedTag:
     parts = split_reference(client, text)
     if not parts.tag:
         raise click.UsageError(f"{text!r} does not have the form REPOSITORY:TAG")
+    if globs.has_wildcard(parts.repository + parts.tag):
+        raise click.UsageError(
+            f"{text!r} has a wildcard, but this command takes exact tags, which `meridian tag list` shows. "
+            "A RetentionPolicy removes tags by a pattern, and `meridian tag rollback` restores them by one."
+        )
     return tags.SelectedTag(parts.repository, parts.tag, parts.digest or None)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, date
 from typing import Any, Literal
@@ -111,7 +111,7 @@ def _show_projects(client: ApiClient, query: api.UsageQuery, output: Format) -> 
     elif output == "csv":
         click.echo(usage_csv(period, projects), nl=False)
     else:
-        click.echo(f"Usage from {period.first_day} to {period.last_day} (UTC)\n")
+        click.echo(f"Usage from {period.first_day} to {period.last_day} (UTC)")
         _show_totals(projects)
     return period
 
@@ -138,7 +138,8 @@ def _show_project(client: ApiClient, query: api.ProjectPullsQuery, output: Forma
         if report:
             _show_bytes(report.total)
         _show_pulls(["repository", "pulls"], repositories)
-        _show_pulls(["repository", "image", "pulls"], images)
+        if images:
+            _show_pulls(["repository", "image", "pulls"], images)
     return period
 
 
@@ -153,7 +154,8 @@ def _show_totals(projects: Sequence[ProjectUsage]) -> None:
         }
         for project in projects
     ]
-    show_table(["project", *(f"stored in {region}" for region in regions), "moved", "pulls"], rows)
+    columns = ["project", *(f"stored in {region}" for region in regions), "moved", "pulls"]
+    _show_section(columns, rows, "No usage has been recorded for this period.")
 
 
 def _show_bytes(total: ProjectUsage) -> None:
@@ -165,14 +167,12 @@ def _show_bytes(total: ProjectUsage) -> None:
         }
         for stored in total.stored
     ]
-    click.echo()
-    show_table(["region", "stored", "average"], regions)
+    _show_section(["region", "stored", "average"], regions, "No storage has been recorded for this period.")
 
     links = [
         {"from": link.source, "to": link.destination, "moved": format_size(link.size_bytes)} for link in total.moved
     ]
-    click.echo()
-    show_table(["from", "to", "moved"], links)
+    _show_section(["from", "to", "moved"], links, "No transfers between regions have been recorded for this period.")
 
 
 def _show_pulls(columns: Sequence[str], counts: Sequence[PullCount]) -> None:
@@ -180,5 +180,12 @@ def _show_pulls(columns: Sequence[str], counts: Sequence[PullCount]) -> None:
         {"repository": count.repository or OTHER_NAMES, "image": short_digest(count.digest), "pulls": count.pulls}
         for count in sorted(counts, key=lambda count: -count.pulls)
     ]
+    _show_section(columns, rows, "No pulls have been recorded for this period.")
+
+
+def _show_section(columns: Sequence[str], rows: Sequence[Mapping[str, object]], if_empty: str) -> None:
     click.echo()
-    show_table(columns, rows)
+    if rows:
+        show_table(columns, rows)
+    else:
+        click.echo(if_empty)

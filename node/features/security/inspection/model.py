@@ -19,6 +19,7 @@ MAX_PART_BYTES = 1_000_000  # Of a feed. One part fits in a request of the manag
 # Raise these when the same input gives another result. Files are then converted again, or packages matched again.
 FEED_REVISION = 1
 MATCH_REVISION = 1
+NO_PACKAGES = "No packages were found in the image."  # A sentence of `not_covered`, which stored scans contain.
 
 Pem = Annotated[str, Meta(min_length=1, max_length=32_768)]
 

@@ -10,7 +10,7 @@ from cyclonedx.model.license import DisjunctiveLicense
 from cyclonedx.schema.schema import SchemaVersion1Dot6
 
 from consensus.version import RELEASE
-from node.features.security.inspection.model import ImageRequest, PackageList
+from node.features.security.inspection.model import NO_PACKAGES, ImageRequest, PackageList
 from node.features.security.inspection.packages.ownership import with_origins
 from node.features.security.inspection.packages.package import CatalogedPackage, standard_url, within_limits
 from node.features.security.inspection.packages.stack import LayerStack
@@ -42,7 +42,7 @@ def catalog_image(request: ImageRequest, _stream: IO[bytes]) -> PackageList:
 
     by_url = _group_by_url(installed)
     if not by_url and not sentences:
-        sentences.append("No packages were found in the image.")
+        sentences.append(NO_PACKAGES)
     urls, not_covered = within_limits(by_url, sentences)
 
     by_standard_url: dict[str, list[_Installed]] = {}

@@ -1,5 +1,6 @@
 """The `meridian image search` command."""
 
+import shlex
 from itertools import chain
 
 import click
@@ -50,6 +51,10 @@ def search(client: ApiClient, *, vulnerability: str, package: str, severity: Sev
     else:
         _show_matches(results, has_findings=bool(vulnerability or severity))
         _show_coverage(results)
+
+    is_unknown_id = any(gap.reason == "unknown_id" for gap in results.gaps)
+    if is_unknown_id and not (images or package or vulnerability.upper().startswith(("CVE-", "GHSA-"))):
+        click.echo(f"To find a package, run: meridian image search --package {shlex.quote(vulnerability)}", err=True)
 
     is_covered = results.images is not None and not results.gaps
     if not images and not is_covered:

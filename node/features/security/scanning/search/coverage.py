@@ -12,7 +12,7 @@ from consensus.errors import ManifestDamaged
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.view import ReadTxn
 from node.features.security.inspection.advisories.lookup import ecosystem_of
-from node.features.security.inspection.model import Cataloger
+from node.features.security.inspection.model import NO_PACKAGES, Cataloger
 from node.features.security.scanning.catalogers import is_outdated
 from node.features.security.scanning.coverage import NOT_MATCHED, CoverageGap, feed_gaps, package_gap
 from node.features.security.scanning.report import decode_matches
@@ -36,8 +36,8 @@ class ImageCounts(Schema, frozen=True):
     Attributes:
         total: All of them. The other numbers count those with a gap.
         not_scanned: Those that lack the result of a scanner.
-        not_covered: Those with files that could not be read, or in a search for findings, with packages that could
-            not be matched.
+        not_covered: Those without packages or with some that could not be listed, or in a search for findings, with
+            packages that could not be matched.
         is_exact: False if there was too much to count. `total` and `not_scanned` may then include other artifacts, and
             `not_covered` may be too low.
     """
@@ -70,14 +70,19 @@ class SearchCoverage:
 
         self._images: dict[_State, set[int]] = {"scanned": set(), "not_scanned": set(), "failed": set()}
         self._not_covered: set[int] = set()
+        self._without_packages: set[int] = set()
         self._catalogers: set[Cataloger] = set()
         self._parsed_manifests = 0
         self._is_exact = True
         self._gaps: list[CoverageGap] = []
 
         images = list(self._read_images())
-        if self._not_covered:
-            detail = f"some files of {format_count(len(self._not_covered), 'image')} could not be read"
+        if self._without_packages:
+            detail = f"no packages were found in {format_count(len(self._without_packages), 'image')}"
+            self._gaps.append(CoverageGap("unknown_content", detail))
+        if incomplete := self._not_covered - self._without_packages:
+            amount = format_count(len(incomplete), "image")
+            detail = f"some packages of {amount} could not be listed; the scan report of an image has the reason"
             self._gaps.append(CoverageGap("unknown_content", detail))
         if needs_findings:
             self._check_external_scans(images)
@@ -122,6 +127,8 @@ class SearchCoverage:
                 self._images["failed"].add(manifest.content)
             if scan.not_covered:
                 self._not_covered.add(manifest.content)
+            if scan.not_covered == (NO_PACKAGES,):
+                self._without_packages.add(manifest.content)
             yield manifest
 
     def _may_be_image(self, manifest: queries.ScannedManifest) -> bool:

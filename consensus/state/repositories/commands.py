@@ -25,6 +25,8 @@ class RenameRepository(Command, frozen=True):
         checked_index: The log index up to which the proposer has checked the tags. Apply checks the newer ones.
         policy_kinds, policy_version: The kinds on which the proposer relied, and their highest mod index.
         needs_same_images: Whether any change to the images or their scans after `checked_index` is a conflict.
+        max_cost: The caller's limit on `rename_cost`, if it has one. A higher cost is a conflict.
+        needs_unused_target: Whether deleted images or a description under the new name are a conflict.
     """
 
     since: ClassVar[int] = REPOSITORIES_VERSION
@@ -36,6 +38,8 @@ class RenameRepository(Command, frozen=True):
     policy_kinds: tuple[Label, ...] = ()
     policy_version: Index = 0
     needs_same_images: bool = False
+    max_cost: Index | None = None
+    needs_unused_target: bool = False
 
 
 class DeleteRepository(Command, frozen=True):

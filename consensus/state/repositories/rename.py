@@ -27,6 +27,8 @@ from consensus.state.tags import TagRuleBroken
 
 MAX_MOVED_ROWS = 200_000  # Rows that move to other quotas, or that are taken over from the new name.
 MAX_NEW_TAGS = 5000  # Tags that were set after the proposer's check. More are a conflict.
+ROWS_PER_PIN = 50  # Moving a pin takes about as long as moving this many rows.
+BYTES_PER_ROW = 128  # The same for the metadata that is taken over from the new name.
 
 # The controllers of these kinds examine a project's images again when its resources change.
 _RESCANNED_KINDS = (REPLICATION_KIND, "AdmissionPolicy")
@@ -44,6 +46,10 @@ _COUNT_DELETED_ROWS = (
     " UNION ALL SELECT 1 FROM deleted_manifest_blobs WHERE repository = ?1"
     " UNION ALL SELECT 1 FROM removed_tags WHERE repository = ?1"
     " UNION ALL SELECT 1 FROM links WHERE repository = ?1 LIMIT ?2)"
+)
+_FORMER_CONTENT = (
+    "SELECT 1 FROM deleted_manifests WHERE repository = ?1"
+    " UNION ALL SELECT 1 FROM repository_texts WHERE repository = ?1 LIMIT 1"
 )
 _SET_NAME = "UPDATE repositories SET name = ?1, mod_index = ?2, tags_mod_index = ?2, changed_index = ?2 WHERE id = ?3"
 # These copy the uploads and the restorable content of the repository ?2, which has no manifests, to ?1.
@@ -119,6 +125,20 @@ def moved_rows(connection: sqlite3.Connection, rules: Rules, command: RenameRepo
     return int(rows)
 
 
+def rename_cost(connection: sqlite3.Connection, command: RenameRepository, rows: int, pins: int) -> int:
+    """Estimate the work of a rename in rows, given its `moved_rows` and the number of the repository's pins."""
+    query = "SELECT count(*) FROM jobs WHERE repository = ?"
+    (jobs,) = connection.execute(query, (command.repository.value,)).fetchone()
+    query = "SELECT metadata_bytes FROM repositories WHERE name = ?"
+    (metadata_bytes,) = connection.execute(query, (command.target.value,)).fetchone() or (0,)
+    return int(rows + jobs + ROWS_PER_PIN * pins + metadata_bytes // BYTES_PER_ROW)
+
+
+def has_former_content(connection: sqlite3.Connection, name: str) -> bool:
+    """Return whether a repository without manifests still has deleted ones, or a description."""
+    return bool(connection.execute(_FORMER_CONTENT, (repository_id_of(connection, name),)).fetchall())
+
+
 def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandResult:
     """Rename a repository. The result is a conflict if anything that the proposer checked has changed.
 
@@ -128,7 +148,12 @@ def rename_repository(ctx: ApplyContext, command: RenameRepository) -> CommandRe
     new_tags = ctx.rows(_NEW_TAGS, command.checked_index, command.repository_id, MAX_NEW_TAGS + 1)
     if len(new_tags) > MAX_NEW_TAGS or _is_outdated(ctx, command):
         return resources.conflict(ctx)
-    if moved_rows(ctx.connection, ctx.rules(), command) > MAX_MOVED_ROWS:
+
+    rows = moved_rows(ctx.connection, ctx.rules(), command)
+    pins = len(ctx.indexed(PINS_BY_REPOSITORY).group(command.repository.value))
+    if command.max_cost is not None and rename_cost(ctx.connection, command, rows, pins) > command.max_cost:
+        return resources.conflict(ctx)
+    if rows > MAX_MOVED_ROWS:
         return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
     if violation := tag_violation(ctx.connection, ctx.rules(), command, sorted(new_tags)):
         raise TagRuleBroken(violation)
@@ -167,6 +192,8 @@ def _is_outdated(ctx: ApplyContext, command: RenameRepository) -> bool:
     if repository != command.repository_id or not manifests or target_manifests:
         return True
     if command.needs_same_images and changed_index > command.checked_index:
+        return True
+    if command.needs_unused_target and has_former_content(ctx.connection, command.target.value):
         return True
 
     kinds = command.policy_kinds

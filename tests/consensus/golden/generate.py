@@ -171,7 +171,9 @@ def _write_repositories(log: LogWriter) -> None:
     log.propose(repositories.RestoreRepository(old, deletion, sparse=True))
     log.propose(repositories.DeleteRepository(new, log.id_of(new)))
     checks = (log.last_index, ("Quota",), log.version_of("Quota"))
-    log.propose(repositories.RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True))
+    rename = repositories.RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True)
+    log.propose(replace(rename, needs_unused_target=True), c.ResultStatus.CONFLICT)
+    log.propose(replace(rename, max_cost=50_000))
 
 
 def _write_imports(log: LogWriter) -> None:

@@ -151,6 +151,8 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
         short_tuples(KINDS),
         COUNTS,
         st.booleans(),
+        st.none() | COUNTS,
+        st.booleans(),
     ),
     repositories.DeleteRepository: (REPOSITORIES, IDS),
     repositories.RestoreRepository: (REPOSITORIES, IDS, st.booleans()),

@@ -72,20 +72,6 @@ def pending_sizes(txn: ReadTxn, repository: int) -> dict[bytes, int]:
     return dict(txn.query(query, repository))
 
 
-def count_jobs(txn: ReadTxn, name: str) -> int:
-    """Return the number of queued scans and verifications."""
-    return int(txn.query("SELECT count(*) FROM jobs WHERE repository = ?", name)[0][0])
-
-
-def has_former_content(txn: ReadTxn, repository: int) -> bool:
-    """Return whether a repository without manifests still has deleted ones, or a description."""
-    query = (
-        "SELECT 1 FROM deleted_manifests WHERE repository = ?1"
-        " UNION ALL SELECT 1 FROM repository_texts WHERE repository = ?1 LIMIT 1"
-    )
-    return bool(txn.query(query, repository))
-
-
 def deletions(txn: ReadTxn, repository: int, upto: int, limit: int) -> list[DeletionRow]:
     """Return up to `limit` deletions that can be undone and whose id is at most `upto`, newest first."""
     query = (

@@ -21,7 +21,13 @@ from consensus.proposer import current_actor
 from consensus.state.commands import ResultStatus
 from consensus.state.repositories.commands import RenameRepository
 from consensus.state.repositories.names import MAX_RENAMES, name_periods
-from consensus.state.repositories.rename import MAX_MOVED_ROWS, moved_rows, tag_violation
+from consensus.state.repositories.rename import (
+    MAX_MOVED_ROWS,
+    has_former_content,
+    moved_rows,
+    rename_cost,
+    tag_violation,
+)
 from consensus.state.rules import quotas
 from consensus.state.view import ReadTxn
 from node import errors
@@ -48,8 +54,6 @@ MAX_ATTEMPTS = 8
 MAX_CHECKED_IMAGES = 2000  # If the new name has other admission policies.
 MAX_COPIED_BLOBS = 50_000  # If the new name has a stricter durability rule.
 MAX_DELEGATED_ROWS = 50_000  # For anyone but an administrator, because all other writes wait for a rename.
-ROWS_PER_PIN = 50  # Moving a pin takes about as long as moving this many rows.
-BYTES_PER_ROW = 128  # The same for the metadata that is taken over from the new name.
 CONCURRENT_VERDICTS = 32
 COPY_BATCH_SIZE = 1000
 COPY_WAIT_SECONDS = 45.0
@@ -106,6 +110,7 @@ async def rename_repository(services: Services, request: RenameRequest) -> Renam
         plan = await read_in_background(services, partial(_plan, services, old, new))
         caller = await services.reauthenticate()  # Its role bindings must be at least as new as the plan's.
         _authorize_caller(caller, old.value, new.value)
+        _check_former_content(plan.command, caller)
         await _authorize_content(services, plan)
 
         if request.dry_run or await _commit(services, plan):
@@ -144,15 +149,24 @@ def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: Rea
     if not counts.manifests:
         raise NotFound(f"repository {old} not found")
     _check_names(services, txn, old, new)
-    taken_over = _check_former_content(txn, services.caller, new.value)
 
     kinds = selecting_kinds(services.resources.kinds.values())
     relied_on = (*(kind.name for kind in kinds), PROJECT_KIND, ROLE.name, "Group", "Upstream")
-    command = RenameRepository(old, counts.id, new, txn.applied, relied_on, txn.kind_mod_index(*relied_on))
+    command = RenameRepository(
+        repository=old,
+        repository_id=counts.id,
+        target=new,
+        checked_index=txn.applied,
+        policy_kinds=relied_on,
+        policy_version=txn.kind_mod_index(*relied_on),
+        max_cost=None if services.caller.allows(Action.MANAGE) else MAX_DELEGATED_ROWS,
+        needs_unused_target=not txn.inspect(partial(has_former_content, name=new.value)),
+    )
+    taken_over = _check_former_content(command, services.caller)
     _check_tags(txn, command)
     changes = RuleChanges(txn, kinds, services.caller, old.value, new.value)
     changes.authorize()
-    _check_size(txn, command, services.caller)
+    _check_size(txn, command)
     _check_quotas(txn, command, counts, services.caller.name)
 
     policy = txn.policy().policy
@@ -184,9 +198,10 @@ def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: Rep
             raise Forbidden(f"{refusal}: only an administrator can change Pin {pin}, which has the old name")
 
 
-def _check_former_content(txn: ReadTxn, caller: Caller, new: str) -> list[str]:
+def _check_former_content(command: RenameRepository, caller: Caller) -> list[str]:
     """Authorize replacing the history of the new name, and return the consequences."""
-    if not queries.has_former_content(txn, queries.counts(txn, new).id):
+    new = command.target.value
+    if command.needs_unused_target:
         return []
     if not all(caller.allows(action, new) for action in ROLLBACK_ACTIONS):
         raise Forbidden(
@@ -199,7 +214,7 @@ def _check_former_content(txn: ReadTxn, caller: Caller, new: str) -> list[str]:
     ]
 
 
-def _check_size(txn: ReadTxn, command: RenameRepository, caller: Caller) -> None:
+def _check_size(txn: ReadTxn, command: RenameRepository) -> None:
     old = command.repository.value
     refusal = f"cannot rename {old} to {command.target}"
     rows = txn.inspect(partial(moved_rows, rules=txn.rules(), command=command))
@@ -209,10 +224,9 @@ def _check_size(txn: ReadTxn, command: RenameRepository, caller: Caller) -> None
             f"taken over from the new name. {_TOO_LARGE_ADVICE}"
         )
 
-    rows += queries.count_jobs(txn, old)
-    rows += ROWS_PER_PIN * len(txn.indexed(PINS_BY_REPOSITORY).group(old))
-    rows += queries.counts(txn, command.target.value).metadata_bytes // BYTES_PER_ROW
-    if rows > MAX_DELEGATED_ROWS and not caller.allows(Action.MANAGE):
+    pins = len(txn.indexed(PINS_BY_REPOSITORY).group(old))
+    cost = txn.inspect(partial(rename_cost, command=command, rows=rows, pins=pins))
+    if command.max_cost is not None and cost > command.max_cost:
         raise TooLarge(
             f"{refusal}: moving this many images, pins and queued scans, or taking over the new name's deleted "
             "images, would delay other projects. Ask an administrator to rename it."

@@ -204,6 +204,30 @@ async def test_move_to_another_project_has_the_limits_of_a_writer(team: Team, mo
     await team.run("root", "repo rename pay/api shop/app")
 
 
+async def test_limits_of_a_writer_hold_for_content_that_arrives_after_the_checks(
+    team: Team, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def use_the_new_name(*_: Any) -> None:
+        await push(team.node, "shop/old")
+        await admin.post("/repository-deletions/shop/old")
+
+    async def grow(*_: Any) -> None:
+        for tag in "abcde":
+            await admin.node.push_image("pay/app", tag, tag)
+
+    admin = team.node.admin
+    await admin.post("/projects", name="shop", maintainers=["user:bob"])
+    await admin.apply(document("RoleBinding", "guest", {"subjects": ["user:carol"], "role": "writer"}, project="shop"))
+    await push(team.node, "pay/app")
+    monkeypatch.setattr(rename, "_wait_for_copies", use_the_new_name)
+    assert "needs the permissions pull and delete" in await team.run("carol", "repo rename pay/app shop/old", code=1)
+
+    monkeypatch.setattr(rename, "_wait_for_copies", grow)
+    monkeypatch.setattr(rename, "MAX_DELEGATED_ROWS", 10)
+    await team.run("carol", "repo rename pay/app shop/app --dry-run")
+    assert "Ask an administrator" in await team.run("carol", "repo rename pay/app shop/app", code=1)
+
+
 async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     for name in ("pay/app", "pay/web", "pay/fixed", "other/app"):
         await push(team.node, name)

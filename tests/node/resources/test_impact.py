@@ -359,3 +359,33 @@ async def test_maintainer_learns_nothing_about_other_projects(tmp_path: Path) ->
         await node.admin.apply(grant, in_project("other", "Robot", "ci", disabled=True))
         assert (await node.call(lead, "POST", "/apply", resources=changes, dry_run=True)).json() == alone
         assert "other/app" in json.dumps(await node.admin.apply(*changes, dry_run=True))
+
+
+async def test_image_with_a_subject_counts(repo: Repo) -> None:
+    digest = await repo.image(subject="sha256:" + "a" * 64)
+    assert await preview(repo.api, rule("AdmissionPolicy", blocked_digests=[digest])) == [("block", 1)]
+
+
+async def test_admitted_platform_of_a_blocked_index_counts(repo: Repo) -> None:
+    first, second = await repo.images("", "")
+    await repo.index("multi", first, second)
+    blocks_both = rule("AdmissionPolicy", blocked_digests=[first, second])
+    assert await preview(repo.api, blocks_both) == [("block", 1)]
+
+    await repo.api.apply(rule("AdmissionPolicy", blocked_digests=[first]))
+    await repo.pull(second)
+    assert await preview(repo.api, blocks_both) == [("block", 1)]
+
+
+async def test_shorter_rollback_window_erases_deleted_tags(repo: Repo) -> None:
+    await repo.delete("v1")
+    shorter = document("HistoryPolicy", "default", {"rollback_window_seconds": 0})
+    assert await preview(repo.api, shorter) == [("remove", 1)]
+
+
+async def test_more_allowed_networks_expose_images(repo: Repo) -> None:
+    reader = rule("RoleBinding", subjects=["robot:ci"], role="reader")
+    await repo.api.apply(document("Robot", "ci", {"allowed_networks": ["10.0.0.0/8"]}), reader)
+    assert await preview(repo.api, document("Robot", "ci", {})) == [("expose", 4)]
+    narrower = document("Robot", "ci", {"allowed_networks": ["10.1.0.0/16"]})
+    assert await preview(repo.api, narrower) == [("block", 4)]

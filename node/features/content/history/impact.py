@@ -10,6 +10,7 @@ from node.resources.comparison import Comparison, Effect, ImpactCheck
 from node.units import format_duration
 
 _ERASED = Effect("remove", "{} could no longer be restored")
+_COUNTERS = {"deleted manifest": queries.count_deleted_manifests, "deleted tag": queries.count_deleted_tags}
 
 
 def _compare(comparison: Comparison) -> None:
@@ -20,10 +21,11 @@ def _compare(comparison: Comparison) -> None:
     new_start_ms = now_ms - 1000 * after.rollback_window_seconds
 
     reason = f"it was deleted before the rollback window of {format_duration(after.rollback_window_seconds)}"
-    counts = queries.count_deleted_manifests(comparison.before, old_start_ms, new_start_ms)
-    for repository, count in comparison.until_deadline(counts.items()):
-        if comparison.caller.allows(Action.LIST, repository):
-            comparison.add(_ERASED, repository, [reason], count=count, unit="deleted manifest")
+    for unit, count_deleted in _COUNTERS.items():
+        counts = count_deleted(comparison.before, old_start_ms, new_start_ms)
+        for repository, count in comparison.until_deadline(counts.items()):
+            if comparison.caller.allows(Action.LIST, repository):
+                comparison.add(_ERASED, repository, [reason], count=count, unit=unit)
 
 
 CHECK = ImpactCheck("the rollback window", (HISTORY_POLICY.name,), _compare)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from ipaddress import ip_network
 
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, project_of, split_name
@@ -98,9 +99,20 @@ def _differences(
     if lost := old - new:
         yield _BLOCKED if lost & _PULL_ACTIONS else _READ_ONLY, f"{subject} loses {', '.join(sorted(lost))}"
 
-    loses_networks = after.networks and (not before.networks or before.networks - after.networks)
-    if loses_networks and Action.PULL in old & new:
+    if (old & new) - public and not _covers(before.networks, after.networks):
+        yield _GRANTED, f"{subject} is accepted outside its former allowed_networks"
+    if Action.PULL in old & new and not _covers(after.networks, before.networks):
         yield _BLOCKED, f"{subject} is refused outside its new allowed_networks"
+
+
+def _covers(outer: set[str], inner: set[str]) -> bool:
+    """Return whether each inner network lies within an outer one. An empty set stands for all addresses."""
+    if not outer or not inner:
+        return not outer
+    for network in map(ip_network, inner - outer):
+        if not any(network[0] in wider and network[-1] in wider for wider in map(ip_network, outer)):
+            return False
+    return True
 
 
 def _may_inspect(comparison: Comparison, state: AccessState, subject: str) -> bool:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections import defaultdict
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
@@ -12,7 +14,14 @@ from consensus.state import catalog
 from consensus.state.catalog import ListedRepository
 from consensus.system import clock
 from node.features.security.admission.kinds import admission_policies
-from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
+from node.features.security.admission.verdict import (
+    UNCHECKED_ATTACHMENT,
+    Criteria,
+    PolicyViolation,
+    Verdict,
+    decide,
+    needs_scan,
+)
 from node.features.security.advisories.sources import SOURCE
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
@@ -28,6 +37,15 @@ _EXPOSED = Effect("expose", "external scanners would read {}")
 
 _ENTRY_PREFIX = re.compile(r"^its manifest \S+ is refused, because ")
 _SEVERITY = re.compile(r"\((unknown|low|medium|high|critical)\b")
+
+
+class _Image(NamedTuple):
+    """A tag or an untagged manifest. The digests are packed."""
+
+    reference: str
+    digest: bytes
+    unit: str
+    subject: bytes | None = None
 
 
 def _compare(comparison: Comparison) -> None:
@@ -50,14 +68,38 @@ def _compare(comparison: Comparison) -> None:
 
     comparison.total_tags = sum(repository.tags for repository, _, _ in affected)
     for repository, old, new in affected:
-        name = RepositoryName(repository.name)
-        for reference, digest, unit in _images(comparison, repository):
+        _compare_images(comparison, repository, old, new)
+
+
+def _compare_images(comparison: Comparison, repository: ListedRepository, old: Criteria, new: Criteria) -> None:
+    """Count the changed verdicts. An untagged manifest counts only if its index or subject does not show the change."""
+    name = RepositoryName(repository.name)
+    children = defaultdict[bytes, list[bytes]](list)
+    for parent, child in child_edges(comparison.before, comparison.id_of(repository)):
+        children[parent].append(child)
+
+    covered = set[bytes]()  # The entries of the indexes that have been counted or stay admitted.
+    counted = set[bytes]()
+    for image in _images(comparison, repository):
+        is_covered = image.unit == UNTAGGED and image.digest in covered
+        is_counted = image.subject in counted or (is_covered and image.digest in counted)
+        if not (is_covered or is_counted):
+            digest = Digest.from_bytes(image.digest)
             before = decide(old, name, digest, comparison.before)
             after = decide(new, name, digest, comparison.after)
             effect, reasons = _difference(before, after)
-            comparison.add(effect, reference, reasons, unit=unit)
-            if after.missing and not after.enforced and _enforces_scans(new):
+            if image.subject:  # A document, such as an SBOM, is exempt as soon as it has been checked.
+                reasons = [reason for reason in reasons if UNCHECKED_ATTACHMENT not in reason]
+            comparison.add(effect, image.reference, reasons, unit=image.unit)
+            if after.missing and not (after.enforced or image.subject) and _enforces_scans(new):
                 comparison.unchecked.add("some images await a scan or verification, after which they may be blocked")
+            is_covered = not after.enforced
+            is_counted = bool(reasons) and effect in (_BLOCKED, _PENDING)
+
+        if is_counted:
+            counted.update([image.digest], children[image.digest])
+        if is_counted or is_covered:
+            covered.update(children[image.digest])
 
 
 def _inputs(criteria: Criteria, repository: str) -> tuple[object, ...]:
@@ -71,20 +113,21 @@ def _enforces_scans(criteria: Criteria) -> bool:
     return any(policy.mode == "enforce" and needs_scan(policy) for policy in criteria.policies.values())
 
 
-def _images(comparison: Comparison, repository: ListedRepository) -> Iterator[tuple[str, Digest, str]]:
-    """Yield the reference, digest and unit of each tag, and of each untagged manifest that belongs to no other."""
+def _images(comparison: Comparison, repository: ListedRepository) -> Iterator[_Image]:
+    """Yield the tags, the other manifests with the newest first, and then the referrers with the oldest first."""
     for tag in comparison.tags(repository):
-        yield f"{repository.name}:{tag.name}", Digest.from_bytes(tag.digest), TAG
+        yield _Image(f"{repository.name}:{tag.name}", tag.digest, TAG)
 
-    repository_id = comparison.id_of(repository)
-    children = {child for _, child in child_edges(comparison.before, repository_id)}
+    untagged = []
     position = 0
-    while page := catalog.manifests(comparison.before, repository_id, position, PAGE_SIZE):
+    while page := catalog.manifests(comparison.before, comparison.id_of(repository), position, PAGE_SIZE):
         position = page[-1].content
-        for manifest in comparison.until_deadline(page):
-            if not (manifest.tags or manifest.subject or manifest.digest in children):
-                digest = Digest.from_bytes(manifest.digest)
-                yield f"{repository.name}@{digest}", digest, UNTAGGED
+        untagged += [manifest for manifest in comparison.until_deadline(page) if not manifest.tags]
+
+    untagged.sort(key=lambda manifest: manifest.content if manifest.subject else -manifest.content)
+    for manifest in comparison.until_deadline(untagged):
+        reference = f"{repository.name}@{Digest.from_bytes(manifest.digest)}"
+        yield _Image(reference, manifest.digest, UNTAGGED, manifest.subject)
 
 
 def _difference(before: Verdict, after: Verdict) -> tuple[Effect, list[str]]:

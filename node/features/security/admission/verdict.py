@@ -35,6 +35,7 @@ from node.telemetry.logs import timestamp
 NEVER_MS = 1 << 62
 AGE_STEP_MS = 60_000  # How long the verdict of an expression that uses an image's age stays valid.
 MAX_NAMED = 3  # Findings in one reason.
+UNCHECKED_ATTACHMENT = "its layers are still being checked"
 
 _Rule = Literal["blocked_digests", "require_signature", "require_provenance", "vulnerabilities", "expression", "error"]
 
@@ -210,7 +211,7 @@ class _Decision:
         for attachment, outcome in zip(attachments, problems, strict=True):
             if outcome is None:
                 self.dependencies.missing[verification_job(self._reader, attachment)] = None
-        return [_BrokenRule(broken[0].rule, "its layers are still being checked", pending=True)]
+        return [_BrokenRule(broken[0].rule, UNCHECKED_ATTACHMENT, pending=True)]
 
     def _scope_of(self, name: str, policy: AdmissionPolicy) -> _Scope:
         project, _ = split_name(name)

@@ -561,6 +561,7 @@ class ResultReason(StrEnum):
     PROPOSER_UNKNOWN = "proposer_unknown"  # REJECTED: the session does not exist or has expired. Register again.
     ALREADY_ACKNOWLEDGED = "already_acknowledged"  # REJECTED: the sequence is at or below the watermark.
     SUPERSEDED = "superseded"  # REJECTED: see `consensus.state.intents.commands.RecordPendingBlob`.
+    UNFINISHED = "unfinished"  # DONE: only one batch of a large restore was applied. Repeat the command.
     MALFORMED = "malformed"  # REJECTED: the sequence is too far above the watermark, or a list repeats an item.
 
 

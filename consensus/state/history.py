@@ -2,20 +2,27 @@
 
 A deleted manifest is invisible, but its content and its references to blobs are kept until `ExpireManifests` removes
 them. Until then garbage collection keeps its blobs, and `MoveTags` can restore it.
+
+A restore brings back the descendants and attachments of a manifest too, which can be any number. If they exceed one
+batch, the command restores only a batch of them, and its proposer repeats it. The command's own tags change last.
 """
 
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgpack
+from msgspec.structs import replace
 
 from consensus.model.history import HISTORY_POLICY_KIND
-from consensus.model.manifest import ManifestFacts
+from consensus.model.manifest import MAX_INTEGER, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import attachment_subject
+from consensus.model.shares import is_limited
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags
 from consensus.state.commands import (
@@ -29,10 +36,12 @@ from consensus.state.commands import (
     TrimEvents,
 )
 from consensus.state.context import (
+    IN_CHUNK_SIZE,
     ApplyContext,
     StoredRepository,
     find_repository,
     repository_by_id,
+    select_in,
 )
 from consensus.state.events import EventType
 from consensus.state.images import removal
@@ -43,6 +52,12 @@ EXPIRE_BATCH_SIZE = 100
 MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
 MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
 EXPIRE_TAGS_BATCH_SIZE = 2000
+
+# The unit of these costs is one reference to a blob or a manifest. The largest index has about 45,000 references.
+RESTORE_BATCH_COST = 5000
+MAX_READ_COST = 200_000
+_WRITE_COST = 20  # Of a manifest or an attachment.
+_LOOKUP_COST = 3
 
 _TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
 _RESTORE_TAG_ORDER = (
@@ -58,6 +73,12 @@ _EXPIRE_DELETIONS = (
     " (SELECT id FROM repository_deletions WHERE time_ms <= ? ORDER BY time_ms, id LIMIT ?)"
 )
 _ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
+_FIRST_ATTACHMENTS = f"{_ATTACHMENTS} LIMIT ?"
+_FORGET_ATTACHMENT = "DELETE FROM deleted_attachments WHERE content = ? AND repository = ? AND tag = ? AND digest = ?"
+_LIVE_LEAVES = (
+    "SELECT c.digest FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE NOT EXISTS"
+    " (SELECT 1 FROM manifest_children k WHERE k.content = c.id AND k.repository = ?1) AND c.digest IN"
+)
 _DELETED = (
     "SELECT id, media_type, artifact_type, subject, annotations, children FROM contents"
     " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
@@ -80,6 +101,27 @@ class RestorePlan(NamedTuple):
     examined: int = 0
 
 
+class _Attachment(NamedTuple):
+    """A row of `deleted_attachments`. `subject` is the id of the subject's content."""
+
+    repository: int
+    subject: int
+    step: RemovalStep
+
+
+class _Image(NamedTuple):
+    repository: int
+    digest: Digest
+
+
+@dataclass
+class RestoreBudget:
+    """The cost that all plans of a command may still spend on reads, and the cost of writes at which a plan ends."""
+
+    reads: int = MAX_INTEGER
+    writes: int = MAX_INTEGER
+
+
 def plan_restore(
     connection: sqlite3.Connection,
     repository: int,
@@ -87,38 +129,49 @@ def plan_restore(
     visited: set[tuple[int, Digest]],
     *,
     sparse: bool,
+    budget: RestoreBudget | None = None,
 ) -> RestorePlan:
     """Find out what is needed to make a manifest and all of its descendants pullable. This changes nothing.
 
     Manifests in `visited` are skipped, and the others are added to it if the plan succeeds. The plans of one rollback
-    share this set, so that each manifest is examined once.
+    share this set, so that each manifest is examined once. A plan fails if it exceeds the reads of `budget`, and has
+    only the first manifests if it reaches the writes.
     """
+    skips_leaves = budget is not None  # Version 10 counts them towards MAX_TREE_MANIFESTS.
+    budget = budget or RestoreBudget()
     restores: list[manifests.ManifestRows] = []
     seen: set[tuple[int, Digest]] = set()
     stack: list[Digest | manifests.ManifestRows] = [digest]
     examined = 0
-    while stack:
+    cost = 0
+    while stack and cost < budget.writes:
         manifest = stack.pop()
         examined += 1
         if not isinstance(manifest, Digest):  # Its children have been handled.
             restores.append(manifest)
+            cost += _write_cost(manifest)
             continue
 
         key = (repository, manifest)
         if key in visited or key in seen:
             continue
         seen.add(key)
-        if len(seen) > MAX_TREE_MANIFESTS:
+        budget.reads -= _LOOKUP_COST
+        if len(seen) > MAX_TREE_MANIFESTS or budget.reads < 0:
             return RestorePlan([], manifest, examined + len(stack))
 
         live_content = manifests.find_live_content(connection, repository, manifest)
         if live_content is not None:
-            stack += reachability.children_of(connection, repository, live_content)
+            children = reachability.children_of(connection, repository, live_content)
+            budget.reads -= len(children)
+            stack += _without_live_leaves(connection, repository, children) if skips_leaves else children
             continue
 
-        deleted = _find_deleted(connection, repository, manifest)
+        deleted = _find_deleted(connection, repository, manifest, budget)
         if isinstance(deleted, manifests.ManifestRows):
-            stack += [deleted, *deleted.facts.manifests]
+            children = list(deleted.facts.manifests)
+            stack.append(deleted)
+            stack += _without_live_leaves(connection, repository, children) if skips_leaves else children
         elif manifest == digest or not sparse:
             return RestorePlan([], deleted, examined + len(stack))
         else:  # A sparse index can do without this child, but a tag that points at it cannot.
@@ -128,27 +181,136 @@ def plan_restore(
     return RestorePlan(restores, examined=examined)
 
 
+def _without_live_leaves(connection: sqlite3.Connection, repository: int, children: list[Digest]) -> list[Digest]:
+    """Drop the children of a large index that need no work. This is much faster than a lookup for each of them."""
+    if len(children) < IN_CHUNK_SIZE:
+        return children
+    remaining = {child.packed: child for child in children}
+    for (packed,) in select_in(connection, _LIVE_LEAVES, (repository,), list(remaining)):
+        del remaining[packed]
+    return list(remaining.values())
+
+
+def _write_cost(write: manifests.ManifestRows | _Attachment) -> int:
+    if isinstance(write, _Attachment):
+        return _WRITE_COST
+    return _WRITE_COST + len(write.blobs) + len(write.facts.manifests)
+
+
+def _plan_whole(ctx: ApplyContext, image: _Image, visited: set[tuple[int, Digest]], *, sparse: bool) -> RestorePlan:
+    budget = RestoreBudget() if ctx.cluster_version >= REPOSITORIES_VERSION else None
+    return plan_restore(ctx.connection, *image, visited, sparse=sparse, budget=budget)
+
+
+def _needed_writes(
+    ctx: ApplyContext, images: Sequence[_Image], budget: RestoreBudget, *, sparse: bool
+) -> Iterator[manifests.ManifestRows | _Attachment]:
+    """Yield the writes that restore some images. They are valid only until their cost reaches `budget.writes`.
+
+    A manifest follows its children. It also follows its attachments, because restoring it drops the list of them.
+    """
+    visited: set[tuple[int, Digest]] = set()
+    planned = set[_Image]()
+    expanded = set[tuple[int, int]]()
+    stack: list[_Image | manifests.ManifestRows | _Attachment] = [*reversed(images)]
+    while stack and budget.reads >= 0:
+        item = stack.pop()
+        if isinstance(item, _Image):
+            if item not in planned:
+                planned.add(item)
+                plan = plan_restore(ctx.connection, *item, visited, sparse=sparse, budget=budget)
+                stack += reversed(plan.restores)
+        elif isinstance(item, _Attachment) or (item.content, item.repository) in expanded:
+            yield item
+        else:
+            expanded.add((item.content, item.repository))
+            stack.append(item)
+            limit = budget.writes // _WRITE_COST + 1
+            for tag, packed in ctx.rows(_FIRST_ATTACHMENTS, item.content, item.repository, limit):
+                budget.reads -= _LOOKUP_COST
+                step = RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed))
+                stack += [_Attachment(item.repository, item.content, step), _Image(item.repository, step.digest)]
+
+
+def _restore_batch_if_large(
+    ctx: ApplyContext, command: MoveTags | RestoreImages, images: Sequence[_Image]
+) -> CommandResult | None:
+    """Return None if one command can restore the images. Otherwise restore one batch, and return the result.
+
+    Its reason is UNFINISHED, or TOO_MANY_REFERENCES if nothing to restore was found within MAX_READ_COST.
+    """
+    if ctx.cluster_version < REPOSITORIES_VERSION:
+        return None
+
+    budget = RestoreBudget(MAX_READ_COST, RESTORE_BATCH_COST)
+    batch = []
+    cost = 0
+    for write in _needed_writes(ctx, images, budget, sparse=command.sparse):
+        batch.append(write)
+        cost += _write_cost(write)
+        if cost >= budget.writes:
+            break
+
+    if cost < budget.writes and budget.reads >= 0:
+        return None
+    if not batch:
+        return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+
+    _restore_manifests(ctx, [write for write in batch if isinstance(write, manifests.ManifestRows)], command.reason)
+    _finish_attachments(ctx, command, [write for write in batch if isinstance(write, _Attachment)])
+    return replace(ctx.done(ctx.index), reason=ResultReason.UNFINISHED)
+
+
+def _finish_attachments(ctx: ApplyContext, command: MoveTags | RestoreImages, attachments: list[_Attachment]) -> None:
+    """Remove attachments from their subjects' lists, and restore the tags of those that are pullable."""
+    # A change to one of its own tags would make the repeated command a conflict.
+    own_tags = {(move.repository, move.tag) for move in command.moves} if isinstance(command, MoveTags) else set()
+    budget = RestoreBudget(reads=MAX_READ_COST)
+    for repository, subject, step in attachments:
+        ctx.write(_FORGET_ATTACHMENT, subject, repository, step.tag.value if step.tag else "", step.digest.packed)
+        named = repository_by_id(ctx, repository)
+        if step.tag is None or (named.name, step.tag) in own_tags:
+            continue
+
+        plan = plan_restore(ctx.connection, repository, step.digest, set(), sparse=command.sparse, budget=budget)
+        if not plan.missing and not plan.restores:
+            (tag,) = tags.find_tags(ctx, repository, [step.tag])
+            _restore_tag(ctx, named, tag, tag.digest or step.digest, command.reason, is_exempt=True)
+
+
 def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
-    """Move all of the tags or none of them."""
+    """Move all of the tags or none of them. An administrator's rollback always takes one command."""
     if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
 
     checked: list[tuple[int, tags.TagRow, Digest | None]] = []
     visited: set[tuple[int, Digest]] = set()
     restores: list[manifests.ManifestRows] = []
+    early_result = None
     for move in command.moves:
         repository = find_repository(ctx, move.repository)
         if repository is None:
-            return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+            early_result = ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+            break
         (tag,) = tags.find_tags(ctx, repository, [move.tag])
         if tag.digest != move.current:
-            return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
-        if move.target:
-            plan = plan_restore(ctx.connection, repository, move.target, visited, sparse=command.sparse)
-            if plan.missing:
-                return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
-            restores += plan.restores
+            early_result = ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
+            break
         checked.append((repository, tag, move.target))
+
+    images = [_Image(repository, target) for repository, _, target in checked if target]
+    if is_limited(ctx.actor.share) and ctx.cluster_version >= REPOSITORIES_VERSION:
+        early_result = early_result or _restore_batch_if_large(ctx, command, images)
+        if early_result:
+            return early_result
+
+    for image in images:
+        plan = _plan_whole(ctx, image, visited, sparse=command.sparse)
+        if plan.missing:
+            return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
+        restores += plan.restores
+    if early_result:  # As in version 10, the result is that of the first move that fails.
+        return early_result
 
     attachments = _restore_manifests(ctx, restores, command.reason)
     for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
@@ -161,6 +323,9 @@ def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:
     """Restore the listed manifests that have not expired, and the listed tags that do not exist."""
     if repository := find_repository(ctx, command.repository):
         steps = [step for step in command.steps if not _is_refused_attachment(ctx, command.repository, step)]
+        images = [_Image(repository, step.digest) for step in steps]
+        if result := _restore_batch_if_large(ctx, command, images):
+            return result
         _restore_steps(ctx, [(repository, step) for step in steps], command.reason, sparse=command.sparse)
     return ctx.done(ctx.index)
 
@@ -184,7 +349,7 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
         if remaining <= 0 or (repository, step.digest) in failed:
             continue
         existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
-        plan = plan_restore(ctx.connection, repository, step.digest, visited, sparse=sparse)
+        plan = _plan_whole(ctx, _Image(repository, step.digest), visited, sparse=sparse)
         if plan.missing:
             failed.add((repository, step.digest))
             remaining -= plan.examined
@@ -275,7 +440,9 @@ def save_cursor(ctx: ApplyContext, command: SaveCursor) -> CommandResult:
     return ctx.done(0)
 
 
-def _find_deleted(connection: sqlite3.Connection, repository: int, digest: Digest) -> manifests.ManifestRows | Digest:
+def _find_deleted(
+    connection: sqlite3.Connection, repository: int, digest: Digest, budget: RestoreBudget
+) -> manifests.ManifestRows | Digest:
     """Return what is needed to restore a deleted manifest, or else the digest of the manifest or blob that is gone."""
     row = connection.execute(_DELETED, (repository, digest.packed)).fetchone()
     if row is None:
@@ -283,6 +450,8 @@ def _find_deleted(connection: sqlite3.Connection, repository: int, digest: Diges
 
     content, media_type, artifact_type, subject, annotations, children = row
     blobs = connection.execute(_DELETED_BLOBS, (content, repository)).fetchall()
+    packed_children = msgpack.unpackb(children)
+    budget.reads -= _WRITE_COST + len(blobs) + len(packed_children)
     for _, packed, is_linked in blobs:
         if not is_linked:
             return Digest.from_bytes(packed)
@@ -292,7 +461,7 @@ def _find_deleted(connection: sqlite3.Connection, repository: int, digest: Diges
         artifact_type=artifact_type,
         subject=Digest.from_bytes(subject) if subject else None,
         blobs=(),
-        manifests=tuple(map(Digest.from_bytes, msgpack.unpackb(children))),
+        manifests=tuple(map(Digest.from_bytes, packed_children)),
         annotations=msgpack.unpackb(annotations, use_list=False) if annotations else (),
     )
     return manifests.ManifestRows(repository, content, digest, facts, [blob for blob, *_ in blobs])

@@ -122,8 +122,14 @@ def restore_repository(ctx: ApplyContext, command: RestoreRepository) -> Command
 
     deletion = _Deletion(*row)
     reason = f"undo of {deletion.detail}"
-    steps, last_cursor = _next_steps(ctx, deletion)
-    history.restore_images(ctx, RestoreImages(command.repository, tuple(steps), reason, command.sparse))
+    for limit in (BATCH_SIZE, 1):  # A step that is too large by itself is skipped.
+        steps, last_cursor = _next_steps(ctx, deletion, limit)
+        result = history.restore_images(ctx, RestoreImages(command.repository, tuple(steps), reason, command.sparse))
+        if result.reason is not ResultReason.TOO_MANY_REFERENCES:
+            break
+    if result.reason is ResultReason.UNFINISHED:
+        _save(ctx, deletion._replace(is_open=False))
+        return result
 
     is_complete = last_cursor < deletion.id
     if is_complete:
@@ -143,17 +149,17 @@ def restore_repository(ctx: ApplyContext, command: RestoreRepository) -> Command
     )
 
 
-def _next_steps(ctx: ApplyContext, deletion: _Deletion) -> tuple[list[RemovalStep], int]:
-    """Return a batch of removals, newest first, and the cursor at which the next batch starts."""
+def _next_steps(ctx: ApplyContext, deletion: _Deletion, limit: int) -> tuple[list[RemovalStep], int]:
+    """Return up to `limit` removals, newest first, and the cursor at which the next batch starts."""
     first_cursor = max(deletion.id, deletion.last_cursor - MAX_SCANNED_EVENTS)
     steps = []
     total_bytes = 0
-    for cursor, tag, packed in ctx.rows(_REMOVALS, first_cursor, deletion.last_cursor, deletion.detail, BATCH_SIZE):
+    for cursor, tag, packed in ctx.rows(_REMOVALS, first_cursor, deletion.last_cursor, deletion.detail, limit):
         digest = Digest.from_bytes(packed)
         steps.append(RemovalStep(Tag(tag) if tag else None, digest))
         content = None if tag else find_content(ctx, digest)
         total_bytes += content.size_bytes if content else 0
-        if total_bytes >= BATCH_BYTES or len(steps) == BATCH_SIZE:
+        if total_bytes >= BATCH_BYTES or len(steps) == limit:
             return steps, cursor - 1
     return steps, first_cursor - 1
 

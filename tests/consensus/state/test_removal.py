@@ -1,5 +1,8 @@
 """Tests for removing, restoring and purging images, and for the expiry of their attachments."""
 
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 from msgspec.structs import replace
 
@@ -113,10 +116,16 @@ def test_restore_skips_what_has_expired_and_tags_that_exist(images: ImageNode) -
     assert images.manifests() == {"app", "newer", "index", "kept"}
 
 
+@pytest.mark.parametrize(("version", "limit", "value"), [(10, "MAX_TREE_MANIFESTS", 200), (11, "MAX_READ_COST", 600)])
 def test_restore_does_not_examine_a_broken_tree_for_every_step(
-    images: ImageNode, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(history, "MAX_TREE_MANIFESTS", 200)
+    monkeypatch.setattr(history, limit, value)
+    with closing(ImageNode(tmp_path / "state", version)) as images:
+        check_restore_of_broken_trees(images)
+
+
+def check_restore_of_broken_trees(images: ImageNode) -> None:
     leaves = sorted((f"leaf-{number}" for number in range(50)), key=lambda name: digest(name).packed)
     roots = [f"root-{number}" for number in range(50)]
     images.run(*map(manifest, [*leaves, "app"]), manifest("tree", children=leaves))

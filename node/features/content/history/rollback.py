@@ -1,7 +1,7 @@
 """The operation that rolls tags back, either one tag or all tags under a glob.
 
 The plan is computed from the events. One `MoveTags` command then restates where each tag points, so the rollback takes
-effect completely or not at all.
+effect completely or not at all. If it needs many deleted manifests, they are restored in batches first.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import TagChange
 from consensus.state import catalog, events
 from consensus.state.codec import encode_command
-from consensus.state.commands import MoveTags, ResultStatus, TagMove
+from consensus.state.commands import MoveTags, ResultReason, ResultStatus, TagMove
 from consensus.state.history import RestorePlan, plan_restore
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -43,6 +43,7 @@ MAX_DELEGATED_REFERENCES = 120_000  # In a rollback by anyone but an administrat
 REASON = "rollback"
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
+_TOO_LARGE = "the rollback has too many manifests; use a narrower glob, or ask an administrator"
 _CHANGED = "the tags have changed since the preview, so nothing was rolled back; preview the rollback again"
 
 
@@ -142,6 +143,10 @@ async def move_tags_back(
             raise Conflict(f"cannot roll back {change.repository}:{change.tag}: {change.problem}; nothing changed")
 
     result = await services.proposer.propose(command)
+    while result.reason is ResultReason.UNFINISHED:
+        result = await services.proposer.propose(command)
+    if result.reason is ResultReason.TOO_MANY_REFERENCES:
+        raise TooLarge(_TOO_LARGE)
     if result.violation:
         async with services.registry.checks.recording_refusal(requester, repositories):
             raise RuleViolated(result.violation)
@@ -167,7 +172,7 @@ def _plan(find_moves: Callable[[ReadTxn], list[TagMove]], services: Services, tx
         restore = _plan_restore(txn, move, services, visited)
         references += restore.examined + sum(len(manifest.blobs) for manifest in restore.restores)
         if references > MAX_DELEGATED_REFERENCES and not services.caller.allows(Action.MANAGE):
-            raise TooLarge("the rollback has too many manifests; use a narrower glob, or ask an administrator")
+            raise TooLarge(_TOO_LARGE)
 
         change = _describe(txn, move, services, restore)
         # A tag that stays where it is can still need a child manifest to be restored.

@@ -11,7 +11,7 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import events
-from consensus.state.commands import RemovalStep, RestoreImages
+from consensus.state.commands import RemovalStep, RestoreImages, ResultReason, ResultStatus
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
@@ -30,7 +30,7 @@ from node.management.projects import allows_in_project, authorize_in_project
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.metadata.background_reads import throttle
-from node.metadata.outcomes import propose
+from node.metadata.outcomes import error_for_result
 from node.registry.checks import ROLLBACK_ACTIONS
 from node.registry.purposes import Purpose
 from node.registry.rules import Addition
@@ -213,13 +213,23 @@ async def _restore(services: Services, repository: RepositoryName, steps: list[R
     requester = services.requester(Purpose.ROLLBACK)
     await services.registry.checks.authorize_add(requester, Addition(repository))
 
-    for start in range(0, len(steps), BATCH_STEPS):
+    batches = [tuple(steps[start : start + BATCH_STEPS]) for start in range(0, len(steps), BATCH_STEPS)]
+    while batches:
         started = clock.monotonic()
-        batch = tuple(steps[start : start + BATCH_STEPS])
+        batch = batches.pop(0)
         is_cached = services.registry.upstreams.is_cached(repository)
         sparse = services.config.registry.sparse_indexes or is_cached
+        command = RestoreImages(repository, batch, reason, sparse)
         async with services.registry.checks.recording_refusal(requester, [repository]):
-            await propose(services.proposer, RestoreImages(repository, batch, reason, sparse))
+            result = await services.proposer.propose(command)
+            if result.status is not ResultStatus.DONE and result.reason is not ResultReason.TOO_MANY_REFERENCES:
+                raise error_for_result(command, result)
+
+        if result.reason is ResultReason.UNFINISHED:
+            batches.insert(0, batch)
+        elif result.reason is ResultReason.TOO_MANY_REFERENCES and len(batch) > 1:
+            middle = len(batch) // 2
+            batches = [batch[:middle], batch[middle:], *batches]
         await throttle(started)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.rules import PINS_BY_REPOSITORY, automatic_pin_name
 from consensus.state import commands as c
-from consensus.state import events
+from consensus.state import events, history
 from consensus.state.lookup_cache import LookupCache
 from consensus.state.repositories import deletion, rename
 from consensus.state.repositories.commands import (
@@ -194,6 +194,45 @@ def test_deletion_expires_with_its_texts_and_belongs_to_one_repository(node: Ima
     node.refuse(RestoreRepository(NEW, number))
     node.run(c.ExpireManifests(999, 0))
     node.refuse(RestoreRepository(OLD, number))
+
+
+def test_index_with_separately_deleted_children_is_restored_in_batches(
+    node: ImageNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "RESTORE_BATCH_COST", 400)
+    children = [f"child-{number}" for number in range(110)]
+    referrers = [f"referrer-{number}" for number in range(50)]
+    signature = signature_tag("child-0")
+    node.run(*map(manifest, children), manifest("wide", children=children), manifest("inner", signature))
+    node.run(*(manifest(name, subject="child-0") for name in referrers))
+    before = node.manifests(), node.tags()
+    node.run(*(c.DeleteManifest(OLD, digest(name)) for name in children))
+    node.run(node.removal(*referrers, f"{signature}=inner", "inner"))
+    assert node.manifests() == MANIFESTS | {"wide"}
+    node.run(DeleteRepository(OLD, 1))
+
+    command = RestoreRepository(OLD, last_deletion(node))
+    is_complete = False
+    while not is_complete:
+        count = len(node.manifests())
+        is_complete = node.propose(command).created
+        assert len(node.manifests()) - count <= 20
+        assert not invariants.incomplete_tags(node.connection)
+        invariants.check(node.connection)
+    assert (node.manifests(), node.tags()) == before
+
+
+def test_restore_skips_only_the_tree_that_is_too_large_to_read(
+    node: ImageNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(history, "MAX_READ_COST", 90)
+    children = [f"child-{number}" for number in range(95)]
+    node.run(replace(manifest("wide", children=children), sparse=True), DeleteRepository(OLD, 1))
+    command = RestoreRepository(OLD, last_deletion(node), sparse=True)
+    results = [node.propose(command) for _ in range(15)]
+    assert [result.digests for result in results if result.digests] == [(digest("wide"),)]
+    assert any(result.created for result in results)
+    assert (node.manifests(), node.tags()) == (MANIFESTS, TAGS)
 
 
 def test_readme_counts_as_metadata(node: ImageNode) -> None:

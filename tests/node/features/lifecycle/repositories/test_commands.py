@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.images import digest_of
+from consensus.state import history as restores
 from consensus.state.commands import TrimEvents
 from consensus.state.repositories import deletion as batches
 from node.features.lifecycle.repositories import deletion, rename
@@ -118,6 +119,25 @@ async def test_retention_run_can_be_undone_after_a_rename(team: Team) -> None:
     await team.run("carol", "repo rename pay/app pay/api")
     await admin.post("/retention/undo", run=run["id"])
     assert await tags_of(team, "pay/api") == ["v1", "v2"]
+
+
+async def test_undo_and_rollback_continue_a_large_restore(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restores, "RESTORE_BATCH_COST", 1)
+    monkeypatch.setattr(restores, "MAX_READ_COST", 40)
+    admin = team.node.admin
+    tags = [f"v{number:02}" for number in range(16)]
+    digests = [await admin.node.push_image("pay/app", tag, tag) for tag in tags]
+    await admin.apply(document("RetentionPolicy", "last", {"keep_last": 1}, project="pay"))
+    run = await admin.post("/retention/runs", confirm=True)
+    assert (await admin.post("/retention/undo", run=run["id"]))["tags"] == 15
+
+    for digest in digests[:2]:
+        (await admin.node.client.delete(f"/v2/pay/app/manifests/{digest}")).raise_for_status()
+    before = await admin.node.proposer.propose(TrimEvents(0, 0))
+    await team.run("carol", "tag restore pay/app:v00 pay/app:v01")
+    after = await admin.node.proposer.propose(TrimEvents(0, 0))
+    assert after.index - before.index > 3
+    assert await tags_of(team, "pay/app") == tags
 
 
 async def test_large_repository_is_deleted_and_restored(team: Team, monkeypatch: pytest.MonkeyPatch) -> None:

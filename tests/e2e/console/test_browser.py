@@ -172,7 +172,7 @@ def test_tag_list_keeps_the_focus_and_open_details_when_rows_move(page: Page, si
     site.push("list/app", first, "b")
     site.push("list/app", image("unsigned"), "c")
     site.open(page, "/repositories/list/app")
-    tags, details = page.get_by_role("row").locator("td > a"), page.get_by_role("group")
+    tags, details = page.get_by_role("row").locator("td:first-child > a"), page.get_by_role("group")
     details.locator("summary").press("Enter")
     with without_navigation(page):
         # A new row appears above the focused one, and then the focused row moves to the top.

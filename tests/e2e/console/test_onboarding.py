@@ -74,7 +74,7 @@ def add_members(page: Page) -> None:
     check_page(page, "members")
 
     remove_member(page, "user:bobb")
-    remove_member(page, "user:carol")
+    submit(page, "Remove user:carol")
     expect(page.get_by_role("alert")).to_contain_text("last maintainer")
 
 

@@ -341,6 +341,7 @@ def analyze(drill: Drill, run: RunRecord, started: str, target: dict[str, str]) 
         "push_rto_seconds": rto["push"],
         "rpo_seconds": rpo.seconds,
         "lost_tags": rpo.lost_tags,
+        "lost_blobs": rpo.lost_blobs,
         "unavailable_blobs": rpo.unavailable_blobs,
         "error_rate": error_rate,
         "failback_seconds": failback,

@@ -28,6 +28,7 @@ LABELS = {
     "push_rto_seconds": "Push recovery time (RTO)",
     "rpo_seconds": "Recovery point (RPO)",
     "lost_tags": "Lost tags",
+    "lost_blobs": "Blobs still missing at the end",
     "unavailable_blobs": "Unavailable blobs",
     "error_rate": "Failed requests",
     "failback_seconds": "Failback time",

@@ -109,6 +109,7 @@ class Objectives(_Section, frozen=True):
     push_rto_seconds: Seconds | None = None
     rpo_seconds: Seconds | None = None
     lost_tags: Count | None = 0
+    lost_blobs: Count | None = 0
     unavailable_blobs: Count | None = None
     error_rate: Fraction | None = None
     failback_seconds: Seconds | None = None

@@ -8,4 +8,5 @@ objectives:
   push_rto_seconds: 60
   rpo_seconds: 120
   lost_tags: null  # The pushes after the backup are lost.
+  lost_blobs: null
 abort: {pull_outage_seconds: 300, push_outage_seconds: 300}

@@ -78,7 +78,9 @@ def test_recovery_point_counts_each_missing_image_once() -> None:
     rpo = judge(run).rpo
     assert (rpo.unavailable_blobs, rpo.lost_blobs, rpo.lost_tags, rpo.seconds) == (2, 1, 1, 3)
     assert not judge(run).passed
-    assert judge(run, lost_tags=None).passed
+    assert not judge(run, lost_blobs=None).passed
+    assert not judge(run, lost_tags=None, rpo_seconds=5).passed
+    assert judge(run, lost_tags=None, lost_blobs=None).passed
     run.faults[0].missing, run.lost = {image("during the injection", 110.1): "blob"}, {}
     assert not judge(run, rpo_seconds=0).passed
 
@@ -95,7 +97,15 @@ def test_missed_objective_anomaly_or_abort_fails_the_drill() -> None:
 
 def test_reactions_to_a_partial_failure_are_measured_and_fail_if_they_never_happen() -> None:
     def measure(run: RunRecord) -> dict[str, tuple[float | None, bool]]:
-        report = judge(run, lost_tags=None, failed_pulls=0, diagnosis_seconds=15, reroute_seconds=3, repair_seconds=30)
+        report = judge(
+            run,
+            lost_tags=None,
+            lost_blobs=None,
+            failed_pulls=0,
+            diagnosis_seconds=15,
+            reroute_seconds=3,
+            repair_seconds=30,
+        )
         return {objective.name: (objective.measured, objective.passed) for objective in report.objectives[:-1]}
 
     run = leader_loss()

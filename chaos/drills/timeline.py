@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 
-from chaos.drills.analysis import GAP_SECONDS, RunRecord, find_outages
+from chaos.drills.analysis import GAP_SECONDS, ClientOutage, RunRecord, find_outages
 from chaos.drills.probes import KINDS, Attempt, ProbeKind
 from chaos.drills.routing import Move
 from node.features.operations.drills.schemas import MAX_EVENTS, MAX_TITLE_LENGTH, DrillEvent, DrillEventType
@@ -34,11 +34,13 @@ class Timeline:
         """Up to MAX_EVENTS events in the order of their times."""
         return tuple(sorted(self._events, key=lambda event: event.seconds))
 
-    def add(self, time: float, event_type: DrillEventType, text: str, probe: str = "") -> None:
+    def add(
+        self, time: float, event_type: DrillEventType, text: str, probe: str = "", failed_requests: int | None = None
+    ) -> None:
         """Add an event, unless the timeline is full."""
         seconds = round(max(0.0, time - self.start), 2)
         if len(self._events) < MAX_EVENTS - 1:
-            self._events.append(DrillEvent(seconds, event_type, text[:MAX_TITLE_LENGTH], probe))
+            self._events.append(DrillEvent(seconds, event_type, text[:MAX_TITLE_LENGTH], probe, failed_requests))
         elif len(self._events) < MAX_EVENTS:
             self._events.append(DrillEvent(seconds, "phase", "the timeline is full, so later events are omitted"))
 
@@ -73,4 +75,9 @@ class Timeline:
                     break
                 self._failing.remove(probe)
                 self._settled_until[probe] = outage.end
-                self.add(outage.end, "recovered", f"{subject} succeed again after {outage.seconds:.1f} s", probe)
+                text = f"{subject} succeed again after {outage.seconds:.1f} s"
+                self.add(outage.end, "recovered", text, probe, _count_failures(recent, outage))
+
+
+def _count_failures(attempts: Sequence[Attempt], outage: ClientOutage) -> int:
+    return sum(attempt.start < outage.end and attempt.end > outage.start for attempt in attempts if attempt.error)

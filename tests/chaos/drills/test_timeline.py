@@ -31,6 +31,7 @@ def test_outages_do_not_depend_on_when_they_are_observed(interval_seconds: int) 
         (11, "recovered", "eu pushes"),
         (16, "failing", "eu pushes"),
     ]
+    assert [event.failed_requests for event in timeline.events if event.type == "recovered"] == [1, 0]
 
 
 def test_full_timeline_says_that_events_are_omitted() -> None:

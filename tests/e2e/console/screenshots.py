@@ -25,14 +25,15 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from bench.harness.console_pages import every_page, project_documents, record_drill
-from chaos.harness.access import RBAC, apply, create_robot, create_user
+from bench.harness.console_pages import every_page, project_documents
+from chaos.harness.access import RBAC, apply, call, create_robot, create_user
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster
 from node.config.schema import Config
 from node.local.samples import sample_resources
 from node.pages.console import CONSOLE
 from tests.e2e.console.conftest import CHROMIUM_FLAGS, WIDE, Site, image
 from tests.support.identity.programs import find_program
+from tests.support.management import drill_progress, drill_summary
 from tests.support.nodes import running_node
 from tests.support.waiting import TIMEOUT_SECONDS
 
@@ -80,7 +81,9 @@ def fill(site: Site) -> list[str]:
     for project in TEAMS:
         site.push(f"{project}/api", image("api"), "1.0")
 
-    paths = every_page("demo/shop/web", ("latest", "1.8.0"), record_drill(node))
+    progress = drill_progress(report=drill_summary(unavailable_blobs=2, rpo_seconds=0.4))
+    drill = call(node, "PUT", "/drill-runs/1", progress=progress)
+    paths = every_page("demo/shop/web", ("latest", "1.8.0"), drill["id"])
     return [*paths, *(f"/settings/{kind}/new" for kind in OTHER_FORMS)]
 
 

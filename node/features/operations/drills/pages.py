@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import dataclass
 from datetime import datetime
-from typing import NamedTuple
 
 from starlette.responses import Response
 
@@ -13,20 +13,28 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.operations.drills.api import DrillRunId, get_drill_run, list_drill_runs, stop_drill
-from node.features.operations.drills.schemas import DrillEvent, DrillProgress
+from node.features.operations.drills.schemas import DrillEvent
 from node.features.operations.drills.start import StartDrillRequest, get_drill_options, start_drill
 from node.schemas.api import ApiRequest
 
 PAGES = PageGroup(__file__, Tab("Drills", "/operations/drills", position=30))
 LATE_MS = 15_000  # A runner normally reports every 5 s.
+MAX_DELAY_SECONDS = 3  # A longer time without a success is shown as an outage, even if no request has failed.
 
 
-class _Lane(NamedTuple):
-    """One row of the chart. `periods` has the start and the end of each bar in seconds, and `tone` is their color."""
+@dataclass(slots=True)
+class _Entry:
+    """An event of the timeline. For a fault or an outage, `end` is the event that has ended it, if there is one."""
 
-    label: str
-    tone: str
-    periods: list[tuple[float, float]]
+    event: DrillEvent
+    end: DrillEvent | None = None
+
+    @property
+    def is_delay(self) -> bool:
+        """Whether requests were only slow for a short time, and none of them failed."""
+        if self.end is None or self.end.failed_requests != 0:
+            return False
+        return self.end.seconds - self.event.seconds <= MAX_DELAY_SECONDS
 
 
 @PAGES.get("/operations/drills")
@@ -59,7 +67,8 @@ async def show_drill(view: View) -> Response:
     """Show the timeline of a drill, and its verdict once it has ended."""
     run = await view.api.call(get_drill_run, DrillRunId(id=view["id"]))
     is_late = clock.age_ms(1000 * datetime.fromisoformat(run.updated).timestamp()) > LATE_MS
-    return view.render("drill", run=run, report=run.progress.report, lanes=_lanes(run.progress), is_late=is_late)
+    entries = _entries(run.progress.timeline)
+    return view.render("drill", run=run, report=run.progress.report, entries=entries, is_late=is_late)
 
 
 @PAGES.post("/operations/drills/{id}")
@@ -69,23 +78,17 @@ async def stop(view: View) -> Response:
     return view.redirect(f"/operations/drills/{run.id}")
 
 
-def _lanes(progress: DrillProgress) -> list[_Lane]:
-    faults = [event for event in progress.timeline if event.type in ("fault", "reverted")]
-    elections = [(event.seconds, event.seconds) for event in progress.timeline if event.type == "leader"]
-    lanes = [_Lane("Fault", "warn", _periods(faults, progress.seconds)), _Lane("New leader", "", elections)]
-    for probe in progress.probes:
-        events = [event for event in progress.timeline if event.probe == probe]
-        lanes.append(_Lane(probe, "bad", _periods(events, progress.seconds)))
-    return lanes
-
-
-def _periods(events: Iterable[DrillEvent], end_seconds: float) -> list[tuple[float, float]]:
-    """Pair each event that begins a fault or an outage with the next one. The last may continue until the end."""
-    periods = []
+def _entries(events: Iterable[DrillEvent]) -> list[_Entry]:
+    """Return the rows of the timeline. An outage and its recovery share one row."""
+    entries = []
+    ongoing: dict[str, _Entry] = {}  # By probe, which is "" for a fault.
     for event in events:
+        entry = _Entry(event)
         if event.type in ("fault", "failing"):
-            periods.append((event.seconds, end_seconds))
-        elif periods:
-            start_seconds, _ = periods.pop()
-            periods.append((start_seconds, event.seconds))
-    return periods
+            ongoing[event.probe] = entry
+        elif event.type in ("reverted", "recovered") and event.probe in ongoing:
+            ongoing.pop(event.probe).end = event
+
+        if event.type != "recovered":
+            entries.append(entry)
+    return entries

@@ -96,12 +96,14 @@ class DrillEvent(Schema, frozen=True, omit_defaults=True):
     Attributes:
         seconds: The time since the start of the run.
         probe: For "failing" and "recovered", one of the run's `probes`.
+        failed_requests: For "recovered", the number of requests that failed during the outage.
     """
 
     seconds: _Seconds
     type: DrillEventType
     text: Annotated[str, Meta(max_length=MAX_TITLE_LENGTH)]
     probe: Annotated[str, Meta(max_length=MAX_TITLE_LENGTH)] = ""
+    failed_requests: _Count | None = None
 
 
 class DrillProgress(Schema, frozen=True):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
@@ -64,11 +64,16 @@ async def static_file(view: View) -> Response:
 class Console:
     """The frame with a set of pages. `get_identity` is the operation that identifies the user of each request."""
 
-    def __init__(self, groups: Sequence[PageGroup], get_identity: Operation[ApiRequest, CallerIdentity]) -> None:
+    def __init__(
+        self,
+        groups: Sequence[PageGroup],
+        get_identity: Operation[ApiRequest, CallerIdentity],
+        kind_titles: Mapping[str, str],
+    ) -> None:
         groups = (_OWN_PAGES, *groups)
         self.pages = [page for group in groups for page in group.pages]
         self._tabs = [tab for group in groups for tab in group.tabs]
-        self._templates = load_templates({group.templates for group in groups})
+        self._templates = load_templates({group.templates for group in groups}, kind_titles)
         self._patterns = {page.path: compile_path(PREFIX + page.path)[0] for page in self.pages}
         self._get_identity = get_identity
 

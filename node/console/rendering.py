@@ -6,8 +6,9 @@ The files are read at start-up, so that an upgrade of the installed package cann
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,10 +16,10 @@ import jinja2
 
 from consensus.system import clock
 from consensus.version import RELEASE
-from node.console import forms
+from node.console import forms, wording
 from node.console.fields import fields_of
 from node.telemetry.logs import timestamp
-from node.units import format_count, format_duration, format_size
+from node.units import format_count, format_size
 
 STATIC_FILES = {file.name: file.read_bytes() for file in sorted(Path(__file__).with_name("static").iterdir())}
 STATIC_VERSION = hashlib.sha256(b"".join(STATIC_FILES.values())).hexdigest()[:12]
@@ -58,8 +59,10 @@ def pull_command(image: Any, host: str, repository: str, reference: str) -> str:
     return f"{client} pull {name}{'@' if is_digest else ':'}{reference}"
 
 
-def load_templates(directories: Iterable[Path]) -> jinja2.Environment:
+def load_templates(directories: Iterable[Path], kind_titles: Mapping[str, str]) -> jinja2.Environment:
     """Read the templates in the directories. Each is named after its file, without the suffix.
+
+    `kind_titles` maps the name of each resource kind to its title, or to "" if the title follows from the name.
 
     Raises:
         ValueError: two templates have the same name.
@@ -80,13 +83,15 @@ def load_templates(directories: Iterable[Path]) -> jinja2.Environment:
     )
     environment.filters |= {
         "size": format_size,
-        "duration": format_duration,
+        "duration": wording.duration,
         "short": short_digest,
         "plural": format_count,
         "relative": relative_time,
         "timestamp": timestamp,
-        "uncapitalize": lambda text: text if text[:2].isupper() else text[:1].lower() + text[1:],
-        "sentence": lambda text: text[:1].upper() + text[1:] + ("" if text.endswith(".") else "."),
+        "uncapitalize": wording.uncapitalize,
+        "kind_title": partial(wording.kind_title, kind_titles),
+        "plain": partial(wording.plain, kind_titles),
+        "sentence": partial(wording.sentence, kind_titles),
     }
     environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
     environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()

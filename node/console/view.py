@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from urllib.parse import urlencode
 
 import jinja2
+from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
@@ -18,6 +19,7 @@ from node.config.schema import Config
 from node.console.client import ConsoleClient, Refusal
 from node.console.navigation import Navigation, Tab
 from node.console.session import BrowserSession
+from node.console.wording import field_error
 from node.schemas.api import ErrorDetail
 from node.schemas.identity import CallerIdentity
 from node.schemas.impact import Impact
@@ -69,8 +71,9 @@ class View:
 
     @property
     def problems(self) -> list[ErrorDetail]:
-        """The problems of `refusal`."""
-        return self.refusal.problems if self.refusal else []
+        """The problems of `refusal`, worded for a form."""
+        problems = self.refusal.problems if self.refusal else []
+        return [replace(problem, message=field_error(problem.message, problem.field)) for problem in problems]
 
     @property
     def navigation(self) -> Navigation:

@@ -515,7 +515,9 @@ def _deletion(key: Key, version: int | None) -> Wanted:
 
 def _name_taken(entry: Wanted) -> Exception:
     """Return the error for a cluster-wide name that belongs to a resource which the caller may not manage."""
-    reason = "the name is taken by a resource that you do not maintain; choose another name, or use --project"
+    reason = (
+        "the name is taken by a resource that you do not maintain; choose another name or a project (use --project)"
+    )
     problem = entry.problem(reason, "version")
     return Conflict(problem) if entry.document.version == 0 else Forbidden(problem.message)
 
@@ -528,7 +530,7 @@ def _why_not_replace(caller: Caller, key: Key, spec: dict[str, Any] | None, *, i
         return ""
     if key.project:
         return f"you do not maintain the project {key.project}"
-    return "it does not belong to repositories that you maintain; for a project's resource, add --project"
+    return "it does not belong to repositories that you maintain (add --project for a project's resource)"
 
 
 def _check_preconditions(entry: Wanted, stored: StoredResource | None) -> None:

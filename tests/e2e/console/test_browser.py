@@ -49,7 +49,7 @@ def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> N
     expect(page.locator("#effective-spec")).to_contain_text("max_removed_percent: 50")
 
     submit(page, "Apply")
-    expect(heading(page)).to_have_text("Apply RetentionPolicy previewed?")
+    expect(heading(page)).to_have_text("Apply retention policy previewed?")
     expect(page.locator("#impact")).to_contain_text("previewed/app:v1")
     assert accessibility_problems(page) == []
     assert stored() == 3
@@ -113,7 +113,7 @@ def test_blocked_tag_is_explained_and_compared(page: Page, site: Site) -> None:
     page.get_by_label("Account or group").fill("robot:pusher")
     submit(page, "Check")
     expect(page.locator("#result")).to_have_text("Refused: robot:pusher cannot pull this image in region ap.")
-    expect(page.get_by_role("main")).to_contain_text(re.compile("AdmissionPolicy gate.*fetched from eu", re.DOTALL))
+    expect(page.get_by_role("main")).to_contain_text(re.compile("admission policy gate.*fetched from eu", re.DOTALL))
 
     page.get_by_role("link", name="Compare").click()
     page.get_by_label("Old image or tag").fill("1")

@@ -52,7 +52,7 @@ def test_conflicting_declarations_are_refused(tmp_path: Path) -> None:
 
     (tmp_path / "page.html").touch()
     with pytest.raises(ValueError, match="same name"):
-        load_templates([tmp_path, tmp_path])
+        load_templates([tmp_path, tmp_path], {})
 
 
 def test_navigation_has_only_the_tabs_that_exist_and_that_the_user_may_see() -> None:

@@ -145,7 +145,7 @@ async def get_resource(services: Services, query: ResourceQuery) -> ResourceDocu
     document = await services.read(read)
     if document is None:
         may_lack_project = services.resources.kinds[kind].max_per_project and not query.project
-        hint = "; for a project's resource, add --project" if may_lack_project else ""
+        hint = " (add --project for a project's resource)" if may_lack_project else ""
         raise NotFound(f"{kind} {query.qualified_name} not found{hint}")
     return document
 

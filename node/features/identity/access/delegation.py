@@ -139,7 +139,7 @@ def _why_not_cluster_wide(caller: Principal, kind: str, before: _Spec | None, af
     subjects = frozenset(caller.grants.subjects)
     for glob in after["repositories"]:
         if not caller.state.policy.has_cluster_wide_grant(subjects, Action.GRANT, glob):
-            return f"your role on {glob} comes from its project, so add --project (the field `project`)"
+            return f"your role on {glob} comes from its project, so name the project (add --project)"
     return ""
 
 

@@ -178,7 +178,9 @@ async def _find_robot(services: Services, name: str) -> Account:
     if reason := caller.why_not_manage(ROBOT.name, name, account.spec if account else {}):
         project, _ = split_name(name)
         if not project and caller.name != f"robot:{name}":
-            reason = "no robot of this name is confined to repositories that you maintain; a project's needs --project"
+            reason = (
+                "no robot of this name is confined to repositories that you maintain (add --project for a project's)"
+            )
         raise Forbidden(f"access denied: {caller.name} may not manage the keys of robot {name}: {reason}")
     if account is None:
         raise NotFound(f"robot {name} not found")

@@ -224,8 +224,8 @@ async def delete_project(services: Services, deletion: ProjectDeletion) -> Apply
     repository = await services.read(partial(_first_repository, name))
     if repository and not deletion.force:
         raise Conflict(
-            f"the project {name} still has images, for example in {repository}. Delete them first, or use --force to "
-            "keep them without the project's members and rules."
+            f"the project {name} still has images, for example in {repository}. Delete them first, or force the "
+            "deletion (use --force) to keep them without the project's members and rules."
         )
 
     result = await services.resources.delete_project(name, dry_run=deletion.dry_run, caller=services.caller)

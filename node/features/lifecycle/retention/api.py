@@ -41,7 +41,7 @@ from node.schemas.resources import ProjectRequest
 MAX_ROWS = 250_000
 
 _Repositories = Annotated[globs.RepositoryGlob, Meta(description="A glob that limits the repositories.")]
-_CONFIRM = "Check the preview, and confirm the run with --yes"
+_CONFIRM = "Check the preview, and confirm the run (add --yes)"
 
 
 class RetentionQuery(ApiRequest, frozen=True):

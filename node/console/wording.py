@@ -1,0 +1,72 @@
+"""Rewrites the API's texts, which are written for YAML files and the CLI, in the words that the console uses."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from node.units import format_count, format_duration, format_size
+
+_CAMEL_CASE = re.compile(r"(?<![^ (])(?:[A-Z][a-z]+){2,}(?![\w/-])")
+_TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?Z")
+_FLAG_HINT = re.compile(r" \((?:add|use|see) --[^()]*\)")
+_BOUND = re.compile(r"expected (array|object|str|int|float)(?: of length)? ([<>]=?) (-?[0-9]{1,20}(?:\.[0-9]+)?)")
+_COMPARISONS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
+
+
+def uncapitalize(text: str) -> str:
+    """Make the first letter lowercase, unless the text starts with an abbreviation."""
+    return text if text[:2].isupper() else text[:1].lower() + text[1:]
+
+
+def duration(seconds: float | None) -> str:
+    """Format a duration. Whole days, hours and minutes are written out, as in "30 days"."""
+    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
+        if seconds and seconds % length == 0:
+            return format_count(int(seconds // length), unit)
+    return format_duration(seconds)
+
+
+def kind_title(titles: Mapping[str, str], kind: str) -> str:
+    """Return the title of a kind. Without one in `titles`, it consists of the words in the kind's name."""
+    return titles.get(kind) or re.sub("(?<=[a-z])(?=[A-Z])", " ", kind).capitalize()
+
+
+def plain(titles: Mapping[str, str], text: str) -> str:
+    """Replace the names of the kinds in `titles` and RFC 3339 times, and remove hints such as "(add --project)"."""
+
+    def replace_kind(match: re.Match[str]) -> str:
+        return uncapitalize(kind_title(titles, match[0])) if match[0] in titles else match[0]
+
+    text = _CAMEL_CASE.sub(replace_kind, text)
+    text = _TIME.sub(r"\1 \2 UTC", text)
+    return _FLAG_HINT.sub("", text)
+
+
+def sentence(titles: Mapping[str, str], text: str) -> str:
+    """Return the `plain` text with a capital letter and a full stop."""
+    text = plain(titles, text)
+    return text[:1].upper() + text[1:] + ("" if text.endswith(".") else ".")
+
+
+def field_error(message: str, field: str) -> str:
+    """Turn a violated constraint, such as "expected int >= 60", into an instruction. Other messages are unchanged."""
+    if re.match(r"expected int\b.*, got ", message):
+        return "enter a whole number"
+    match = _BOUND.fullmatch(message)
+    if not match:
+        return message
+
+    type_name, comparison, limit = match.groups()
+    number = float(limit)
+    if type_name == "str":
+        amount = format_count(int(number), "character")
+    elif type_name in ("array", "object"):
+        amount = format_count(int(number), "value")
+    elif field.endswith("_seconds") and number >= 1:
+        amount = duration(number)
+    elif field.endswith(("_bytes", "bytes_per_second")):
+        amount = format_size(int(number)) + ("/s" if field.endswith("second") else "")
+    else:
+        amount = limit.removesuffix(".0")
+    return f"enter {_COMPARISONS[comparison]} {amount}"

@@ -21,7 +21,7 @@ from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
-from consensus.model.spec import QualifiedName, ResourceSpec, choices_from, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from, since
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
@@ -80,16 +80,21 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
         Meta(description="How many of the regions are enough. The default is all of them."),
     ] = None
     priority: Annotated[
-        int, Meta(ge=-100, le=100), Meta(description="Rules with a higher priority are replicated first.")
+        int,
+        Meta(ge=-100, le=100),
+        Meta(description="Rules with a higher priority are replicated first."),
+        CLUSTER_WIDE_ONLY,
     ] = 0
     deadline_seconds: Annotated[
         Annotated[int, Meta(ge=1, le=MAX_DEADLINE_SECONDS)] | None,
         Meta(description="How soon after its push an image should be in the regions."),
+        CLUSTER_WIDE_ONLY,
     ] = None
     slo: Annotated[
         Annotated[float, Meta(gt=0, lt=1)] | None,
         Meta(title="Fraction that must meet the deadline"),
         Meta(description="The fraction of images that must meet the deadline, such as 0.99."),
+        CLUSTER_WIDE_ONLY,
     ] = None
 
     def __post_init__(self) -> None:

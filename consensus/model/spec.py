@@ -14,6 +14,9 @@ ResourceName = Annotated[
     str, Meta(min_length=1, max_length=63, pattern=f"^[A-Za-z0-9][A-Za-z0-9._-]*{END}", examples=["team-releases"])
 ]
 
+CLUSTER_WIDE_ONLY = Meta(extra_json_schema={"x-cluster-wide": True})
+"""Annotates a field that is refused or has no effect in a project, so that a project's form leaves it out."""
+
 
 def since(version: int) -> Meta:
     """Annotate a spec field that was added to a released kind. It is rejected below that cluster version."""

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from consensus.model.globs import END, literal_prefix
 from consensus.model.projects import PROJECTS_VERSION, split_name
-from consensus.model.spec import ResourceSpec
+from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 DEFAULT_SESSION_SECONDS = 3600
@@ -126,16 +126,21 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
         str,
         Meta(max_length=16_384, description="The issuer's public keys as a JSON Web Key Set. Nothing is fetched."),
         Meta(title="Public keys of the issuer"),
+        CLUSTER_WIDE_ONLY,
     ] = ""
     jwks_url: Annotated[
         _Url,
         Meta(description="The URL of the key set. By default, discovery provides it."),
         Meta(title="URL of the public keys"),
+        CLUSTER_WIDE_ONLY,
     ] = ""
     jwks_bearer_token: Annotated[
-        Secret, Meta(description="A token that is sent to `jwks_url`."), Meta(title="Token for that URL")
+        Secret,
+        Meta(description="A token that is sent to `jwks_url`."),
+        Meta(title="Token for that URL"),
+        CLUSTER_WIDE_ONLY,
     ] = ""
-    ca_certificate: _CaCertificate = ""
+    ca_certificate: Annotated[_CaCertificate, CLUSTER_WIDE_ONLY] = ""
 
     def __post_init__(self) -> None:
         if self.jwks and self.jwks_url:

@@ -102,3 +102,32 @@ async def test_long_lists_of_rules_lead_to_their_last_rule(secured: SecuredNode,
         await secured.admin.apply(*(document(kind, f"rule-{number:02}", spec) for number in range(30)))
         (link,) = re.findall(r'href="(\?after=.*?)"', (await admin.get(path)).text)
         assert "rule-29" in (await admin.get(path + link)).text
+
+
+async def test_form_of_a_maintainer_starts_in_their_project(secured: SecuredNode) -> None:
+    await secured.admin.post("/projects", name="pay", maintainers=["user:carol"])
+    carol = await Browser(secured).log_in(await secured.user("carol"))
+    path = "/ui/settings/RetentionPolicy/new"
+    preview = await carol.submit(path, "Preview", name="a", **{"spec.keep_last": "3"})
+    assert "+project: pay" in preview.text
+
+    refused = await carol.submit(preview, "Preview", project="", **{"spec.repositories": "pay/**"})
+    assert "name a project" in refused.text
+    assert "--project" not in refused.text
+
+
+async def test_cluster_wide_fields_are_hidden_in_a_project_unless_set(secured: SecuredNode, admin: Browser) -> None:
+    await secured.admin.post("/projects", name="pay")
+    for kind, field in (
+        ("AdmissionPolicy", "allow_project_exceptions"),
+        ("RetentionPolicy", "ignore_pulls_by"),
+        ("ReplicationRule", "slo"),
+        ("WorkloadIdentity", "jwks"),
+    ):
+        assert f"spec.{field}" in (await admin.get(f"/ui/settings/{kind}/new")).text
+        assert f"spec.{field}" not in (await admin.get(f"/ui/settings/{kind}/new?project=pay")).text
+
+    fields = {"name": "a", "project": "pay", "spec.vulnerabilities": "on", "spec.expression": "true"}
+    refused = await admin.submit("/ui/settings/AdmissionPolicy/new", "Preview", **fields)
+    assert "cannot have an expression" in refused.text
+    assert Document(refused).forms[-1].values["spec.expression"] == "true"

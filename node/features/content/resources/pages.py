@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from dataclasses import replace
+from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -77,7 +78,14 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
     kind = await _find_kind(view)
     current = await _find_resource(view)
     project = current.project if current else view["project"].strip()
+    choices = await find_choices(view, project)
+    own_projects = choices.get("projects", ()) if kind.max_per_project and not view.can("manage") else ()
+    if own_projects and not (current or view.form or project in own_projects):
+        project = own_projects[0]
+
     fields = _fields(kind, project, current)
+    unsuitable = _unsuitable_fields(fields, project, choices.get("cluster_version", 0))
+    fields = [field for field in fields if field.name not in unsuitable or _has_value(view, field, current)]
     shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
     return view.render(
         "editor",
@@ -87,7 +95,8 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
         back=_list_path(kind.name, project),
         fields=fields,
         form=view.form or forms.form_from(fields, current.spec if current else {}),
-        choices=await find_choices(view, project),
+        choices=choices,
+        own_projects=own_projects,
         yaml="" if view.refusal else "\n".join(_yaml_lines(shown)),
         preview=preview,
         diff=_diff(preview) if preview else [],
@@ -167,14 +176,29 @@ def _list_path(kind: str, project: str) -> str:
 
 
 def _fields(kind: api.KindSummary, project: str, current: ResourceDocument | None) -> list[FormField]:
-    """Return the fields of the form. Those that people should not set appear only if they have a value."""
+    """Return the fields of the form. The origin of an import appears only if it has a value."""
     fields = []
     for field in fields_of(kind.schema):
         is_set = current is not None and field.name in current.spec
-        if not is_set and (field.schema.get("deprecated") or field.name == ORIGIN_FIELD):
+        if not is_set and field.name == ORIGIN_FIELD:
             continue
         fields.append(_repositories_field(field, kind, project) if field.name == "repositories" else field)
     return fields
+
+
+def _unsuitable_fields(fields: list[FormField], project: str, cluster_version: int) -> set[str]:
+    """Return the names of the fields to hide. A deprecated one is needed until the cluster accepts the newer ones."""
+    names = set[str]()
+    if all(field.schema.get("x-since", 0) <= cluster_version for field in fields):
+        names.update(field.name for field in fields if field.schema.get("deprecated"))
+    if project:
+        names.update(field.name for field in fields if field.schema.get("x-cluster-wide"))
+    return names
+
+
+def _has_value(view: View, field: FormField, current: ResourceDocument | None) -> bool:
+    is_stored = current is not None and field.name in current.spec
+    return is_stored or bool(forms.checked_values(view.form, f"spec.{field.name}"))
 
 
 def _repositories_field(field: FormField, kind: api.KindSummary, project: str) -> FormField:
@@ -189,7 +213,7 @@ def _repositories_field(field: FormField, kind: api.KindSummary, project: str) -
     return replace(field, is_required=False, schema=schema)
 
 
-async def find_choices(view: View, project: str = "") -> dict[str, tuple[str, ...]]:
+async def find_choices(view: View, project: str = "") -> dict[str, Any]:
     """Return the values for the pickers of a form, by the keyword `x-choices`. There are none if the API refuses."""
     if not view.can("inspect", "grant"):
         return {}

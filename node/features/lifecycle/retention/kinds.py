@@ -12,7 +12,7 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
-from consensus.model.spec import choices_from, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from, since
 from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
 from node.resources.kinds import KindGroup, ResourceKind, Review
@@ -98,6 +98,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
             description="Principals, such as scanners, whose pulls of these repositories do not count. "
             "Only a cluster-wide policy can have this field.",
         ),
+        CLUSTER_WIDE_ONLY,
     ] = ()
     max_removed_percent: Annotated[
         int,

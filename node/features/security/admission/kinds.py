@@ -9,7 +9,7 @@ from msgspec import Meta
 from consensus.model.globs import ends_in_single_star
 from consensus.model.projects import PROJECTS_VERSION, split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
-from consensus.model.spec import ResourceSpec, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec, since
 from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
@@ -113,6 +113,7 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
             max_length=4096, description="A CEL expression that must be true. Only cluster-wide policies can have one."
         ),
         Meta(title="Custom condition"),
+        CLUSTER_WIDE_ONLY,
     ] = ""
     message: Annotated[
         str, Meta(max_length=200, description="A text to add to each refusal, such as whom to contact.")
@@ -121,6 +122,7 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         bool,
         since(PROJECTS_VERSION),
         Meta(description="Whether the vulnerability exceptions of projects count against this cluster-wide policy."),
+        CLUSTER_WIDE_ONLY,
     ] = False
 
     def __post_init__(self) -> None:

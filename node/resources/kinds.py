@@ -53,6 +53,11 @@ class KindGroup(StrEnum):
 def schema_of(struct_type: type[msgspec.Struct]) -> dict[str, Any]:
     """Return the JSON Schema of a Struct, with its fields at the top level and nested types under `$defs`."""
     definitions = msgspec.json.schema(struct_type)["$defs"]
+    for definition in definitions.values():
+        for field_schema in definition.get("properties", {}).values():
+            if "x-order" in field_schema:  # msgspec sorts the values of an enumeration alphabetically.
+                field_schema["enum"].sort(key=field_schema["x-order"].index)
+
     schema: dict[str, Any] = definitions.pop(struct_type.__name__)
     return {**schema, "$defs": definitions} if definitions else schema
 

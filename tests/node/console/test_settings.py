@@ -179,3 +179,7 @@ async def test_deprecated_field_is_offered_until_its_successor_works(data_dir: P
         assert ('name="spec.regions"' in editor.text) == (version == 10)
         fields = {"spec.repositories": "a/**", "spec.regions": "us"}
         assert (await browser.submit(editor, "Preview", name="a", apply="yes", **fields)).status_code == 303
+
+
+async def test_severities_are_in_ascending_order(browser: Browser) -> None:
+    assert "lowmediumhighcritical" in Document(await browser.get("/ui/settings/AdmissionPolicy/new")).text

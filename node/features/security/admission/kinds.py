@@ -36,7 +36,7 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
     deny_severity: Annotated[
         Literal["low", "medium", "high", "critical"],
         Meta(description="The lowest severity that blocks an image."),
-        Meta(title="Lowest blocked severity"),
+        Meta(title="Lowest blocked severity", extra_json_schema={"x-order": list(SEVERITIES)}),
     ] = "critical"
     unknown_severity: Annotated[
         _Choice,
@@ -105,7 +105,8 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
         VulnerabilityRule | None, Meta(description="The limit on vulnerabilities."), Meta(title="Limit vulnerabilities")
     ] = None
     blocked_digests: Annotated[
-        tuple[DigestText, ...], Meta(max_length=1000, description="The images and indexes to refuse.")
+        tuple[DigestText, ...],
+        Meta(max_length=1000, description="The full digests of the images and indexes to refuse."),
     ] = ()
     expression: Annotated[
         str,

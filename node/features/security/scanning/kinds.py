@@ -28,10 +28,11 @@ from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 GIB = 1024**3
 _EXCEPTION_KIND = "VulnerabilityException"
+_EXAMPLE_DIGEST = "sha256:9b923016166fade15a9249a492c1075d667d1c85e293f889a39982a58acfa974"
 _URL_OR_VERSION = re.compile(r"^pkg:|.@|[<>=]")
 
 DigestText = Annotated[
-    str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=["sha256:" + "0" * 64])
+    str, Meta(pattern=f"^(sha256:[0-9a-f]{{64}}|sha512:[0-9a-f]{{128}}){END}", examples=[_EXAMPLE_DIGEST])
 ]
 Text = Annotated[str, Meta(min_length=1, max_length=200, pattern=f"^[^\\x00-\\x1f]+{END}")]
 _Url = Annotated[str, Meta(max_length=2048, pattern=f"^https?://[!-~]+{END}", examples=["https://host.example.com"])]

@@ -65,7 +65,8 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     regions: Annotated[Regions, Meta(min_length=1), Meta(description="The regions that must store the images.")]
     tags: Annotated[Patterns, Meta(description="Tag globs. The default is all images, with or without a tag.")] = ()
     types: Annotated[
-        Patterns,
+        tuple[Annotated[Glob, Meta(examples=["application/vnd.cncf.helm.*"])], ...],
+        Meta(max_length=MAX_PATTERNS),
         Meta(title="Media or artifact types"),
         Meta(description="Globs of media types or artifact types. The default is all."),
     ] = ()
@@ -162,7 +163,7 @@ class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
 
 
 class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
-    """A bandwidth limit on the blobs that each node in `targets` receives from all of `sources` combined.
+    """A bandwidth limit on the blobs that each node in the target regions receives from all sources combined.
 
     An empty list of regions means all regions. `hours` restricts the limit to a daily period in UTC, from the first
     hour up to but excluding the second: [22, 6] covers the night.
@@ -202,7 +203,7 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
 
 
 class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that accepts a manifest only after all its blobs are stored in `copies` regions.
+    """A rule that accepts a manifest only after all its blobs are stored in several regions.
 
     The region that receives the push counts if it has the blobs. If the copies do not exist `deadline_seconds` after
     the manifest was received, the push is rejected and the manifest never becomes visible. If several rules match, the

@@ -115,7 +115,15 @@ def describe(field: FormField, value: Any) -> str:
 
 def summarize(fields: Sequence[FormField], spec: Mapping[str, Any]) -> list[str]:
     """Return a text such as "Keep last: 10" for each field that a spec sets."""
-    return [f"{field.label}: {describe(field, spec[field.name])}" for field in fields if field.name in spec]
+    return [_summary(field, spec[field.name]) for field in fields if field.name in spec]
+
+
+def _summary(field: FormField, value: Any) -> str:
+    if value == 0 and "x-summary-of-zero" in field.schema:
+        return str(field.schema["x-summary-of-zero"])
+    if field.control == "object" and value:
+        return f"{field.label} ({describe(field, value)})"
+    return f"{field.label}: {describe(field, value)}"
 
 
 def _is_default(field: FormField, value: Any) -> bool:

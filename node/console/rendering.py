@@ -16,6 +16,7 @@ import jinja2
 
 from consensus.system import clock
 from consensus.version import RELEASE
+from node.auth.kinds import BUILT_IN_ROLES
 from node.console import forms, wording
 from node.console.fields import fields_of
 from node.telemetry.logs import timestamp
@@ -96,6 +97,7 @@ def load_templates(directories: Iterable[Path], kind_titles: Mapping[str, str]) 
     environment.tests["within"] = lambda field, key: field == key or field.startswith((f"{key}.", f"{key}["))
     environment.tests["past"] = lambda time: 1000 * datetime.fromisoformat(time).timestamp() <= clock.cluster_ms()
     environment.globals |= {
+        "built_in_roles": BUILT_IN_ROLES,
         "fields_of": fields_of,
         "forms": forms,
         "image_path": image_path,

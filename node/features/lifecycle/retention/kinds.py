@@ -112,7 +112,7 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         Meta(
             description="The time from a change or run of the policy to its next run. With 0 it runs only on request."
         ),
-        Meta(title="Run every"),
+        Meta(title="Run every", extra_json_schema={"x-summary-of-zero": "Runs only on request"}),
     ] = DAY_SECONDS
 
     def __post_init__(self) -> None:

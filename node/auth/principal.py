@@ -179,7 +179,7 @@ class Principal(Caller):
             needed = REPOSITORY_ACTIONS
             repositories = msgspec.convert(spec, ROBOT.spec_type).repositories
             if ALL_REPOSITORIES in repositories:  # Such a robot could be given cluster-wide actions.
-                return "the robot must be confined to your repositories or project (add --project or --repository)"
+                return "the robot must be confined to your repositories (add --project, or add --repository)"
         elif kind != ROLE_BINDING.name:
             return "without a project, that needs the permission manage; name a project (add --project)"
         elif spec.get("effect") == "deny":

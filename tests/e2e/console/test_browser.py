@@ -46,7 +46,7 @@ def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> N
     page.locator('[name="spec.keep_last"]').fill("2")
     submit(page, "Preview the change")
     expect(page.locator("#impact")).to_contain_text("Retention would remove 1 of 3 tags")
-    expect(page.locator("#effective-spec")).to_contain_text("max_removed_percent: 50")
+    expect(page.locator("#effective-spec")).to_contain_text("Ask before removing more than (%): 50")
 
     submit(page, "Apply")
     expect(heading(page)).to_have_text("Apply retention policy previewed?")

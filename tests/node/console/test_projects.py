@@ -110,6 +110,7 @@ async def test_form_of_a_maintainer_starts_in_their_project(secured: SecuredNode
     path = "/ui/settings/RetentionPolicy/new"
     preview = await carol.submit(path, "Preview", name="a", **{"spec.keep_last": "3"})
     assert "+project: pay" in preview.text
+    assert "Run every: 1 day" in preview.text
 
     refused = await carol.submit(preview, "Preview", project="", **{"spec.repositories": "pay/**"})
     assert "name a project" in refused.text

@@ -23,7 +23,7 @@ from replication.placement.rules import durability_of, filtered_regions, likely_
 
 
 class CopyRule(ResourceSpec, frozen=True, kw_only=True):
-    """A rule that keeps the blobs of `repositories` in `copies` regions, by copying them in the background.
+    """A rule that keeps the blobs of some repositories in several regions, by copying them in the background.
 
     With `copies: 1`, blobs stay in the region of their push. If several rules match, the one with the most copies
     applies. If none matches, `default_copies` of ClusterSettings applies. Copies that exist are never deleted.

@@ -115,6 +115,7 @@ async def test_form_of_a_maintainer_starts_in_their_project(secured: SecuredNode
     refused = await carol.submit(preview, "Preview", project="", **{"spec.repositories": "pay/**"})
     assert "name a project" in refused.text
     assert "--project" not in refused.text
+    assert "robot+pay/ci" in (await carol.submit("/ui/access/robots", "Create robot", name="ci")).text
 
 
 async def test_cluster_wide_fields_are_hidden_in_a_project_unless_set(secured: SecuredNode, admin: Browser) -> None:
@@ -124,6 +125,7 @@ async def test_cluster_wide_fields_are_hidden_in_a_project_unless_set(secured: S
         ("RetentionPolicy", "ignore_pulls_by"),
         ("ReplicationRule", "slo"),
         ("WorkloadIdentity", "jwks"),
+        ("Webhook", "events:has:member.added"),
     ):
         assert f"spec.{field}" in (await admin.get(f"/ui/settings/{kind}/new")).text
         assert f"spec.{field}" not in (await admin.get(f"/ui/settings/{kind}/new?project=pay")).text

@@ -21,6 +21,7 @@ from node.schemas.resources import ProjectRequest
 
 MAX_CHOICES = 2000
 MAX_SEARCHED_PROJECTS = 20  # The number of a maintainer's projects whose members are offered.
+_CLUSTER_EVENTS = ("advisories.", "cluster.", "member.")  # The webhook of a project never gets these.
 
 
 class FieldChoices(Schema, frozen=True):
@@ -84,12 +85,16 @@ def _read_choices(
     for name in searched:
         subjects.update(_subjects_in(visible, name))
 
+    events = sorted(EventType)
+    if project or not caller.allows(Action.INSPECT):
+        events = [event for event in events if not event.startswith(_CLUSTER_EVENTS)]
+
     return FieldChoices(
         regions=regions,
         projects=tuple(projects[:MAX_CHOICES]),
         roles=tuple(dict.fromkeys(roles)),
         subjects=tuple(sorted(subjects)[:MAX_CHOICES]),
-        events=tuple(sorted(EventType)),
+        events=tuple(events),
         cluster_version=txn.cluster_version,
     )
 

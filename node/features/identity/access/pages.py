@@ -20,6 +20,7 @@ from node.console.navigation import Tab
 from node.console.routing import PageGroup
 from node.console.view import View
 from node.features.content.resources import api as resources
+from node.features.content.resources.pages import find_choices
 from node.features.identity.access import accounts, keys
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.schemas.api import Page
@@ -87,7 +88,10 @@ async def change_password(view: View) -> Response:
 @PAGES.get("/access/robots")
 async def show_robots(view: View) -> Response:
     """List the robots that the user may see."""
-    return view.render("robots", robots=await _list(view, "Robot"), roles=await _roles(view))
+    choices = {} if view.can("manage") else await find_choices(view)
+    projects = choices.get("projects", ())
+    roles = list(choices["roles"]) if projects else await _roles(view)
+    return view.render("robots", robots=await _list(view, "Robot"), roles=roles, own_projects=projects)
 
 
 @PAGES.post("/access/robots")

@@ -10,6 +10,7 @@ from node.units import format_count, format_duration, format_size
 _CAMEL_CASE = re.compile(r"(?<![^ (])(?:[A-Z][a-z]+){2,}(?![\w/-])")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?Z")
 _FLAG_HINT = re.compile(r" \((?:add|use|see) --[^()]*\)")
+_RESOURCE_PREFIX = re.compile(r"^[A-Z][A-Za-z]+ [^ ]+: ")
 _BOUND = re.compile(r"expected (array|object|str|int|float)(?: of length)? ([<>]=?) (-?[0-9]{1,20}(?:\.[0-9]+)?)")
 _COMPARISONS = {">=": "at least", "<=": "at most", ">": "more than", "<": "less than"}
 
@@ -50,7 +51,10 @@ def sentence(titles: Mapping[str, str], text: str) -> str:
 
 
 def field_error(message: str, field: str) -> str:
-    """Turn a violated constraint, such as "expected int >= 60", into an instruction. Other messages are unchanged."""
+    """Turn a violated constraint, such as "expected int >= 60", into an instruction."""
+    if "spec" in field.split("."):  # The form already shows which resource it is about.
+        message = _RESOURCE_PREFIX.sub("", message)
+
     if re.match(r"expected int\b.*, got ", message):
         return "enter a whole number"
     match = _BOUND.fullmatch(message)

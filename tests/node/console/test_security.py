@@ -112,7 +112,7 @@ async def test_blocked_tag_is_not_green_and_its_pages_explain_why(
         "packages?image=team/app:unscanned": "The packages are unknown",
         "diff?image=team/app:good&old=bad": "Fixed CVE-2024-2",
         "diff?image=team/app:unscanned&old=bad": "Findings unknown",
-        "check?image=team/app:bad": "blocked by AdmissionPolicy safe",
+        "check?image=team/app:bad": "blocked by admission policy safe",
         "check": "Check a pull",
     }.items():
         assert phrase in await text_of(admin, f"/ui/images/-/{path}")

@@ -7,7 +7,7 @@ from functools import partial
 
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, repositories_of, split_name
 from consensus.state.events import EventType
-from consensus.state.resources import list_resources
+from consensus.state.resources import get_resource, list_resources
 from consensus.state.view import ReadTxn
 from node.access import ANONYMOUS, Action, Caller
 from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, GROUP, ROBOT, ROLE_BINDING
@@ -76,8 +76,9 @@ def _read_choices(
         subjects.update(_cluster_wide_subjects(txn, state))
         roles += state.policy.roles
     else:
-        projects = maintained_projects(txn, caller)
-        searched = sorted(projects, key=lambda name: name != project)[:MAX_SEARCHED_PROJECTS]
+        maintained = maintained_projects(txn, caller)
+        projects = [name for name in maintained if get_resource(txn, PROJECT_KIND, name)]
+        searched = sorted(maintained, key=lambda name: name != project)[:MAX_SEARCHED_PROJECTS]
         for name in [project] if project in projects else searched:
             roles += grantable_roles(state, caller, name)
 

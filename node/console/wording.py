@@ -39,9 +39,11 @@ def plain(titles: Mapping[str, str], text: str) -> str:
     def replace_kind(match: re.Match[str]) -> str:
         return uncapitalize(kind_title(titles, match[0])) if match[0] in titles else match[0]
 
-    text = _CAMEL_CASE.sub(replace_kind, text)
-    text = _TIME.sub(r"\1 \2 UTC", text)
-    return _FLAG_HINT.sub("", text)
+    pieces = _FLAG_HINT.sub("", text).split("`")
+    for index in range(0, len(pieces), 2):  # The commands between backticks must stay as they are.
+        with_titles = _CAMEL_CASE.sub(replace_kind, pieces[index])
+        pieces[index] = _TIME.sub(r"\1 \2 UTC", with_titles)
+    return "`".join(pieces)
 
 
 def sentence(titles: Mapping[str, str], text: str) -> str:

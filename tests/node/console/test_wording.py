@@ -10,6 +10,7 @@ def test_only_names_of_kinds_are_replaced() -> None:
     text = "RateLimit pay/RateLimit and WorkloadIdentity GitHub"
     titles = {"RateLimit": "", "WorkloadIdentity": "CI identity"}
     assert plain(titles, text) == "rate limit pay/RateLimit and CI identity GitHub"
+    assert plain(titles, "see `meridian get RateLimit`") == "see `meridian get RateLimit`"
 
 
 async def test_violated_constraints_become_instructions(admin: Browser) -> None:

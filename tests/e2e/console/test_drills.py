@@ -123,7 +123,7 @@ def test_sre_starts_watches_and_stops_a_drill_in_the_region_that_it_isolates(
     with without_navigation(page):
         expect(main).to_contain_text("Measuring the steady state")
         expect(main).to_contain_text("The new leader is")
-        expect(main).to_contain_text(f"Pushes of the client {leader} succeed again")
+        expect(main).to_contain_text(f"Pushes of the client {leader} fail or hang. They succeed again")
     assert [(fault["region"], fault["actor"]) for fault in faults(cluster)] == [(leader, "user:sam")]
 
     submit(page, "Stop the drill")

@@ -144,6 +144,7 @@ def share_images(page: Page, company: Company) -> None:
     check_page(page, "settings")
     page.get_by_label("Public").uncheck()
     submit(page, "Save")
+    submit(page, "Make private")
     assert not company.can_pull(None)
 
 

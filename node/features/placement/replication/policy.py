@@ -194,7 +194,7 @@ def _unpullable_images(
     affected: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
     for name, tags in catalog.repositories_with_prefix(txn, ""):
         denied = denied_regions(after, name).among(regions)
-        if not denied:
+        if not denied or not tags:
             continue
         newly_denied = denied - denied_regions(before, name).among(regions)
         if newly_denied:

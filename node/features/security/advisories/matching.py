@@ -283,7 +283,7 @@ def _with_times(new: PackageMatches, old: bytes | None, now_ms: int) -> PackageM
     ratings = defaultdict[str, list[tuple[Severity, int]]](list)
     for advisory in msgspec.msgpack.decode(old, type=PackageMatches).advisories:
         for name in (advisory.id, *advisory.aliases):
-            ratings[name] += [(advisory.severity, advisory.found_ms), *advisory.lower_ratings_ms.items()]
+            ratings[name] += [(advisory.severity, advisory.found_ms), *advisory.lower_ratings_ms]
 
     dated = []
     for advisory in new.advisories:

@@ -101,7 +101,7 @@ class Advisory(_Value, frozen=True):
         known_exploited: Whether CISA's catalog of known exploited vulnerabilities lists it.
         found_ms: When an update of the advisories added this match or raised its severity, or 0 if the package had it
             from the start.
-        lower_ratings_ms: The `found_ms` of each lower severity that it had before.
+        lower_ratings_ms: Each lower severity that it had before, with its `found_ms`.
     """
 
     id: str
@@ -113,12 +113,12 @@ class Advisory(_Value, frozen=True):
     epss: float | None = None
     known_exploited: bool = False
     found_ms: int = 0
-    lower_ratings_ms: dict[Severity, int] = {}
+    lower_ratings_ms: tuple[tuple[Severity, int], ...] = ()
 
 
 def rating_times(
     severity: Severity, earlier: Iterable[tuple[Severity, int]], now_ms: int
-) -> tuple[int, dict[Severity, int]]:
+) -> tuple[int, tuple[tuple[Severity, int], ...]]:
     """Return `found_ms` and `lower_ratings_ms` of a finding, given its earlier severities with their Unix times."""
     found_ms = now_ms
     lower_ratings_ms: dict[Severity, int] = {}
@@ -128,7 +128,7 @@ def rating_times(
             found_ms = min(found_ms, time_ms)
         else:
             lower_ratings_ms[rating] = min(time_ms, lower_ratings_ms.get(rating, time_ms))
-    return found_ms, lower_ratings_ms
+    return found_ms, tuple(sorted(lower_ratings_ms.items()))
 
 
 class PackageMatches(_Value, frozen=True):

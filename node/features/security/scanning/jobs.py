@@ -448,7 +448,7 @@ def _with_found_times(report: ExternalReport, previous: ExternalReport, now_ms: 
     """Give each finding its time from the previous report, or `now_ms` if it is new or has a higher severity."""
     ratings = defaultdict[tuple[str, str], list[tuple[model.Severity, int]]](list)
     for known in previous.findings:
-        ratings[known.id, known.package] += [(known.severity, known.found_ms), *known.lower_ratings_ms.items()]
+        ratings[known.id, known.package] += [(known.severity, known.found_ms), *known.lower_ratings_ms]
 
     findings = []
     for finding in report.findings:

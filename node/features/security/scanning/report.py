@@ -440,7 +440,7 @@ class ReportBuilder:
             return timestamp(known_ms) if known_ms > image.pushed_ms else None
 
         self._count()
-        ratings = [EarlierRating(severity, found(time_ms)) for severity, time_ms in advisory.lower_ratings_ms.items()]
+        ratings = [EarlierRating(severity, found(time_ms)) for severity, time_ms in advisory.lower_ratings_ms]
         return ScanFinding(
             package=package.name,
             version=package.version,

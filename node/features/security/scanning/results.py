@@ -73,7 +73,7 @@ class ExternalFinding(_Stored, frozen=True):
     summary: str = ""
     score: float | None = None
     found_ms: int = 0
-    lower_ratings_ms: dict[Severity, int] = {}
+    lower_ratings_ms: tuple[tuple[Severity, int], ...] = ()
 
 
 class ExternalReport(_Stored, frozen=True):

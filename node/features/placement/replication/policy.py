@@ -192,9 +192,11 @@ def _unpullable_images(
 ) -> list[str]:
     """Return a warning for each set of regions in which existing repositories can no longer be pulled."""
     affected: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
-    for name, tags in catalog.repositories_with_prefix(txn, ""):
+    known = catalog.repositories_with_prefix(txn, "")
+    with_images = set(txn.repositories(None, len(known)))
+    for name, tags in known:
         denied = denied_regions(after, name).among(regions)
-        if not denied or not tags:
+        if not denied or name not in with_images:
             continue
         newly_denied = denied - denied_regions(before, name).among(regions)
         if newly_denied:

@@ -96,7 +96,8 @@ async def test_residency_rule_warns_about_images_that_become_unpullable(cluster:
         for name in "abcde":
             await push_tags(eu, f"hr/{name}", "v1", "v2")
         await push_tags(eu, "hr/deleted", "v1")
-        (await eu.client.delete("/v2/hr/deleted/manifests/v1")).raise_for_status()
+        digest = (await eu.client.head("/v2/hr/deleted/manifests/v1")).headers["docker-content-digest"]
+        (await eu.client.delete(f"/v2/hr/deleted/manifests/{digest}")).raise_for_status()
         in_us = "images become unpullable in us: 10 tags in hr/a, hr/b, hr/c and 2 more"
         everywhere = "images become unpullable in every region: 1 tag in tools"
         assert await dry_run_warnings(eu, residency("unused/**", "us")) == []

@@ -44,12 +44,15 @@ def remove_feature(tree: Path, package: str) -> None:
 
 
 def follow_all_links(browser: httpx.Client) -> set[str]:
-    """Open every console page that links lead to, and return their paths. Each must succeed."""
+    """Open every console page that links lead to, and return their paths. Each must succeed.
+
+    Query strings are dropped, except for the parameter that names the image of a page.
+    """
     found = {"/ui/"}
     pending = ["/ui/"]
     while pending:
         response = browser.get(pending.pop()).raise_for_status()
-        links = set(re.findall(r'href="(/ui/[^"?#]*)', response.text))
+        links = set(re.findall(r'href="(/ui/[^"?#]*(?:\?image=[^"&#]*)?)', response.text))
         pending += links - found
         found |= links
     return found

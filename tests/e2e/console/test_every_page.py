@@ -75,7 +75,8 @@ PATHS = {
     "replication": "/settings/groups/replication",
     "resources": "/settings/ReplicationRule",
     "new-resource": "/settings/ReplicationRule/new",
-    "editor": "/settings/ReplicationRule/resources/demo/web",
+    "editor": "/settings/ReplicationRule/resources/base",
+    "project-editor": "/settings/ReplicationRule/resources/demo/web",
     "retention": "/policies",
     "retention-preview": "/policies/preview?show=all",
     "tag-rules": "/policies/tags",
@@ -109,6 +110,8 @@ def test_every_page_is_accessible_at_both_widths_and_in_both_themes(page: Page, 
     site.cluster["eu"].apply(*sample_resources(["eu", "us"]))
     site.cluster["eu"].apply({"kind": "Webhook", "name": "deploy", "spec": {"url": "http://127.0.0.1:9/hook"}})
     site.cluster["eu"].apply({"kind": "AdvisorySource", "name": "osv", "spec": {"url": "http://127.0.0.1:9/all.zip"}})
+    rule = {"repositories": ["base/**"], "regions": ["us"]}
+    site.cluster["eu"].apply({"kind": "ReplicationRule", "name": "base", "spec": rule})
     mirror = {"url": "http://127.0.0.1:9", "repositories": ["**"], "prefix": "copies"}
     site.cluster["eu"].apply({"kind": "Mirror", "name": "cloud", "spec": mirror})
     call(site.cluster["eu"], "POST", "/webhooks/deploy/replay", after="0")

@@ -113,6 +113,19 @@ _WRITE_INTENTS = (
 # The account that has pushed a Helm chart by digest, until the chart is pushed under a tag.
 _CHART_PUSHER = "ALTER TABLE manifests ADD COLUMN chart_pusher TEXT"
 
+# A restored manifest keeps its pusher and the time of its push, by which admission policies can judge it. Its `time_ms`
+# is that of the restore, so that retention does not remove it again at once. `first_ms` is null if the two are equal.
+_ORIGINAL_PUSHES = (
+    "ALTER TABLE manifests ADD COLUMN first_ms INTEGER",
+    "ALTER TABLE deleted_manifests ADD COLUMN first_ms INTEGER",
+    "ALTER TABLE deleted_manifests ADD COLUMN actor TEXT NOT NULL DEFAULT ''",
+    "ALTER TABLE deleted_manifests ADD COLUMN written_index INTEGER NOT NULL DEFAULT 0",  # Its last mod index.
+    "UPDATE deleted_manifests AS d SET first_ms = e.time_ms, actor = e.actor FROM"
+    " (SELECT repository, digest, time_ms, actor, max(cursor) FROM events WHERE type = 'manifest.pushed' GROUP BY 1, 2)"
+    " e CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
+    " WHERE d.content = c.id AND d.repository = r.id",
+)
+
 # See `consensus.state.repositories`.
 _REPOSITORIES = (
     "ALTER TABLE repositories ADD COLUMN is_removed INTEGER NOT NULL DEFAULT 0",
@@ -125,7 +138,7 @@ _REPOSITORIES = (
     " manifests INTEGER NOT NULL, description TEXT NOT NULL, readme TEXT NOT NULL) STRICT",
     "CREATE INDEX deletions_by_repository ON repository_deletions (repository)",
     "CREATE INDEX deletions_by_time ON repository_deletions (time_ms)",
-    "CREATE INDEX deleted_manifests_by_repository ON deleted_manifests (repository)",
+    "CREATE INDEX deleted_manifests_by_repository ON deleted_manifests (repository, content)",
     "CREATE INDEX jobs_by_repository ON jobs (repository)",
     "CREATE INDEX rename_events ON events (repository) WHERE type = 'repository.renamed'",
 )
@@ -145,6 +158,7 @@ UPGRADES: dict[int, tuple[str, ...]] = {
         *PROJECT_USAGE,
         _JOBS_BY_PROJECT,
         _CHART_PUSHER,
+        *_ORIGINAL_PUSHES,
     ),
 }
 

@@ -392,7 +392,7 @@ def _restore_manifests(
             (rows.repository, RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)))
             for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
         ]
-        manifests.write_manifest(ctx, rows)
+        manifests.restore_manifest(ctx, rows)
         name = repository_by_id(ctx, rows.repository).name
         events.record(ctx, EventType.MANIFEST_RESTORED, name, digest=rows.digest, detail=reason)
     return attachments

@@ -47,6 +47,7 @@ MAX_STAGED_BYTES = 64 * 1024 * 1024
 MAX_STAGED_PARTS = 2048
 
 CHART_PUSHER_VERSION = 11
+ORIGINAL_PUSH_VERSION = 11
 
 _HELM_CHART = "application/vnd.cncf.helm.config.v1+json"
 _MAX_CHEAP_BYTES = 16 * 1024
@@ -79,6 +80,12 @@ _RESTORE_PULL = (
     "UPDATE manifests SET pulled_ms = d.pulled_ms FROM deleted_manifests d"
     " WHERE d.content = ?1 AND d.repository = ?2 AND manifests.content = ?1 AND manifests.repository = ?2"
 )
+_SAVE_PUSH = (
+    "UPDATE deleted_manifests SET (first_ms, actor, written_index) = (SELECT coalesce(first_ms, time_ms), actor,"
+    " mod_index FROM manifests WHERE content = ?1 AND repository = ?2) WHERE content = ?1 AND repository = ?2"
+)
+_SAVED_PUSH = "SELECT coalesce(first_ms, time_ms), actor FROM deleted_manifests WHERE content = ? AND repository = ?"
+_RESTORE_PUSH = "UPDATE manifests SET first_ms = ?, actor = ? WHERE content = ? AND repository = ?"
 _REPEAT_PUSH = (
     "UPDATE manifests SET used_index = ?, repushed_ms = max(repushed_ms, ?) WHERE content = ? AND repository = ?"
 )
@@ -408,6 +415,8 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     time_ms = max(ctx.proposed_ms, events.last_event(ctx).time_ms)  # A slow clock must not shorten the rollback window.
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
     ctx.write(_SAVE_PULL, *key)
+    if ctx.cluster_version >= ORIGINAL_PUSH_VERSION:
+        ctx.write(_SAVE_PUSH, *key)
     query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
     ctx.write(query, *key)
 
@@ -500,6 +509,15 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
         ctx.write("INSERT OR REPLACE INTO referrers VALUES (?, ?, ?, ?, ?, ?)", *referrer)
         _touch_subject(ctx, repository, subject)
     return ctx.index, existing is None
+
+
+def restore_manifest(ctx: ApplyContext, rows: ManifestRows) -> None:
+    """Write a deleted manifest again, with the pusher and the time of its push."""
+    key = (rows.content, rows.repository)
+    push = ctx.row(_SAVED_PUSH, *key) if ctx.cluster_version >= ORIGINAL_PUSH_VERSION else None
+    write_manifest(ctx, rows)
+    if push:
+        ctx.write(_RESTORE_PUSH, *push, *key)
 
 
 def _add_references(ctx: ApplyContext, repository: int, content: int, facts: ManifestFacts, blobs: list[int]) -> bool:

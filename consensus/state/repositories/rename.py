@@ -59,7 +59,7 @@ _TAKE_OVER = (
     "DELETE FROM pending_links WHERE repository = ?1"
     " AND blob IN (SELECT blob FROM deleted_manifest_blobs WHERE repository = ?2)",
     "INSERT INTO deleted_manifests SELECT content, ?1, time_ms, media_type, artifact_type, subject, annotations,"
-    " children, pulled_ms FROM deleted_manifests d WHERE repository = ?2"
+    " children, pulled_ms, first_ms, actor, written_index FROM deleted_manifests d WHERE repository = ?2"
     " AND NOT EXISTS (SELECT 1 FROM manifests m WHERE m.content = d.content AND m.repository = ?1)"
     " ON CONFLICT DO UPDATE SET time_ms = max(time_ms, excluded.time_ms)",
     "INSERT OR IGNORE INTO deleted_manifest_blobs SELECT ?1, blob, content FROM deleted_manifest_blobs n"

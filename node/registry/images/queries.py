@@ -12,6 +12,7 @@ from consensus.db.damage import verified_manifest
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.state import reachability
+from consensus.state.manifests import ORIGINAL_PUSH_VERSION
 from consensus.state.view import ReadTxn
 
 
@@ -42,8 +43,9 @@ class AttachmentEdge(NamedTuple):
 
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
+    push_time = "coalesce(m.first_ms, m.time_ms)" if txn.cluster_version >= ORIGINAL_PUSH_VERSION else "m.time_ms"
     query = (
-        "SELECT c.id, m.media_type, m.subject, m.time_ms, m.actor, c.bytes FROM contents c"
+        f"SELECT c.id, m.media_type, m.subject, {push_time}, m.actor, c.bytes FROM contents c"  # noqa: S608
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
     )
     rows = txn.query(query, repository, digest.packed)

@@ -12,10 +12,12 @@ from chaos.harness.images import digest_of
 from consensus.state import history as restores
 from consensus.state.commands import TrimEvents
 from consensus.state.repositories import deletion as batches
+from consensus.system import clock
 from node.features.lifecycle.repositories import deletion, rename
 from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
+from tests.support.lifecycle.retention import Repo
 from tests.support.management import Json, document, managed_node, problems
 from tests.support.terminal import terminal as terminal
 
@@ -275,3 +277,19 @@ async def test_changes_need_cluster_version_11(data_dir: Path) -> None:
         ]
         for method, path, body in requests:
             assert "needs cluster version 11" in problems(await node.client.request(method, path, json=body), 409)[""]
+
+
+@pytest.mark.parametrize("expression", ["image.pushed_by.contains('carol')", "image.age_seconds < 30"])
+async def test_deleting_and_restoring_does_not_admit_an_image(
+    team: Team, expression: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = team.node.admin
+    await Repo(admin, "pay/old").image("v1")
+    await admin.apply(document("AdmissionPolicy", "origin", {"repositories": ["pay/**"], "expression": expression}))
+    wall_ms = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + 60_000)
+
+    for _ in range(2):
+        await team.run("carol", "repo delete pay/old --yes")
+        await team.run("carol", "repo restore pay/old")
+    assert "expression is false" in await team.run("carol", "admission check pay/old:v1", code=1)

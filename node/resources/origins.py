@@ -6,8 +6,9 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
+from consensus.model.names import Digest
 from consensus.model.projects import is_within
-from consensus.state.catalog import has_only_pushed_tags
+from consensus.state.catalog import has_manifests_from, manifests_added_since
 from consensus.state.resources import StoredResource, get_resource
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -22,21 +23,28 @@ EMPTY_RESERVATION_MS = 24 * 3600 * 1000
 
 
 class Reservation(Schema, frozen=True):
-    """The origin of the images that imports have copied into a project, or "" if none is recorded."""
+    """The source of a project's images, before its `Project` exists.
+
+    Attributes:
+        origin: The origin for which the project's name is reserved, or "" if it is not reserved.
+        checked_index: An import has found that all manifests which the project had at this log index are the origin's.
+    """
 
     origin: str
+    checked_index: int = 0
 
 
-def reserved_origin(project: str, txn: ReadTxn) -> tuple[str, int]:
-    """Return the origin for which a project's name is reserved, or "", and the version of that record."""
+def find_reservation(project: str, txn: ReadTxn) -> tuple[Reservation, int]:
+    """Return the reservation of a project's name, which is empty if it has ended, and the version of that record."""
     stored = get_resource(txn, RESERVATION_KIND, project)
     if stored is None:
-        return "", 0
+        return Reservation(""), 0
 
-    has_images = any(is_within(repository, project) for repository in txn.repositories(f"{project}/", 1))
-    is_recent = abs(clock.cluster_ms() - stored.time_ms) < EMPTY_RESERVATION_MS
     reservation = msgspec.json.decode(stored.spec, type=Reservation)
-    return reservation.origin if has_images or is_recent else "", stored.version
+    is_recent = abs(clock.cluster_ms() - stored.time_ms) < EMPTY_RESERVATION_MS
+    if is_recent or has_manifests_from(txn, project, reservation.checked_index):
+        return reservation, stored.version
+    return Reservation(""), stored.version
 
 
 def check_origin(entry: Wanted, stored: StoredResource | None, caller: Caller) -> None:
@@ -63,23 +71,25 @@ def check_origin(entry: Wanted, stored: StoredResource | None, caller: Caller) -
 
 
 def check_repositories(entry: Wanted, txn: ReadTxn) -> None:
-    """Raise Conflict if a new project would get a repository that is unexpected, or that its import did not fill."""
+    """Raise Conflict if a new project would get an unexpected repository, or images from another source."""
     project = entry.document.name
-    holder, _ = reserved_origin(project, txn)
+    reservation, _ = find_reservation(project, txn)
+    holder = reservation.origin
     if holder not in ("", entry.document.spec.get(ORIGIN_FIELD)):
         reason = f"its members and rules would also apply to images from {holder}; import again to get a new file"
         raise Conflict(entry.problem(reason, "expected_repositories"))
 
     expected = set(entry.document.expected_repositories or ())
-    for repository in txn.repositories(f"{project}/", len(expected) + 1):
-        if not is_within(repository, project):
-            break
-        if repository not in expected or has_only_pushed_tags(txn, repository):
-            reason = (
-                f"its members and rules would also apply to {repository}, which this import did not copy; "
-                "import again, or remove this field if those images belong to the project"
-            )
-            raise Conflict(entry.problem(reason, "expected_repositories"))
+    following = txn.repositories(f"{project}/", len(expected) + 1)
+    foreign = [name for name in following if is_within(name, project) and name not in expected]
+    unchecked = manifests_added_since(txn, project, reservation.checked_index)
+    foreign += [f"{manifest.repository}@{Digest.from_bytes(manifest.digest)}" for manifest in unchecked]
+    if foreign:
+        reason = (
+            f"its members and rules would also apply to {foreign[0]}, which this import is not known to have copied; "
+            "import again without --dry-run, or remove this field if those images belong to the project"
+        )
+        raise Conflict(entry.problem(reason, "expected_repositories"))
 
 
 def leftover_warnings(plan: Plan, wanted: Mapping[Key, Wanted]) -> Iterator[str]:

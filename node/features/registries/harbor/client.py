@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.projects import project_of
 from consensus.model.tag_order import UNDATED, TagAge
-from node.features.registries.distribution.client import RegistryClient
+from node.features.registries.distribution.client import RegistryClient, RemoteManifest
 from node.features.registries.distribution.copy import CopyError
 from node.features.registries.distribution.listing import MAX_LIST_ITEMS
 from node.features.registries.distribution.session import RegistrySession, RemoteError
@@ -137,6 +137,7 @@ class HarborImages(RegistryClient):
         self.accepted: set[str] = set()
         self.refused: dict[str, str] = {}
         self._contents: dict[RepositoryName, _Contents] = {}
+        self._served: set[tuple[RepositoryName, Digest]] = set()
 
     async def repositories(self) -> list[RepositoryName]:
         """Return the valid names in `catalog`."""
@@ -155,8 +156,17 @@ class HarborImages(RegistryClient):
         self._contents[repository] = contents
         return [*listed, *self._valid_names(Tag, list(contents.tags), f"{repository}:")]
 
+    async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
+        """Return a manifest, and remember that Harbor had it."""
+        manifest = await super().manifest(repository, reference)
+        if manifest:
+            self._served.add((repository, manifest.digest))
+        return manifest
+
     async def has_manifest(self, repository: RepositoryName, digest: Digest) -> bool:
-        """Return whether a repository has a manifest, even if its project is not accepted."""
+        """Return whether a repository has had a manifest during this run, even if its project is not accepted."""
+        if (repository, digest) in self._served:
+            return True
         if repository not in self._contents:
             self._contents[repository] = await self._read_contents(repository)
         is_artifact = digest in self._contents[repository].accessories

@@ -1,11 +1,11 @@
-"""The steps of `meridian import --from harbor` that precede the copy, and the file of resources that they write."""
+"""The steps of `meridian import --from harbor` before and after the copy, and the file of resources that they write."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -16,15 +16,13 @@ import yaml
 
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.projects import is_within, project_of
-from consensus.model.rules import RETENTION_KIND, attachment_subject
+from consensus.model.projects import project_of
+from consensus.model.rules import RETENTION_KIND
 from node.client.api import ApiClient
-from node.features.content.catalog.images import ImagesQuery, list_images
 from node.features.content.resources.api import AllResourcesQuery, list_all_resources
 from node.features.content.resources.documents import MAX_EXPANDED_BYTES, to_mapping
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.registries.distribution.bulk import CopyFailure
-from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.copy import CopyError, ImageCopier
 from node.features.registries.distribution.session import RemoteError
 from node.features.registries.harbor.client import HarborImages
@@ -85,15 +83,13 @@ class HarborImport:
     existing: Sequence[ResourceDocument]
     client: ApiClient
     dry_run: bool
+    _reserved: dict[str, tuple[ProjectExport, str]] = field(default_factory=dict, init=False)
 
-    async def prepare(
-        self, source: HarborImages, target: RegistryClient, copier: ImageCopier
-    ) -> tuple[HarborReport, list[CopyFailure]]:
+    async def prepare(self, source: HarborImages, copier: ImageCopier) -> tuple[HarborReport, list[CopyFailure]]:
         """Convert the settings, write the file, and tell `source` what to copy. Return the report and the failures.
 
         Raises:
-            CopyError: the projects of Harbor or the repositories of Meridian cannot be listed, or a project to rename
-                does not exist.
+            CopyError: the projects of Harbor cannot be listed, or a project to rename does not exist.
             OSError: the file cannot be written.
         """
         export = await SettingsReader(source.api, copier).read(self._selects)
@@ -101,9 +97,8 @@ class HarborImport:
             raise CopyError("source", RemoteError(f"has no project named {min(unknown)}, which --map-project renames"))
 
         draft = Draft(self.existing, owner_for(source.api.spec.url))
-        stored = await copier.call("target", target.repositories) or []
         targets = {project.name: self.renamed.get(project.name, project.name) for project in export.projects}
-        check = _OwnershipCheck(draft, self.client, source, target, copier)
+        check = _OwnershipCheck(self.client, source, copier)
         merged = set()
         for project in export.projects:
             name = targets[project.name]
@@ -117,7 +112,7 @@ class HarborImport:
                 source.refused[project.name] = f"has an earlier project of Harbor as {name}. Rename with --map-project"
                 continue
             try:
-                conflict = await check.conflict(project, name, stored)
+                conflict = await check.conflict(draft, project, name)
             except CopyError as error:
                 source.refused[project.name] = f"has images in {name}/ that could not be compared, because {error}"
                 continue
@@ -143,6 +138,25 @@ class HarborImport:
         source.catalog = _repositories_to_copy(export)
         return self._write(draft), export.failures
 
+    async def finish(self, source: HarborImages, copier: ImageCopier) -> list[CopyFailure]:
+        """Record for each new project that it has only Harbor's images, without which its `Project` cannot be applied.
+
+        Returns a failure for each project that has got other images during the copy, or cannot be compared.
+        """
+        check = _OwnershipCheck(self.client, source, copier)
+        failures = []
+        for name, (project, origin) in self._reserved.items():
+            try:
+                conflict, index = await check.compare_images(project, name, origin)
+            except CopyError as error:
+                failures.append(CopyFailure(project.name, "verifying", str(error), error.status))
+                continue
+            if conflict:
+                failures.append(CopyFailure(project.name, "verifying", f"Meridian {conflict}", 0))
+            else:
+                await asyncio.to_thread(self.client.call, reserve_project, ReservationRequest(name, origin, index))
+        return failures
+
     def _reserve_names(self, draft: Draft, export: HarborExport, names: Mapping[str, str], merged: set[str]) -> None:
         """Record the origin of the images that go into projects without a `Project` resource."""
         existing = {document.name for document in self.existing if document.kind == "Project"}
@@ -152,6 +166,8 @@ class HarborImport:
                 continue
             origin = MERGED if project.name in merged else draft.origin(project.project.project_id)
             self.client.call(reserve_project, ReservationRequest(name, origin))
+            if origin != MERGED:
+                self._reserved[name] = (project, origin)
 
     def _asks_for_merge(self, draft: Draft, project: str) -> bool:
         """A new name without a `Project` is a rename, which must not turn into a merge in a later run."""
@@ -178,67 +194,52 @@ class HarborImport:
 class _OwnershipCheck:
     """The check that a project's name does not belong to another team, whose images Harbor's rules would expose."""
 
-    draft: Draft
     client: ApiClient
     source: HarborImages
-    target: RegistryClient
     copier: ImageCopier
 
-    async def conflict(self, project: ProjectExport, name: str, stored: list[RepositoryName]) -> str:
+    async def conflict(self, draft: Draft, project: ProjectExport, name: str) -> str:
         """Return what Meridian has under the name that did not come from Harbor, as a phrase, or "".
 
         Raises:
             CopyError: the images cannot be compared.
         """
-        if self.draft.was_imported("Project", name):
+        if draft.was_imported("Project", name):
             return ""
-        if self.draft.is_taken("Project", name):
+        if draft.is_taken("Project", name):
             return f"already has a project named {name}"
-        for document in self.draft.foreign:
+        for document in draft.foreign:
             if document.kind == "Upstream" and project_of(document.spec["prefix"]) == name:
                 return f"already caches another registry under {name}/"
 
-        reservation = await asyncio.to_thread(self.client.call, get_reservation, ReservationQuery(name))
-        is_reserved = reservation.origin == self.draft.origin(project.project.project_id)
-        if reservation.origin and not is_reserved:
-            return f"has reserved {name}/ for images from {reservation.origin}"
+        conflict, _ = await self.compare_images(project, name, draft.origin(project.project.project_id))
+        return conflict
 
+    async def compare_images(self, project: ProjectExport, name: str, origin: str) -> tuple[str, int]:
+        """Look in Harbor for each manifest under the name that no earlier run has checked.
+
+        Returns a conflict or "", and the log index up to which the comparison is complete. Raises CopyError.
+        """
+        page = await asyncio.to_thread(self.client.call, get_reservation, ReservationQuery(name))
+        if page.origin not in ("", origin):
+            return f"has reserved {name}/ for images from {page.origin}", 0
+        if project.repositories is None and (page.origin or page.items):
+            raise CopyError("source", RemoteError("did not list the project's repositories"))
+
+        index = page.index
         names_in_harbor = {known.name for known in project.repositories or ()}
-        for repository in stored:
-            if not is_within(repository.value, name):
-                continue
-            if project.repositories is None:
-                raise CopyError("source", RemoteError("did not list the project's repositories"))
-            counterpart = f"{project.name}/{repository.value.partition('/')[2]}"
-            digests = await self._unexplained_images(repository, is_reserved=is_reserved)
-            if counterpart not in names_in_harbor or not await self._are_in_harbor(counterpart, digests):
-                return (
-                    f"already has other images in {repository} (if an earlier run copied them from this project, "
-                    "first apply the Project in that run's file)"
-                )
-        return ""
+        while True:
+            for manifest in page.items:
+                counterpart = f"{project.name}/{manifest.repository.partition('/')[2]}"
+                if counterpart not in names_in_harbor or not await self._is_in_harbor(counterpart, manifest.digest):
+                    return f"already has other images in {manifest.repository}, such as {manifest.digest}", 0
+            if page.next is None:
+                return "", index
+            page = await asyncio.to_thread(self.client.call, get_reservation, ReservationQuery(name, page.next))
 
-    async def _unexplained_images(self, repository: RepositoryName, *, is_reserved: bool) -> set[Digest]:
-        """Return the images that an earlier run is not known to have copied. Harbor may have deleted the others."""
-        recorded = await self.copier.call("target", partial(self.target.recorded_tags, repository)) or []
-        tags = [tag.age for tag in recorded if not attachment_subject(tag.age.name)]
-        pushed = [tag for tag in tags if tag.source_ms is None]
-        if is_reserved and len(pushed) < len(tags):
-            return {Digest.from_bytes(tag.digest) for tag in pushed}
-
-        untagged = await asyncio.to_thread(self._untagged, repository)
-        return untagged | {Digest.from_bytes(tag.digest) for tag in tags}
-
-    def _untagged(self, repository: RepositoryName) -> set[Digest]:
-        images = self.client.items(list_images, ImagesQuery(repository=repository.value, view="untagged"))
-        return {Digest.parse(image.digest) for image in images}
-
-    async def _are_in_harbor(self, repository: str, digests: set[Digest]) -> bool:
-        has_manifest = partial(self.source.has_manifest, RepositoryName(repository))
-        for digest in digests:
-            if not await self.copier.call("source", partial(has_manifest, digest)):
-                return False
-        return True
+    async def _is_in_harbor(self, repository: str, digest: str) -> bool:
+        has_manifest = partial(self.source.has_manifest, RepositoryName(repository), Digest.parse(digest))
+        return bool(await self.copier.call("source", has_manifest))
 
 
 def _may_match_within(patterns: Sequence[str], project: str) -> bool:

@@ -199,7 +199,7 @@ async def _copy_from_harbor(
 ) -> HarborCopyReport:
     copier = ImageCopier(source, target, concurrency=options.concurrency, attempts=ATTEMPTS)
     try:
-        converted, failures = await harbor.prepare(source, target, copier)
+        converted, failures = await harbor.prepare(source, copier)
     except CopyError as error:
         if not error.is_transient and await source.api.is_missing():
             raise click.ClickException(
@@ -211,6 +211,7 @@ async def _copy_from_harbor(
         raise click.ClickException(f"cannot write {harbor.resources_file}: {error.strerror}") from None
 
     report = await _copy(source, target, options, harbor.renamed)
+    failures += await harbor.finish(source, copier)
     report.failures.extend(sorted(failures))
     return HarborCopyReport(**msgspec.structs.asdict(report), harbor=converted)
 

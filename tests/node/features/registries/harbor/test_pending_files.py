@@ -175,7 +175,7 @@ async def test_an_outage_is_not_taken_for_other_images(
     harbor.project("team")
     harbor.push("team/app", "v1")
     harbor.push("team/untagged")
-    await terminal.run(command(harbor))
+    await terminal.run(command(harbor, "--repository team/app").replace("--from harbor", ""))
 
     harbor.failing = {path: 503}
     report = await terminal.json(command(harbor, "--map-project team=team"), code=code)
@@ -220,3 +220,44 @@ async def test_a_newer_file_warns_of_what_harbor_has_revoked(terminal: Terminal,
     assert deletion in await terminal.run("apply -f harbor-2.yaml")
     await terminal.run(deletion)
     assert "earlier import" not in await terminal.run("apply -f harbor-2.yaml")
+
+
+@pytest.mark.parametrize("arrival", ["import", "tag", "untagged", "deleted", "rename"])
+async def test_a_file_does_not_expose_other_images_in_a_repository_that_it_expects(
+    terminal: Terminal, harbor: FakeHarbor, arrival: str
+) -> None:
+    await Repo(terminal.node.admin, "private/app").image("ours")
+    harbor.project("team", metadata={"public": "true"})
+    harbor.push("team/app", "v1")
+    await terminal.run(command(harbor))
+
+    repository = Repo(terminal.node.admin, "team/app")
+    if arrival == "import":
+        async with fake_harbor() as other:
+            other.project("team")
+            other.push("team/app", "ours", image=other.images.image("", b"private"))
+            await terminal.run(command(other, "--repository team/app").replace("--from harbor", ""))
+    elif arrival == "rename":
+        await terminal.run("repo delete team/app --yes")
+        await terminal.run("repo rename private/app team/app")
+    else:
+        digest = await repository.image("ours" if arrival == "tag" else "")
+        if arrival == "deleted":
+            assert await repository.delete(digest)
+
+    await require_refusal(terminal, "harbor.yaml")
+    assert "other images in team/app" in await terminal.run(command(harbor), code=1)
+    await require_refusal(terminal, "harbor.yaml")
+
+
+async def test_later_images_do_not_renew_a_reservation(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
+    admin = terminal.node.admin
+    await admin.client.put("/import-reservations/team", json={"origin": "harbor/1", "checked_index": 2**62})
+    assert (await admin.get("/import-reservations/team"))["origin"] == "harbor/1"
+    monkeypatch.setattr("node.resources.origins.EMPTY_RESERVATION_MS", 0)
+    digests = [await Repo(admin, name).image() for name in ("team/a", "team/a", "team/b", "team0/a")]
+
+    first = await admin.get("/import-reservations/team", limit=1)
+    rest = await admin.get("/import-reservations/team", after=first["next"])
+    assert first["origin"] == ""
+    assert [manifest["digest"] for manifest in first["items"] + rest["items"]] == digests[:3]

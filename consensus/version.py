@@ -1,9 +1,11 @@
 """The release of this build, and the cluster versions that it supports.
 
 The cluster version is replicated, as in etcd. It determines which commands and resource kinds the log may carry and
-which schema the state has. Cluster version N was introduced by release 0.N. See docs/explanation/upgrades.md.
+which schema the state has. See docs/explanation/upgrades.md.
 """
 
-RELEASE = "0.11.0"
+RELEASE = "1.0.0rc1"  # In the normal form of PEP 440.
+SEMANTIC_VERSION = RELEASE.replace("rc", "-rc.")  # For Helm and SARIF, which require SemVer.
 INITIAL_CLUSTER_VERSION = 10  # The version of an empty state, and the lowest one that this build supports.
 MAX_CLUSTER_VERSION = 11  # Each version above the initial one needs an entry in `consensus.db.upgrades.UPGRADES`.
+FIRST_RELEASES = {10: "0.10.0", 11: "1.0.0rc1"}  # The release that introduced each cluster version.

@@ -220,7 +220,7 @@ def unsupported_cluster_version(version: int) -> VersionUnsupported:
     """Return the error for a cluster version that is too high for this build."""
     return VersionUnsupported(
         f"the cluster has been upgraded to cluster version {version}, but Meridian {RELEASE} supports versions up to "
-        f"{MAX_CLUSTER_VERSION}: install Meridian 0.{version} or later on this node. Its data is unchanged"
+        f"{MAX_CLUSTER_VERSION}: install a newer release on this node. Its data is unchanged"
     )
 
 

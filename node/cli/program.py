@@ -33,12 +33,12 @@ def serve(path: Path | None) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print the versions as JSON.")
 def version(as_json: bool) -> None:
     """Print the Meridian and Python versions."""
-    import importlib.metadata
     import platform
 
+    from consensus.version import RELEASE
     from node.client.output import show_json
 
-    versions = {"meridian": importlib.metadata.version("meridian-registry"), "python": platform.python_version()}
+    versions = {"meridian": RELEASE, "python": platform.python_version()}
     if as_json:
         show_json(versions)
     else:

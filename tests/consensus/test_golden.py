@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgpack
 import pytest
+from packaging.version import Version
 
 from consensus.db import files
 from consensus.db.upgrades import UPGRADES, upgrade_schema
@@ -23,7 +24,7 @@ from consensus.state import catalog, events
 from consensus.state.codec import encode
 from consensus.state.commands import Command, Envelope, RaiseClusterVersion, RegisterProposer
 from consensus.state.machine import StateMachine
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import FIRST_RELEASES, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import open_state
 from tests.support.content import typed_digest
 from tests.support.upgrade.golden import MEMBERSHIP, ROOT, GoldenData, describe_result, start_snapshot
@@ -119,5 +120,6 @@ def test_every_version_has_golden_data_and_an_upgrade() -> None:
 
 def test_release_matches_the_package_and_the_cluster_version() -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    assert project["version"] == RELEASE
-    assert int(RELEASE.split(".")[1]) == MAX_CLUSTER_VERSION
+    assert project["version"] == RELEASE == str(Version(RELEASE))
+    assert list(FIRST_RELEASES) == list(VERSIONS)
+    assert Version(FIRST_RELEASES[MAX_CLUSTER_VERSION]) <= Version(RELEASE)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from consensus.version import RELEASE
+from consensus.version import RELEASE, SEMANTIC_VERSION
 from node.config.loader import load
 from node.config.schema import Config
 from tests.support.deploy.chart import EVERY_VALUE, PREVIOUS_RELEASE
@@ -67,7 +67,7 @@ def test_chart_passes_lint_and_has_the_version_of_the_release() -> None:
     result = helm("lint", "--strict")
     assert result.returncode == 0, result.stdout
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
-    assert chart["version"] == chart["appVersion"] == RELEASE
+    assert (chart["version"], chart["appVersion"]) == (SEMANTIC_VERSION, RELEASE)
 
 
 def test_releases_agree_on_the_cluster_and_are_secure_by_default(tmp_path: Path) -> None:
@@ -226,7 +226,7 @@ def test_platform_can_assign_the_user_and_group_ids(options: list[str], values: 
 
 def test_chart_works_as_a_subchart(tmp_path: Path) -> None:
     shutil.copytree(CHART, tmp_path / "charts/meridian")
-    dependency = {"name": "meridian", "version": RELEASE, "alias": "registry", "condition": "registry.enabled"}
+    dependency = {"name": "meridian", "version": SEMANTIC_VERSION, "alias": "registry", "condition": "registry.enabled"}
     chart = {"apiVersion": "v2", "name": "platform", "version": "1.0.0", "dependencies": [dependency]}
     (tmp_path / "Chart.yaml").write_text(json.dumps(chart))
     own = {

@@ -90,7 +90,7 @@ UNSUPPORTED = {
     "unknown envelope field": (altered(trace="x"), "cannot decode log entry 3 .*trace"),
     "garbage": (b"\xc1 not a command", "cannot decode log entry 3 .*install the release that the other members run"),
     "empty": (b"", "cannot decode log entry 3"),
-    "version too high": (entry(3, RaiseClusterVersion(NEXT)).payload, rf"install Meridian 0\.{NEXT} or later"),
+    "version too high": (entry(3, RaiseClusterVersion(NEXT)).payload, f"version {NEXT}, .* install a newer release"),
     "command too new": (entry(3, NEW_COMMAND).payload, "entry 3 is a save_cursor command, which cluster version"),
 }
 
@@ -196,7 +196,7 @@ async def test_propose_never_appends_an_entry_that_would_stop_it(
             "UPDATE meta SET schema_version = 6; ALTER TABLE meta DROP COLUMN cluster_version",
             "the state has schema 6, which Meridian .* cannot read or upgrade: run the release that wrote the state",
         ),
-        (f"UPDATE meta SET cluster_version = {NEXT}", rf"install Meridian 0\.{NEXT} or later"),  # noqa: S608
+        (f"UPDATE meta SET cluster_version = {NEXT}", f"version {NEXT}, .* install a newer release"),  # noqa: S608
         ("UPDATE meta SET cluster_version = 9", r"start or restore it with Meridian 0\.10 first"),
     ],
     ids=["release 0.1", "next release", "release 0.9"],

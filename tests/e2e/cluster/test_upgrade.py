@@ -41,7 +41,7 @@ MEMBERS = ("eu", "us", "ap")
 NEW_RESOURCE = {"kind": "NotePolicy", "name": "default", "spec": {"max_notes": 3}}
 TOO_OLD = (
     f"the cluster has been upgraded to cluster version {NEXT_VERSION}, but Meridian {RELEASE} supports versions up to "
-    f"{MAX_CLUSTER_VERSION}: install Meridian 0.{NEXT_VERSION} or later"
+    f"{MAX_CLUSTER_VERSION}: install a newer release"
 )
 
 

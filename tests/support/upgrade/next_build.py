@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from packaging.version import Version
+
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from tests.support.upgrade.source_tree import copy_sources
 
 NEXT_VERSION = MAX_CLUSTER_VERSION + 1
-NEXT_RELEASE = f"0.{NEXT_VERSION}.0"
+NEXT_RELEASE = f"{Version(RELEASE).major}.{Version(RELEASE).minor + 1}.0"
 UPGRADED_PREFIX = "upgraded:"  # The upgrade puts this in front of the actor of every tag.
 FILLER = b"written by the upgrade"
 

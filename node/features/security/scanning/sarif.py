@@ -7,7 +7,7 @@ from hashlib import sha256
 from typing import Any
 from urllib.parse import quote
 
-from consensus.version import RELEASE
+from consensus.version import SEMANTIC_VERSION
 from node.features.security.inspection.model import SEVERITIES
 from node.features.security.scanning.report import ScanFinding, ScanReport
 
@@ -39,7 +39,7 @@ def to_sarif(report: ScanReport, *, has_timed_out: bool = False) -> _Object:
         "toolExecutionNotifications": notifications,
     }
     run = {
-        "tool": {"driver": {"name": "Meridian", "semanticVersion": RELEASE, "rules": rules}},
+        "tool": {"driver": {"name": "Meridian", "semanticVersion": SEMANTIC_VERSION, "rules": rules}},
         "invocations": [invocation],
         "results": list(_results(report.repository, findings)),
         "properties": {"repository": report.repository, "digest": report.digest, "advisories": report.advisories},

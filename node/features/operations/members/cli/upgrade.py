@@ -12,9 +12,10 @@ from pathlib import Path
 
 import click
 import msgspec
+from packaging.version import Version
 
 from consensus.system import clock
-from consensus.version import RELEASE
+from consensus.version import FIRST_RELEASES, RELEASE
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import pass_client
 from node.client.options import Duration
@@ -35,7 +36,8 @@ from node.units import format_count
 POLL_SECONDS = 0.5
 
 _NUMBER = "(?:0|[1-9][0-9]{0,8})"
-_RELEASE = re.compile(rf"{_NUMBER}\.{_NUMBER}\.{_NUMBER}(?:(?:[-+]|\.?[a-z])[0-9A-Za-z.+-]+)?")
+_BUILD = r"[0-9A-Za-z]+(?:[-.][0-9A-Za-z]+)*"
+_RELEASE = re.compile(rf"{_NUMBER}\.{_NUMBER}\.{_NUMBER}(?:[-.]?(?:a|b|rc|dev|post)\.?{_NUMBER})?(?:\+{_BUILD})?")
 
 
 class UpgradeStopped(click.ClickException):
@@ -77,7 +79,7 @@ def _parse_release(_context: click.Context, _parameter: click.Parameter, text: s
     release = text.removeprefix("v")
     if not _RELEASE.fullmatch(release):
         raise click.BadParameter(f"{text!r} is not a release, such as {RELEASE}")
-    return release
+    return str(Version(release))  # Members report 1.0.0rc1, which the chart spells 1.0.0-rc.1.
 
 
 @click.command("upgrade")
@@ -115,7 +117,7 @@ def upgrade(client: ApiClient, /, dry_run: bool, as_json: bool, **options: objec
 
     \b
     Example:
-      meridian cluster upgrade --release 0.11.0 --exec 'ssh "$MERIDIAN_MEMBER" sudo ./install-and-restart'
+      meridian cluster upgrade --release 1.0.0rc1 --exec 'ssh "$MERIDIAN_MEMBER" sudo ./install-and-restart'
     """
 
     client.timeout = SLOW_TIMEOUT_SECONDS
@@ -318,13 +320,18 @@ class RollingUpgrade:
 
 
 def _check_downgrade(release: str, cluster_version: int) -> None:
-    """Refuse a release that could not start. Cluster version N was introduced by release 0.N."""
-    major, minor, _ = release.split(".", 2)
-    if (int(major), int(minor)) < (0, cluster_version):
-        raise click.ClickException(
-            f"release {release} cannot run at cluster version {cluster_version}, which cannot be lowered. "
-            f"Choose release 0.{cluster_version}.0 or later"
-        )
+    """Refuse a release that is known to be too old for the cluster version."""
+    first_release = FIRST_RELEASES.get(cluster_version)
+    if first_release and Version(release) < Version(first_release):
+        advice = f"Choose release {first_release} or later"
+    elif cluster_version > max(FIRST_RELEASES) and Version(release) <= Version(RELEASE):
+        advice = f"Choose a release after {RELEASE}"
+    else:
+        return
+
+    raise click.ClickException(
+        f"release {release} cannot run at cluster version {cluster_version}, which cannot be lowered. {advice}"
+    )
 
 
 def _load_progress(options: Options, cluster_id: str) -> _Progress:

@@ -27,13 +27,13 @@ class ScriptedClient:
 
 def test_finished_member_that_returns_with_the_old_release_is_not_a_success(tmp_path: Path) -> None:
     progress = tmp_path / "progress.json"
-    progress.write_text('{"cluster_id": "id", "release": "0.11.0", "finished": ["a"]}')
+    progress.write_text('{"cluster_id": "id", "release": "1.0.0", "finished": ["a"]}')
     options = Options(
-        command="true", release="0.11.0", drain=False, allow_downtime=False, timeout=0, settle=0, progress_file=progress
+        command="true", release="1.0.0", drain=False, allow_downtime=False, timeout=0, settle=0, progress_file=progress
     )
     client: Any = ScriptedClient("", "", "0.10.0")
 
-    with pytest.raises(UpgradeStopped, match=r"a runs release 0\.10\.0, not 0\.11\.0"):
+    with pytest.raises(UpgradeStopped, match=r"a runs release 0\.10\.0, not 1\.0\.0"):
         RollingUpgrade(client, options).run()
     assert progress.exists()
 
@@ -54,7 +54,7 @@ class DrainingClient:
         elif operation is regions.undrain_region:
             self.since_ms = None
         elif operation is not regions.get_drain:
-            releases = {"a": self.release, "b": "0.11.0", "c": "0.11.0"}
+            releases = {"a": self.release, "b": "1.0.0", "c": "1.0.0"}
             members = tuple(
                 MemberRow(name, name, "voter", voter=True, up=True, release=release, lag=0)
                 for name, release in releases.items()
@@ -73,14 +73,14 @@ def test_resumed_run_ends_only_its_own_drain(
 ) -> None:
     progress = tmp_path / "progress.json"
     options = Options(
-        command="false", release="0.11.0", drain=True, allow_downtime=True, timeout=0, settle=0, progress_file=progress
+        command="false", release="1.0.0", drain=True, allow_downtime=True, timeout=0, settle=0, progress_file=progress
     )
     client: Any = DrainingClient()
     client.refuses_drains = is_refused
     with pytest.raises(click.ClickException, match="no response" if is_refused else "exit code 1"):
         RollingUpgrade(client, options).run()
 
-    client.release = "0.11.0"
+    client.release = "1.0.0"
     client.since_ms = later_since_ms
     RollingUpgrade(client, options).run()
     assert client.since_ms == final_since_ms

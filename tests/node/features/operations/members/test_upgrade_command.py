@@ -14,14 +14,16 @@ from node.features.operations.members.cli.upgrade import Options, RollingUpgrade
 from node.features.operations.members.status import ClusterStatus
 
 
-@pytest.mark.parametrize("release", ["0.11.0", "1.0.0rc1", "1.0.0-rc.1"])
+@pytest.mark.parametrize(
+    ("release", "reported"), [("0.10.0", "0.10.0"), ("1.0.0rc1", "1.0.0rc1"), ("1.0.0-rc.1", "1.0.0rc1")]
+)
 @pytest.mark.parametrize("prefix", ["", "v"])
-def test_a_leading_v_is_removed(prefix: str, release: str) -> None:
+def test_a_release_is_spelled_as_members_report_it(prefix: str, release: str, reported: str) -> None:
     context = upgrade.make_context("upgrade", ["--exec", "true", "--release", prefix + release])
-    assert context.params["release"] == release
+    assert context.params["release"] == reported
 
 
-@pytest.mark.parametrize("release", ["", "latest", "0.11", "0.11.0 ", "0.11.0.1", "0.011.0"])
+@pytest.mark.parametrize("release", ["", "latest", "0.11", "0.11.0 ", "0.11.0.1", "0.011.0", "1.0.0-x"])
 def test_an_invalid_release_is_refused(release: str) -> None:
     with pytest.raises(click.BadParameter, match="is not a release"):
         upgrade.make_context("upgrade", ["--exec", "true", "--release", release])
@@ -46,6 +48,10 @@ def test_a_release_below_the_cluster_version_is_refused(tmp_path: Path, monkeypa
     start("0.10.0", cluster_version=10)
     start("1.0.0", cluster_version=11)
     start(RELEASE, cluster_version=MAX_CLUSTER_VERSION)
-    for release in ("0.10.0", "0.9.3"):
+    for release in ("0.10.0", "0.9.3", "1.0.0b1"):
         with pytest.raises(click.ClickException, match="cannot run at cluster version 11"):
             start(release, cluster_version=11)
+
+    start("99.0.0", cluster_version=MAX_CLUSTER_VERSION + 1)
+    with pytest.raises(click.ClickException, match="Choose a release after"):
+        start(RELEASE, cluster_version=MAX_CLUSTER_VERSION + 1)

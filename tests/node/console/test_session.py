@@ -33,6 +33,14 @@ async def test_only_the_login_pages_are_served_without_a_login(secured: SecuredN
             assert (await browser.request(method, path, headers=LIVE)).status_code == 401, path
 
 
+async def test_the_apis_ignore_the_cookies_of_a_session(secured: SecuredNode, admin: Browser) -> None:
+    cookies = {"cookie": "; ".join(f"{name}={value}" for name, value in admin.cookies.items())}
+    bearer = {"authorization": f"Bearer {admin.cookies[ACCESS]}"}
+    for path in ("/v2/", "/api/v1/resources"):
+        assert (await secured.client.get(path, headers=bearer)).status_code == 200
+        assert (await secured.client.get(path, headers=cookies)).status_code == 401
+
+
 async def test_every_form_refuses_forged_requests(admin: Browser) -> None:
     foreign = [{"origin": each} for each in ("https://evil.example", "null", f"{ORIGIN}.evil.example", f"{ORIGIN}:1")]
     foreign += [{"sec-fetch-site": each, "origin": ORIGIN} for each in ("cross-site", "same-site", "none")]

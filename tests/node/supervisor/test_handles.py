@@ -71,6 +71,14 @@ def test_congestion_control_algorithm_is_configurable(tmp_path: Path) -> None:
         pass
 
 
+def test_management_socket_is_private_in_a_directory_that_was_open(tmp_path_factory: pytest.TempPathFactory) -> None:
+    runtime = tmp_path_factory.mktemp("r")
+    runtime.chmod(0o777)
+    with acquire_handles(configuration(tmp_path_factory.mktemp("n"), str(runtime))) as handles:
+        assert Path(handles.api.getsockname()).parent == runtime
+        assert stat.S_IMODE(runtime.stat().st_mode) == 0o700
+
+
 def test_stale_sockets_are_removed(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "metadata.sock").write_bytes(b"")

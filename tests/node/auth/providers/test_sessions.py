@@ -105,6 +105,22 @@ async def test_an_outage_suspends_a_token_after_a_day_and_deletes_nothing(
     assert await node.pull("app", token) == 200
 
 
+async def test_a_session_that_cannot_be_checked_ends_after_eight_hours(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": issuer.token(**issuer.claims, exp=2**33)})
+    first = (await _log_in(node)).json()["refresh_token"]
+
+    advance_wall_clock(monkeypatch, 8 * 3600 - 300)
+    renewed = (await node.refresh(first)).raise_for_status().json()
+    bearer = {"authorization": f"Bearer {renewed['access_token']}"}
+    assert (await node.client.get("/v2/", headers=bearer)).status_code == 200
+
+    advance_wall_clock(monkeypatch, 301)
+    assert (await node.refresh(renewed["refresh_token"])).status_code == 401
+    assert (await node.client.get("/v2/", headers=bearer)).status_code == 401
+
+
 async def test_a_token_that_cannot_be_checked_needs_a_login_every_week(
     node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,6 +55,14 @@ async def test_the_first_admin_can_log_in_and_stays_deleted(data_dir: Path, tmp_
         assert await node.services.read(lambda txn: list_resources(txn, "User")) == []
 
 
+async def test_no_account_exists_without_an_initial_password(secured: SecuredNode) -> None:
+    async with running(secured, first_admin.CONTROLLER) as finished:
+        await finished
+
+    state = await secured.services.read(secured.services.access.load)
+    assert not state.accounts
+
+
 async def test_the_signing_key_is_created_and_replaced(
     rbac: SecuredNode, data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -113,6 +113,16 @@ async def test_a_personal_token_cannot_escape_its_limits(secured: SecuredNode, m
     assert await pulls(secured, *senders, local) == [401, 401, 200]
 
 
+async def test_an_unlimited_personal_token_cannot_create_another(secured: SecuredNode) -> None:
+    token = await personal_token(secured, await secured.user("alice", "admin"), "unlimited")
+    session, refresh_token = await secured.log_in(token)
+
+    senders: list[Sender] = [token, session, ("alice", refresh_token)]
+    for sender in senders:
+        assert (await secured.call(sender, "GET", "/resources")).status_code == 200
+        assert (await secured.call(sender, "POST", "/tokens", name="another")).status_code == 403
+
+
 async def test_personal_tokens_belong_to_their_user(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.features.identity.access.keys.MAX_KEYS", 2)
     alice, bob = await secured.user("alice", "reader"), await secured.user("bob", "maintainer")

@@ -30,6 +30,13 @@ async def test_a_new_password_needs_the_old_one_and_ends_all_sessions(secured: S
         assert (await secured.call(sender, "GET", "/auth/identity")).json()["principal"] == "user:alice"
 
 
+async def test_a_password_needs_twelve_characters(secured: SecuredNode) -> None:
+    alice = await secured.user("alice")
+    for length, status in ((11, 400), (12, 200)):
+        response = await secured.call(alice, "PUT", "/users/alice/password", password="x" * length)
+        assert response.status_code == status
+
+
 async def test_logout_ends_one_session_or_all(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.features.identity.access.sessions.MAX_ENDED_SESSIONS", 2)
     alice = await secured.user("alice")

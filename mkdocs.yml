@@ -113,6 +113,7 @@ nav:
       - Recover from a lost region: how-to/recover-from-a-lost-region.md
       - Recover from quorum loss: how-to/recover-from-quorum-loss.md
   - Reference:
+      - Project status: reference/status.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Resources: reference/resources.md

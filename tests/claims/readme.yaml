@@ -32,7 +32,7 @@
     - e2e/cluster/test_regions.py::test_writes_are_immediately_visible_in_all_regions
     - chaos/histories/test_runs.py::test_history_is_linearizable_under_faults
 
-- text: No primary region. Clients push to any region, and three regions keep accepting pushes when one fails.
+- text: No primary region. Clients push to any region, and a cluster of three keeps accepting pushes when one fails.
   tests:
     - e2e/cluster/test_regions.py::test_upload_requests_can_go_to_different_regions
     - e2e/cluster/test_regions.py::test_two_regions_keep_serving_without_the_third
@@ -43,7 +43,7 @@
     - e2e/cluster/test_regions.py::test_region_without_quorum_marks_reads_stale_and_recovers
 
 - text: >-
-    Rules hold in every region: access control, immutable tags, quotas, where layers may be stored, and blocks on
+    Rules hold across regions: access control, immutable tags, quotas, where layers may be stored, and blocks on
     unsigned or vulnerable images.
   tests:
     - e2e/cluster/test_access.py::test_the_request_after_a_revocation_is_refused_in_every_region
@@ -61,6 +61,16 @@
     - node/features/content/history/test_rollback.py::test_rollback_restores_a_deleted_manifest
     - e2e/cluster/test_events.py::test_rollback_near_the_size_limit_reaches_every_region_as_one_entry
     - claims/test_defaults.py::test_defaults_have_the_stated_values
+
+- text: It also has projects, single sign-on, an audit trail, retention, webhooks, a pull-through cache and mirrors.
+  tests:
+    - clients/test_onboarding.py::test_lead_follows_the_guide_alone
+    - identity/test_keycloak.py::test_code_flow_follows_changes_to_the_user
+    - node/api/test_token.py::test_logins_pulls_and_denials_are_audited
+    - e2e/lifecycle/test_retention.py::test_last_pull_rule_sees_other_regions_and_waits_for_a_lost_one
+    - e2e/lifecycle/test_webhooks.py::test_receiver_gets_every_event_in_order_across_leader_kills_and_its_own_downtime
+    - e2e/upstreams/test_regions.py::test_thirty_clients_cause_one_download_per_layer
+    - e2e/lifecycle/test_mirrors.py::test_leader_kills_and_an_outage_lose_no_image_and_no_deletion
 
 - text: >-
     You need Linux, Python 3.11 to 3.14 with its venv module, and make (on Debian, sudo apt install python3 python3-venv
@@ -86,12 +96,11 @@
   exempt: link
 
 - text: >-
-    Meridian 1.0.0rc1 is a release candidate. It has never served production traffic or run on more than one machine.
+    Meridian 1.0.0rc1 is a release candidate. It has never served production traffic, and no cluster has spanned several
+    machines.
   exempt: not tried
 
-- text: >-
-    The results below are from real processes on a machine with two cores, where the distances between regions were
-    emulated.
+- text: The results below are from a machine with two cores, where the distances between regions were emulated.
   measurements:
     - file: bench/RESULTS.md
       quote: "All benchmarks ran on a single 2-core machine that servers and clients shared. Regions are emulated"

@@ -1,4 +1,4 @@
-"""Every invariant in ARCHITECTURE.md names tests, and CI runs them."""
+"""Every invariant in docs/development/invariants.md names tests, and CI runs them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SCENARIO_RUNNER = "consensus/state/test_scenarios.py"
 
 def named_tests(markdown: str) -> dict[str, list[str]]:
     """Return the directories, files and test ids in the last column of the table of invariants, by invariant."""
-    section = markdown.partition("## Invariants\n")[2].partition("\n## ")[0]
+    section = markdown.partition("# Invariants\n")[2].partition("\n## ")[0]
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("|")]
     names = {}
     for row in rows[2:]:
@@ -44,7 +44,7 @@ def find_gaps(invariants: dict[str, list[str]], tests_in_ci: list[str]) -> list[
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 def test_ci_runs_the_tests_of_every_invariant() -> None:
-    invariants = named_tests((ROOT / "ARCHITECTURE.md").read_text())
+    invariants = named_tests((ROOT / "docs/development/invariants.md").read_text())
     assert len(invariants) >= 30
 
     names = [name for names in invariants.values() for name in names]
@@ -67,7 +67,7 @@ def test_ci_runs_the_targets_that_the_selection_ci_stands_for() -> None:
 
 def test_rows_without_a_test_in_ci_are_reported() -> None:
     table = (
-        "## Invariants\n| Invariant | Tested by |\n| --- | --- |\n"
+        "# Invariants\n| Invariant | Tested by |\n| --- | --- |\n"
         "| A | `a/`, `a/test_a.py::test_one` |\n| B | `meridian chaos crash` |\n| C | `a/test_a.py::test_on` |\n"
     )
     gaps = find_gaps(named_tests(table), ["a/test_a.py::test_one[1]"])

@@ -1,4 +1,4 @@
-# A trial of three regions on one machine, without TLS. See docs/how-to/run-in-a-container.md.
+# A trial of three regions on one machine, without TLS. See docs/how-to/run-a-node.md.
 #   docker compose -f deploy/container/compose.yaml up
 name: meridian
 

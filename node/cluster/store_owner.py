@@ -99,7 +99,7 @@ class StoreGuard:
             f"{location} belongs to another cluster{owner}, so this node does not use it. If the nodes started with "
             "empty or wrong volumes, stop them and mount the original volumes. If those are lost, use `meridian backup "
             f"restore`. Give a new cluster an empty store, such as another {prefix_key}, or run `meridian cluster "
-            "adopt-store` on this node. See docs/how-to/recover-a-store.md."
+            "adopt-store` on this node. See docs/how-to/repair-blobs.md."
         )
 
     async def inspect(self) -> None:

@@ -131,7 +131,7 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
             raise IdentityError(
                 f"{data_dir} has a blob store, but no identity, log or state: mount the original volume. If it is "
                 f"lost, move {data_dir / 'blobs'} away, and then replace this member or use `meridian backup restore`. "
-                "See docs/how-to/recover-a-store.md"
+                "See docs/how-to/repair-blobs.md"
             )
 
         identity = cls(

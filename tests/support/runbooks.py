@@ -37,11 +37,16 @@ class Runbook:
         return command
 
 
+def read_runbook(page: str, section: str = "") -> Runbook:
+    """Return the commands of a page, or of its `## section`."""
+    text = (RUNBOOKS / page).read_text("utf-8")
+    return Runbook(text.split(f"\n## {section}\n")[1].split("\n## ")[0] if section else text)
+
+
 @contextmanager
 def runbook(page: str, section: str = "") -> Iterator[Runbook]:
     """Yield the commands of a page, or of its `## section`, and check afterwards that the test used all of them."""
-    text = (RUNBOOKS / page).read_text("utf-8")
-    book = Runbook(text.split(f"\n## {section}\n")[1].split("\n## ")[0] if section else text)
+    book = read_runbook(page, section)
     yield book
     unused = [shlex.join(each) for each in book.commands if each not in book.used]
     assert not unused, f"no test runs these commands of {page}: {unused}"

@@ -17,5 +17,5 @@ The docstrings in this package refer to these rules by number:
 5. The holder ends an intent only after it has removed the intent's directory, which must be empty (`pending`). The
    removal of a member ends its intents too.
 
-docs/explanation/write-intents.md describes what clients see.
+docs/explanation/consistency.md describes what clients see.
 """

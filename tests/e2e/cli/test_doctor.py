@@ -59,7 +59,7 @@ def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster
     assert status["survives_region_loss"] == {"ap": True, "eu": True, "us": True}
     eventually(lambda: any("\nmeridian_tolerated_failures 1.0" in node.admin("/metrics").text for node in (eu, us, ap)))
     eventually(lambda: "\nmeridian_voters 3.0" in ap.admin("/metrics").text)
-    with runbook("check-a-cluster.md") as book:
+    with runbook("troubleshoot.md", "Check the cluster") as book:
         assert "\neu      eu" in run(eu, *book.arguments("cluster status"))
         assert "errors: 0" in run(eu, *book.arguments("doctor", {"/etc/meridian/meridian.toml": eu.config_file}))
 

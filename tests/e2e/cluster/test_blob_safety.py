@@ -81,7 +81,7 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
     layers = {name: write_image(tmp_path / name) for name in ("crane", "skopeo")}
     with (
         running_cluster(tmp_path, *MEMBERS, gateways=1, settings=settings, relayed=()) as cluster,
-        runbook("recover-from-a-lost-region.md") as book,
+        runbook("recover-a-cluster.md", "Recover from a lost region") as book,
     ):
         us, eu, ap = (cluster[name] for name in MEMBERS)
         asyncio.run(cluster.move_leader("us-1"))
@@ -132,7 +132,10 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
 @pytest.mark.timeout(300)
 @pytest.mark.slow
 def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster, runbook("remove-a-member.md") as book:
+    with (
+        running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster,
+        runbook("manage-members.md", "Remove a member") as book,
+    ):
         us, eu, ap = (cluster[name] for name in MEMBERS)
         asyncio.run(cluster.move_leader("ap-1"))
         with ap.client() as client:

@@ -32,7 +32,7 @@ from node.pki.peer_tls import client_context
 from node.resources.keys import KeyFiles, Keyring
 from tests.support.cli import fails, meridian, succeeds
 from tests.support.oci_client import push_image, retry_on_503
-from tests.support.runbooks import RUNBOOKS, Runbook, runbook
+from tests.support.runbooks import Runbook, read_runbook, runbook
 from tests.support.waiting import eventually
 
 Machines = Callable[[str], NodeProcess]
@@ -173,7 +173,7 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
 
     _rotate(eu, us, ap)
     _replace(eu, us, machine("us-new"))
-    with runbook("add-a-member.md") as book:
+    with runbook("manage-members.md", "Add a member") as book:
         launch(sa, book, "cluster join", succeeds(ap.directory, *book.arguments("cluster token")).strip())
         wait_ready(sa)
         assert roles(eu)["sa-1"] == "learner"
@@ -185,7 +185,7 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
 @pytest.mark.slow
 def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_expired(machine: Machines) -> None:
     eu, us = machine("eu"), machine("us")
-    setup = Runbook((RUNBOOKS / "set-up-a-cluster.md").read_text())
+    setup = read_runbook("set-up-a-cluster.md")
     launch(eu, setup, "cluster create")
     wait_ready(eu)
     launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
@@ -193,7 +193,7 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     push(us, "v1")
     us.kill()
     (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
-    launch(us, Runbook((RUNBOOKS / "replace-a-member.md").read_text()), "cluster join", token)
+    launch(us, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)
     wait_ready(us)
     assert list(us.data_dir.glob("previous/*/wal"))
     assert_pulls("v1", us, eu)
@@ -237,7 +237,7 @@ def _replace(eu: NodeProcess, us: NodeProcess, new: NodeProcess) -> None:
     assert "us-1 is responding" in fails(eu.directory, 1, "cluster", "replace", "us-1")
     us.kill()
     old_tls = client_context(config_of(us))()
-    with runbook("replace-a-member.md") as book, connect(old_tls, eu) as connection:
+    with runbook("manage-members.md", "Replace a member") as book, connect(old_tls, eu) as connection:
         assert status_line(connection) == b"HTTP/1.1 200"
         (token,) = re.findall(r"cluster join (\S+)", succeeds(eu.directory, *book.arguments("cluster replace")))
         eventually(lambda: status_line(connection) == b"")

@@ -24,7 +24,7 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
         address = f"{raft}/{peer_api.rpartition(':')[2]}"
         assert us.stop() == 0
         push_tag(eu, "v1")  # The other two have a leader again.
-        with runbook("change-a-members-address.md") as book:
+        with runbook("manage-members.md", "Change a member's address") as book:
             output = succeeds(eu.directory, *book.arguments("cluster update", {"10.1.0.7:5200": address}))
             assert output == f"us-1 is a voter at {raft}; voters: 3\n"
             members = [

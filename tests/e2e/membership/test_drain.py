@@ -61,7 +61,7 @@ def push_until(node: NodeProcess, stop: threading.Event) -> list[bytes]:
 def test_drained_region_serves_its_clients_and_can_then_be_stopped(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in MEMBERS)
     asyncio.run(cluster.move_leader("eu-1"))
-    with runbook("drain-a-region.md") as book, eu.client() as client, ThreadPoolExecutor(1) as pool:
+    with runbook("manage-members.md", "Drain a region") as book, eu.client() as client, ThreadPoolExecutor(1) as pool:
         listing = meridian(*book.arguments("region list"), cwd=eu.directory).stdout
         assert listing.splitlines()[2].split()[:5] == ["eu", "no", "eu-1", f"http://{eu.address}", "yes"]
         push_layers(client, "v1", b"single")

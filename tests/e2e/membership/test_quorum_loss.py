@@ -35,7 +35,7 @@ def answer(node: NodeProcess, arguments: list[str], text: str) -> subprocess.Com
 def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, "eu-1", "us-1", "ap-1", gateways=1, relayed=()) as cluster,
-        runbook("recover-from-quorum-loss.md") as book,
+        runbook("recover-a-cluster.md", "Recover from quorum loss") as book,
     ):
         eu, us, ap = cluster.nodes.values()
         old = membership_of(cluster, "eu-1")

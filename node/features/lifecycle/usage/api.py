@@ -1,4 +1,4 @@
-"""The operations that report usage. docs/how-to/report-usage.md defines the figures."""
+"""The operations that report usage. docs/how-to/set-quotas.md defines the figures."""
 
 from __future__ import annotations
 

@@ -334,7 +334,7 @@ def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
         elif count:
             problem = f"the store of {content.member} has {count} blobs that are unknown to the log, and keeps them"
             fix = (
-                "If images are missing, see docs/how-to/recover-a-store.md. "
+                "If images are missing, see docs/how-to/repair-blobs.md. "
                 "If not: `meridian cluster gc unknown --delete`."
             )
             yield Finding("warning", "store", problem, fix)
@@ -345,7 +345,7 @@ def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
 
 def _foreign_store_finding(member: str) -> Finding:
     problem = f"{member} serves nothing, because its blob store belongs to another cluster"
-    return Finding("error", "store", problem, "Check its volume and its bucket: see docs/how-to/recover-a-store.md.")
+    return Finding("error", "store", problem, "Check its volume and its bucket: see docs/how-to/repair-blobs.md.")
 
 
 def check_member_expiry(member: str, remaining_ms: float) -> Iterator[Finding]:

@@ -29,7 +29,7 @@ For details:
   transfers and lag               meridian replication status --all
   the health that DNS sees        meridian region list
   the readiness of one node       meridian node status"""
-_GUIDE = "docs/how-to/check-a-cluster.md"
+_GUIDE = "docs/how-to/troubleshoot.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
 

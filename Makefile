@@ -27,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	bench-scale etcd-stubs
+	bench-scale docs-reference etcd-stubs
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -180,6 +180,9 @@ format: $(DEV) ## Sort imports and format the code.
 
 docs: $(DOCS) ## Build the documentation site in build/site. Any warning is an error.
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
+
+docs-reference: $(RUNTIME) ## Regenerate the pages in docs/reference that come from the code.
+	$(BIN)/python -m docs.generate
 
 docs-serve: $(DOCS) ## Serve the documentation site at http://127.0.0.1:8000.
 	$(BIN)/mkdocs serve

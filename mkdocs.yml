@@ -17,9 +17,6 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
-# Fills in the reference pages for the CLI, the configuration, the metrics, the resource kinds and the API from the code.
-hooks:
-  - docs/generate.py
 exclude_docs: |
   *.py
   __pycache__/

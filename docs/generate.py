@@ -1,7 +1,8 @@
-"""An MkDocs hook that generates the reference for the CLI, configuration, metrics, resource kinds and management API.
+"""Generates the reference for the CLI, the configuration, the metrics, the resource kinds and the management API.
 
-It replaces each `<!-- generated: NAME -->` line of a page with the output of `GENERATORS[NAME]`. The module does not
-import MkDocs, so the tests and the type checker can load it without the documentation tools.
+`make docs-reference` runs this module. In each reference page, it replaces the text between `<!-- generated: NAME -->`
+and `<!-- end of generated text -->` with the output of `GENERATORS[NAME]`. The pages are committed, so that output
+must not depend on the machine, the terminal or the version of Python.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ import html
 import inspect
 import json
 import re
+import textwrap
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import click
 
@@ -28,13 +31,22 @@ from node.management.operation import PREFIX
 from node.supervisor import reload
 
 HELP_COLUMNS = 88
-MARKER = re.compile(r"^<!-- generated: (\w+) -->$", re.MULTILINE)
+PAGE_COLUMNS = 120
+REFERENCE = Path(__file__).parent / "reference"
+GENERATED_TEXT = re.compile(r"(<!-- generated: (\w+) -->).*?(<!-- end of generated text -->)", re.DOTALL)
+NOTICE = "<!-- Do not edit this part. Change the code, and run `make docs-reference`. -->"
 ROLELESS = {Action.PUBLIC: "None", Action.CONNECT: "Any login"}
 
 
-def on_page_markdown(markdown: str, **_: object) -> str:
-    """Return a page with its generated parts filled in. MkDocs calls this for every page."""
-    return MARKER.sub(lambda match: "\n".join(GENERATORS[match[1]]()), markdown)
+def regenerate(markdown: str) -> str:
+    """Return a page with its generated parts brought up to date."""
+    return GENERATED_TEXT.sub(_generated_part, markdown)
+
+
+def _generated_part(match: re.Match[str]) -> str:
+    start, name, end = match.groups()
+    text = "\n".join(GENERATORS[name]()).strip()
+    return f"{start}\n{NOTICE}\n\n{text}\n\n{end}"
 
 
 def command_contexts(context: click.Context | None = None) -> Iterator[click.Context]:
@@ -59,11 +71,11 @@ def cli_reference() -> Iterator[str]:
 def configuration_reference() -> Iterator[str]:
     """Yield one section per configuration section, with one subsection per key."""
     for section, section_type in section_types().items():
-        yield f"## `[{section}]`\n\n{_escape(section_type.__doc__ or '')}\n"
+        yield f"## `[{section}]`\n\n{_paragraph(section_type.__doc__ or '')}\n"
         for key, key_type in key_types(section_type).items():
-            yield f"### `{section}.{key}` {{ #{section}.{key} }}\n\n{_escape(key_description(key_type))}\n"
+            yield f"### `{section}.{key}`\n\n{_paragraph(key_description(key_type))}\n"
             yield f"- Default: `{format_toml(getattr(getattr(Config(), section), key))}`"
-            yield f"- Accepts: {_escape(describe_accepted_values(key, key_type))}"
+            yield _paragraph(f"- Accepts: {describe_accepted_values(key, key_type)}", indent="  ")
             yield f"- Environment variable: `MERIDIAN_{section.upper()}_{key.upper()}`"
             yield f"- To apply a change: {_reload_behaviour(reload.RESTARTS[section][key])}\n"
 
@@ -120,6 +132,12 @@ def _reload_behaviour(restarts: frozenset[str]) -> str:
     return f"reload, which also restarts {' and '.join(processes)}" if processes else "reload"
 
 
+def _paragraph(text: str, indent: str = "") -> str:
+    """Escape and wrap plain text. Its own whitespace is dropped, because only Python 3.13 and later dedent it."""
+    line = _escape(" ".join(text.split()))
+    return textwrap.fill(line, PAGE_COLUMNS, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+
+
 def _escape(text: str) -> str:
     """Escape plain text so that Markdown shows it literally."""
     return re.sub(r"([\\`*\[\]{}|])", r"\\\1", html.escape(text, quote=False))
@@ -132,3 +150,8 @@ GENERATORS: dict[str, Callable[[], Iterator[str]]] = {
     "metrics": metrics_reference,
     "operations": operations_reference,
 }
+
+
+if __name__ == "__main__":
+    for page in REFERENCE.glob("*.md"):
+        page.write_text(regenerate(page.read_text("utf-8")), "utf-8")

@@ -19,7 +19,7 @@ import yaml
 from consensus.model import globs
 from consensus.state.events import EventType
 from consensus.version import MAX_CLUSTER_VERSION
-from docs.generate import on_page_markdown
+from docs.generate import GENERATED_TEXT, GENERATORS, REFERENCE, regenerate
 from node.cli.main import cli
 from node.config.schema import Config
 from node.config.unit_fields import convert_with_units
@@ -43,7 +43,11 @@ COMMAND_LINE = re.compile(r"(?:^|[|;&(])\s*(?:\w+=\S+\s+|sudo\s+)*(?:\.venv/bin/
 
 
 def _reference(name: str) -> str:
-    return on_page_markdown((ROOT / "docs" / "reference" / f"{name}.md").read_text())
+    return (REFERENCE / f"{name}.md").read_text("utf-8")
+
+
+def _handwritten(page: Path) -> str:
+    return GENERATED_TEXT.sub("", page.read_text("utf-8"))
 
 
 def _code_blocks(markdown: str) -> list[tuple[str, str]]:
@@ -112,6 +116,21 @@ def _command_paths(command: click.Command, path: str) -> Iterator[str]:
 def _declared_metrics() -> set[str]:
     text = "".join(file.read_text() for file in (ROOT / "node").rglob("*metrics.py"))
     return set(re.findall(r'"(meridian_\w+)"', text))
+
+
+@pytest.mark.parametrize("size", [40, 200])
+def test_generated_pages_are_current_on_any_machine(size: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("COLUMNS", str(size))
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setattr("os.cpu_count", lambda: size)
+    monkeypatch.chdir(tmp_path)
+    pages = {page.name: page.read_text("utf-8") for page in REFERENCE.glob("*.md")}
+
+    generated = [name for text in pages.values() for _, name, _ in GENERATED_TEXT.findall(text)]
+    assert sorted(generated) == sorted(GENERATORS)
+
+    outdated = [name for name, text in pages.items() if regenerate(text) != text]
+    assert not outdated, "run `make docs-reference`, and commit the result"
 
 
 def test_cli_reference_has_every_command() -> None:
@@ -220,7 +239,7 @@ def test_examples_in_the_help_exist() -> None:
 
 
 def test_example_commands_exist() -> None:
-    lines = [(page.relative_to(ROOT), line) for page in PAGES for line in _command_lines(page.read_text())]
+    lines = [(page.relative_to(ROOT), line) for page in PAGES for line in _command_lines(_handwritten(page))]
     assert lines
     own_command = (FEATURE_GUIDE.relative_to(ROOT), "announcements")  # The guide adds it, and its test runs it.
     lines = [entry for entry in lines if entry != own_command]

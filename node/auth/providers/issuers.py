@@ -18,6 +18,7 @@ from node.errors import ProviderUnavailable
 from node.outbound import Outbound, OutboundError
 
 CACHE_SECONDS = 300.0
+OVERLAP_SECONDS = 60.0  # How long after a fetch became due other callers use the old value instead of waiting for it.
 
 T = TypeVar("T")
 
@@ -47,7 +48,9 @@ class _Cached(Generic[T]):
         self._fetched_at = self._tried_at = float("-inf")
 
     async def get(self, *, refetch: bool = False) -> T:
-        is_due = clock.monotonic() >= self._fetched_at + CACHE_SECONDS and not self._lock.locked()
+        now = clock.monotonic()
+        may_skip_fetch = self._lock.locked() and now < self._tried_at + CACHE_SECONDS + OVERLAP_SECONDS
+        is_due = now >= self._fetched_at + CACHE_SECONDS and not may_skip_fetch
         if self._value is None or refetch or is_due:
             async with self._lock:
                 if clock.monotonic() >= self._tried_at + breaker.RETRY_SECONDS:

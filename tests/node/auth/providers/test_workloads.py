@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from joserfc import jwk
 from msgspec.structs import replace
 
+from consensus.system import clock
 from node.access import InvalidCredentials
 from node.auth.providers import breaker, issuers
 from node.auth.providers.kinds import WorkloadIdentity
@@ -153,3 +155,15 @@ async def test_pasted_keys_need_no_request(client: OidcClient, issuer: FakeIssue
     with pytest.raises(InvalidCredentials):
         await client.verify_workload(rule, issuer.token(encryption))
     assert not issuer.requests
+
+
+async def test_parallel_logins_at_an_idle_gateway_cannot_use_a_withdrawn_key(
+    client: OidcClient, issuer: FakeIssuer, rule: WorkloadIdentity, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forged = issuer.token()
+    await client.verify_workload(rule, forged)
+    issuer.key = new_key("second")
+    monkeypatch.setattr(issuers, "clock", SimpleNamespace(monotonic=lambda: clock.monotonic() + 86_400))
+
+    results = await asyncio.gather(*(client.verify_workload(rule, forged) for _ in range(2)), return_exceptions=True)
+    assert [type(result) for result in results] == [InvalidCredentials] * 2

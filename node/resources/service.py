@@ -228,6 +228,9 @@ class ResourceService:
             spec, changed_secrets = await self._seal(entry, stored, dry_run=dry_run)
             stored_owner = stored.owner if stored else ""
             self._add(plan, key, spec, entry.document.owner or stored_owner, changed_secrets)
+            if spec is None and entry.document.version is None and caller.allows(Action.MANAGE):
+                # An account that keeps changing its own credentials must not be able to prevent its deletion.
+                plan.writes[key] = msgspec.structs.replace(plan.writes[key], expected=None)
         if pruning:
             self._prune(plan, wanted, pruning, caller)
         if not caller.allows(Action.MANAGE):

@@ -112,7 +112,7 @@ async def delete_user(services: Services, deletion: UserDeletion) -> AccountChan
     """
     account = await find_account(services, f"user:{deletion.user}")
     if account.kind == EXTERNAL_USER:
-        await update_resource(services.read, services.proposer, account.kind, account.resource, lambda _: None)
+        await services.proposer.propose(WriteResources((ResourceWrite(account.kind, account.resource, None),)))
     else:
         await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
 

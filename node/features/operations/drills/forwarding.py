@@ -25,13 +25,17 @@ STOP_SECONDS = 6.0  # A write may have to wait for an election.
 
 
 class ForwardedDrillRequest(Schema, frozen=True):
-    """A request to read or stop a run. `login` has no secret, and is None for a caller that needs no login."""
+    """A request to read or stop a run. `login` has no secret, and is None for a caller that needs no login.
+
+    `signing_keys` has the ids of the keys that the sender accepts. With a stolen one, any login can be forged.
+    """
 
     id: str
     stop: bool
     principal: str
     address: str
     login: Login | None
+    signing_keys: tuple[str, ...] = ()
 
 
 class ForwardedDrillReply(Schema, frozen=True):
@@ -51,7 +55,8 @@ async def forward(services: Services, run_id: str, *, stop: bool) -> DrillRun | 
     """Have a member in another region read or stop a run for the caller. Return None if none has done so."""
     caller = services.caller
     login = caller.login._replace(provider_token="") if isinstance(caller, Principal) else None
-    request = ForwardedDrillRequest(run_id, stop, caller.name, services.address, login)
+    signing_keys = tuple(caller.state.keys) if isinstance(caller, Principal) else ()
+    request = ForwardedDrillRequest(run_id, stop, caller.name, services.address, login, signing_keys)
 
     membership = services.members.membership
     members = membership.members if membership else ()
@@ -80,7 +85,11 @@ async def forwarded_drill_request(services: Services, request: ForwardedDrillReq
 
 async def _authorize(services: Services, request: ForwardedDrillRequest, login: Login) -> None:
     """Check the caller again, because the sender may have missed a revocation."""
-    principal = Principal(await services.read(services.access.load), login)
+    state = await services.read(services.access.load)
+    if request.signing_keys and state.keys.keys().isdisjoint(request.signing_keys):  # A revocation deletes them all.
+        raise InvalidCredentials("the member that checked the login still accepts revoked signing keys")
+
+    principal = Principal(state, login)
     if principal.expires_ms <= clock.cluster_ms():
         raise InvalidCredentials(f"the credentials of {principal.name} have expired")
     principal.check_address(request.address)

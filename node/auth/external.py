@@ -25,7 +25,14 @@ from node.access import InvalidCredentials
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials
 from node.auth.principal import Login
 from node.auth.providers.identity import ExternalIdentity
-from node.auth.providers.kinds import KEY_FIELDS, LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY, OidcProvider
+from node.auth.providers.kinds import (
+    KEY_FIELDS,
+    LDAP_PROVIDER,
+    OFFLINE_SCOPE,
+    OIDC_PROVIDER,
+    WORKLOAD_IDENTITY,
+    OidcProvider,
+)
 from node.auth.providers.ldap import LdapClient
 from node.auth.providers.oidc import OidcClient
 from node.auth.state import EXTERNAL_USER, AccessState, Account
@@ -44,10 +51,11 @@ MAX_GROUPS = 1000
 
 _USERNAME = re.compile(r"[!-9;-~]{1,190}")  # Printable ASCII without spaces and colons.
 _KINDS = {kind.name: kind for kind in (OIDC_PROVIDER, LDAP_PROVIDER, WORKLOAD_IDENTITY)}
+_ACCESS_FIELDS = ("subject", "groups", "has_unknown_groups")  # A login fails unless a change to these is recorded.
 _TOKEN_PURPOSE = "the identity provider's refresh token"  # noqa: S105
 _KEY_SUSPENDED = (
     "the identity provider does not confirm the owner of this personal access token. The token works again once its "
-    "owner has logged in with `meridian login` or in the console."
+    "owner has logged in with `meridian login` or in the console, and the provider has granted all scopes."
 )
 
 
@@ -85,6 +93,7 @@ class ExternalLogins:
     def __init__(self, config: Config, read: BackgroundReader, proposer: Proposer, keyring: Keyring) -> None:
         self.oidc = OidcClient(config)
         self._ldap = LdapClient(config)
+        self._token_ms = 1000 * config.auth.token_seconds
         self._read = read
         self._proposer = proposer
         self._keyring = keyring
@@ -140,6 +149,8 @@ class ExternalLogins:
         now_ms = clock.cluster_ms()
         token = await self._encrypt_token(state, provider, identity)
         fields = {"subject": identity.subject, "groups": groups, "checked_ms": now_ms, "provider_token": token}
+        if identity.has_unknown_groups:
+            fields["has_unknown_groups"] = True
         credential = account.credential("external") if account else None
 
         def change(spec: Spec | None) -> Spec:
@@ -154,7 +165,7 @@ class ExternalLogins:
             return with_credentials(fields, credentials)
 
         update = partial(update_resource, self._read, self._proposer, EXTERNAL_USER, name, change)
-        if not account or (account.spec["subject"], account.spec["groups"]) != (identity.subject, groups):
+        if not account or any(account.spec.get(key) != fields.get(key) for key in _ACCESS_FIELDS):
             await update()
         elif _is_record_due(account, token, is_recheck=is_recheck) and not is_stale_request():
             with suppress(LogError, RegistryError):  # The login does not depend on this write.
@@ -163,7 +174,10 @@ class ExternalLogins:
 
         login = Login(f"user:{name}", credential.id, provider_token=token)
         is_unchecked = state.providers[provider].kind == OIDC_PROVIDER.name and not token
-        return login._replace(expires_ms=now_ms + UNCHECKED_SESSION_MS) if is_unchecked else login
+        if not is_unchecked:
+            return login
+        lifetime_ms = self._token_ms if _expects_refresh_token(state.providers[provider]) else UNCHECKED_SESSION_MS
+        return login._replace(expires_ms=now_ms + lifetime_ms)
 
     async def recheck(self, state: AccessState, account: Account, login: Login) -> Login:
         """Ask the provider whether a user still exists, and update the groups. An outage is tolerated for a while.
@@ -173,7 +187,7 @@ class ExternalLogins:
         is_key = account.credentials[login.credential].type == "key"
         token = account.spec.get("provider_token", "") if is_key else login.provider_token
         if state.providers[account.provider].kind == OIDC_PROVIDER.name and not token:
-            if is_key and clock.age_ms(account.spec["checked_ms"]) > UNCHECKED_KEY_MS:
+            if is_key and not _accepts_unchecked_keys(state, account):
                 raise InvalidCredentials(_KEY_SUSPENDED)
             return login
 
@@ -238,6 +252,19 @@ class ExternalLogins:
         for name in spec.keys() & kind.secret_fields:
             spec[name] = await self._keyring.decrypt(spec[name], kind.secret_purpose(stored.name, name))
         return msgspec.convert(spec, kind.spec_type)
+
+
+def _expects_refresh_token(provider: StoredResource) -> bool:
+    """Return whether logins ask for a refresh token. A user who takes that out of the login's URL must gain nothing."""
+    return OFFLINE_SCOPE in msgspec.json.decode(provider.spec).get("scopes", ())
+
+
+def _accepts_unchecked_keys(state: AccessState, account: Account) -> bool:
+    """Return whether the personal access tokens of an OIDC user work although the record has no refresh token."""
+    has_logged_in_since_upgrade = "provider_token" in account.spec  # Release 0.10 did not write this field.
+    if has_logged_in_since_upgrade and _expects_refresh_token(state.providers[account.provider]):
+        return False
+    return clock.age_ms(account.spec["checked_ms"]) <= UNCHECKED_KEY_MS
 
 
 def _is_record_due(account: Account, token: str, *, is_recheck: bool) -> bool:

@@ -166,9 +166,9 @@ class Policy:
         deny_rules = [binding for binding in self._bindings.all.values() if binding.effect == "deny"]
         return frozenset(subject for rule in deny_rules for subject in rule.subjects if subject.startswith("group:"))
 
-    def permissions(self, subjects: Iterable[str]) -> Permissions:
-        """Return the permissions of an authenticated principal that has the given subjects."""
-        return Permissions(self, frozenset(subjects), self.anonymous)
+    def permissions(self, subjects: Iterable[str], possible_groups: Iterable[str] = ()) -> Permissions:
+        """Return the permissions of an authenticated principal. Only deny rules apply to its `possible_groups`."""
+        return Permissions(self, frozenset(subjects), self.anonymous, possible_groups)
 
     def find_grant(self, subjects: frozenset[str], action: Action, target: str) -> str:
         """Describe a resource that grants the action on all of `target` to one of the subjects, or return ""."""
@@ -253,9 +253,12 @@ class Policy:
 class Permissions:
     """The rules of one principal. `public` has those of anonymous clients, and is None if these are theirs."""
 
-    def __init__(self, policy: Policy, subjects: frozenset[str], public: Permissions | None) -> None:
+    def __init__(
+        self, policy: Policy, subjects: frozenset[str], public: Permissions | None, possible_groups: Iterable[str] = ()
+    ) -> None:
         self._policy = policy
         self._subjects = subjects
+        self._possible_subjects = subjects.union(possible_groups) if possible_groups else subjects
         self._public = public
         self._cache: dict[tuple[Action, str], bool] = {}
 
@@ -290,7 +293,7 @@ class Permissions:
 
     def denial(self, action: Action, target: str) -> str:
         """Describe a deny rule that may apply to the action on a repository or glob, or return ""."""
-        return self._policy.find_denial(self._subjects, action, target)
+        return self._policy.find_denial(self._possible_subjects, action, target)
 
     def decide(self, action: Action, target: str) -> Decision:
         """Decide whether the action is allowed on a repository or glob. Everyone may do what anonymous clients may."""

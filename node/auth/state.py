@@ -165,7 +165,9 @@ class AccessState:
         name = account.name if account else ANONYMOUS
         if name not in self._grants:
             subjects = self._subjects(account) if account else {ANONYMOUS}
-            permissions = self.policy.permissions(subjects) if account else self.policy.anonymous
+            permissions = self.policy.anonymous
+            if account:
+                permissions = self.policy.permissions(subjects, self._possible_groups(account))
             limits = tuple(
                 (limit_name, limit)
                 for limit_name, limit in self.limits.items()
@@ -181,6 +183,17 @@ class AccessState:
         for member in (account.name, *provider_groups):
             subjects.update(self.memberships.get(member, ()))
         return subjects
+
+    def _possible_groups(self, account: Account) -> set[str]:
+        """Return the groups with a deny rule that a user may be in, if the provider has not reported the user's."""
+        if not (account.spec.get("has_unknown_groups") and self.policy.denied_groups):
+            return set()
+
+        groups = set[str]()
+        for subject in (*self.policy.denied_groups, *self.memberships):
+            if subject.startswith(f"group:{account.provider}/"):
+                groups.update((subject, *self.memberships.get(subject, ())))
+        return groups & self.policy.denied_groups
 
     def denial_of(self, principal: str, action: Action, repositories: str) -> str:
         """Describe a deny rule that may apply to a principal, even if its account has been deleted, or return "".

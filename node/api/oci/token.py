@@ -188,7 +188,11 @@ def _grant(method: str, header: bytes | None, form: _Form) -> tuple[str, dict[st
         raise MalformedRequest(f"grant_type must be one of {', '.join(_GRANT_FIELDS)}")
     if missing := [name for name in _GRANT_FIELDS[grant_type] if len(form.get(name, ())) != 1]:
         raise MalformedRequest(f"this grant type needs exactly one value for {', '.join(missing)}")
-    return grant_type, {name: form[name][0] for name in _GRANT_FIELDS[grant_type]}
+
+    fields = {name: form[name][0] for name in _GRANT_FIELDS[grant_type]}
+    if grant_type == "authorization_code":
+        fields["iss"] = form.get("iss", [""])[0]
+    return grant_type, fields
 
 
 async def _log_in(

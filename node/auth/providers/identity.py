@@ -15,12 +15,14 @@ class ExternalIdentity:
         subject: The provider's stable id of the user, which is never given to another user.
         groups: The names of the user's groups.
         refresh_token: An OIDC provider's token with which the login can be checked again, or "".
+        has_unknown_groups: Whether `groups` may be empty only because the user has withheld them.
     """
 
     subject: str
     username: str
     groups: tuple[str, ...]
     refresh_token: str = field(default="", repr=False)
+    has_unknown_groups: bool = False
 
 
 class DeviceAuthorization(Schema, frozen=True):

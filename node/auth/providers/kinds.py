@@ -18,6 +18,7 @@ from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
 DEFAULT_SESSION_SECONDS = 3600
+OFFLINE_SCOPE = "offline_access"  # It asks for a refresh token (OpenID Connect Core 1.0, section 11).
 KEY_FIELDS = ("jwks", "jwks_url", "jwks_bearer_token", "ca_certificate")  # A project's identity cannot set these.
 
 _PRINTABLE = f"^[ -~]+{END}"

@@ -16,7 +16,7 @@ from node.auth.providers.breaker import unavailable
 from node.auth.providers.claims import MAX_TOKEN_BYTES, Claims, claim_matches, find_claim
 from node.auth.providers.identity import AuthorizationPending, DeviceAuthorization, ExternalIdentity
 from node.auth.providers.issuers import Issuer
-from node.auth.providers.kinds import OidcProvider, WorkloadIdentity
+from node.auth.providers.kinds import OFFLINE_SCOPE, OidcProvider, WorkloadIdentity
 from node.config.schema import Config
 from node.outbound import Outbound
 
@@ -33,6 +33,7 @@ class _Tokens(msgspec.Struct):
     access_token: str
     id_token: str | None = None
     refresh_token: str | None = None
+    scope: object = None
 
 
 class _Device(msgspec.Struct):
@@ -80,9 +81,13 @@ class OidcClient:
         )
 
     async def redeem_code(
-        self, provider: OidcProvider, *, code: str, code_verifier: str, redirect_uri: str
+        self, provider: OidcProvider, *, code: str, code_verifier: str, redirect_uri: str, iss: str = ""
     ) -> ExternalIdentity:
-        """Finish a login that started at `authorization_url`."""
+        """Finish a login that started at `authorization_url`. `iss` is the issuer that the redirect names, if any."""
+        # One provider can send the browser on to another, and would then receive that one's code (RFC 9207).
+        if iss not in ("", provider.issuer):
+            raise InvalidCredentials("the authorization code is from another identity provider than the chosen one")
+
         form = {"code": code, "code_verifier": code_verifier, "redirect_uri": redirect_uri}
         tokens = await self._post(provider, "token_endpoint", {"grant_type": "authorization_code", **form}, _Tokens)
         claims = await self._verify_id_token(provider, tokens)
@@ -174,14 +179,21 @@ class OidcClient:
 
         username = _username(provider, claims)
         groups = _groups(provider, claims)
-        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "")
+        are_groups_known = find_claim(claims, provider.groups_claim) is not None or _has_all_scopes(provider, tokens)
+        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "", not are_groups_known)
+
+
+def _has_all_scopes(provider: OidcProvider, tokens: _Tokens) -> bool:
+    """Return whether the provider confirms each scope that may add claims. A user can edit those in the login's URL."""
+    granted = tokens.scope.split() if isinstance(tokens.scope, str) else []
+    return set(provider.scopes) <= {*granted, "openid", OFFLINE_SCOPE}
 
 
 def _username(provider: OidcProvider, claims: Claims) -> str:
     name = find_claim(claims, provider.username_claim)
     if not (name and isinstance(name, str)):
         raise InvalidCredentials(f"the identity provider did not send the claim {provider.username_claim}")
-    if provider.username_claim == "email" and claims.get("email_verified", True) not in (True, "true"):
+    if provider.username_claim in ("email", "/email") and claims.get("email_verified", True) not in (True, "true"):
         raise InvalidCredentials("the identity provider has not verified the email address")
     return name
 
@@ -190,7 +202,7 @@ def _groups(provider: OidcProvider, claims: Claims) -> tuple[str, ...]:
     """Return the groups. Providers leave the claim out for a user who has none."""
     groups = find_claim(claims, provider.groups_claim)
     # Entra ID replaces a long list with a link. Without the groups, the bindings that deny access would not apply.
-    if groups is None and find_claim(claims, f"/_claim_names/{provider.groups_claim}"):
+    if groups is None and find_claim(claims, f"/_claim_names/{provider.groups_claim.removeprefix('/')}"):
         raise InvalidCredentials("the user has more groups than the identity provider puts in a token")
     if groups is None:
         return ()

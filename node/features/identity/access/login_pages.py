@@ -75,6 +75,7 @@ async def finish_single_sign_on(view: View) -> Response:
             "authorization_code",
             provider=pending.get("provider", ""),
             code=view["code"],
+            iss=view["iss"],
             code_verifier=pending.get("verifier", ""),
             redirect_uri=view.origin + PREFIX + CALLBACK,
         )

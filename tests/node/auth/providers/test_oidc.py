@@ -193,3 +193,15 @@ async def test_concurrent_calls_are_limited(
     results = await asyncio.gather(*(client.refresh(provider, "old") for _ in range(3)), return_exceptions=True)
     assert results[:2] == [ALICE, ALICE]
     assert "too many logins" in str(results[2])
+
+
+async def test_a_claim_that_is_written_as_a_pointer_gets_the_same_checks(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider
+) -> None:
+    issuer.claims |= {"email": "alice@example.com", "email_verified": False}
+    with pytest.raises(InvalidCredentials, match="not verified"):
+        await client.refresh(replace(provider, username_claim="/email"), "old")
+
+    issuer.claims |= {"groups": None, "_claim_names": {"groups": "src1"}}
+    with pytest.raises(InvalidCredentials, match="more groups"):
+        await client.refresh(replace(provider, groups_claim="/groups"), "old")

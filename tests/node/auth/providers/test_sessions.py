@@ -143,3 +143,51 @@ async def test_parallel_logins_with_one_token_share_their_checks_and_write_nothi
     await asyncio.gather(*(node.bearer(token) for _ in range(logins)))
     assert 0 < issuer.count("/token") - requests < logins // 2
     assert await node.admin.items("/events") == events
+
+
+async def _request_scopes(node: SecuredNode, issuer: FakeIssuer, *scopes: str) -> None:
+    spec = {"issuer": issuer.url, "client_id": CLIENT_ID, "scopes": scopes}
+    await node.admin.apply(document("OidcProvider", "corp", spec))
+
+
+async def test_a_user_who_drops_offline_access_from_the_login_does_not_escape_the_checks(
+    node: SecuredNode, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await _request_scopes(node, issuer, "profile", "offline_access")
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": issuer.token(**issuer.claims)})
+    token = await _create_token(node)
+    session = (await _log_in(node)).json()["refresh_token"]
+
+    advance_wall_clock(monkeypatch, node.services.config.auth.token_seconds + 1)
+    assert [await node.pull("app", token), (await node.refresh(session)).status_code] == [401, 401]
+
+    del issuer.responses["/token"]
+    await _log_in(node)
+    assert await node.pull("app", token) == 200
+
+
+async def test_a_user_who_drops_the_scope_of_the_groups_does_not_escape_their_deny_rules(
+    node: SecuredNode, issuer: FakeIssuer
+) -> None:
+    await _request_scopes(node, issuer, "profile", "groups", "offline_access")
+    await node.admin.apply(
+        document("Group", "external", {"members": ["group:corp/contractors"]}),
+        binding("staff", "authenticated", "reader", "direct", "nested", "open"),
+        binding("contractors", "group:corp/contractors", "reader", "granted"),
+        binding("direct", "group:corp/contractors", "reader", "direct", effect="deny"),
+        binding("nested", "group:external", "reader", "nested", effect="deny"),
+        binding("unrelated", "group:partner/contractors", "reader", "open", effect="deny"),
+    )
+    repositories = ["direct", "nested", "open", "granted"]
+    cases: list[tuple[list[str] | None, str | None, list[str]]] = [
+        (["contractors"], None, ["open", "granted"]),
+        (None, "openid profile", ["open"]),
+        ([], None, ["direct", "nested", "open"]),
+        (None, None, ["open"]),
+        (None, "openid profile groups", ["direct", "nested", "open"]),
+    ]
+    for groups, scope, expected in cases:
+        id_token = issuer.token(preferred_username="alice", groups=groups)
+        issuer.responses["/token"] = (200, {"access_token": "a", "id_token": id_token, "scope": scope})
+        session = ("corp/alice", (await _log_in(node)).json()["refresh_token"])
+        assert [name for name in repositories if await node.pull(name, session) == 404] == expected

@@ -67,7 +67,12 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
         raise click.ClickException(f"the provider {provider} refused the login: {reason!r}")
 
     client.request_tokens(
-        "authorization_code", provider=provider, code=query["code"], code_verifier=verifier, redirect_uri=redirect_uri
+        "authorization_code",
+        provider=provider,
+        code=query["code"],
+        iss=query.get("iss", ""),
+        code_verifier=verifier,
+        redirect_uri=redirect_uri,
     )
 
 

@@ -161,6 +161,8 @@ async def test_browser_login_accepts_only_its_own_redirect(
     monkeypatch.setattr("webbrowser.open", browse)
     await add_provider(terminal, issuer)
     assert "refused the login: 'access_denied'" in await terminal.run(f"login {terminal.url}", code=1)
+    answer = {"code": "foreign", "iss": "https://other.example"}
+    assert "another identity provider" in await terminal.run(f"login {terminal.url}", code=1)
     answer = {"code": "genuine"}
     assert f"\n  {issuer.url}/authorization?" in await terminal.run(f"login {terminal.url}")
     assert await terminal.principal() == "user:corp/alice"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-from contextlib import suppress
 from urllib.parse import parse_qsl, urlencode
 
 from msgspec.structs import replace
@@ -87,21 +86,33 @@ async def finish_single_sign_on(view: View) -> Response:
 @PAGES.post("/logout", is_public=True)
 async def log_out(view: View) -> Response:
     """Revoke the session in every region. Without a quorum, only this browser's cookies are deleted."""
-    session = view.session
     message = "You are logged out."
-    view.api.authorization = f"Bearer {session.access_token}"
-
     try:
-        with suppress(Refusal):
-            if session.refresh_token and not session.access_token:
-                await view.api.request_tokens("refresh_token", refresh_token=session.refresh_token)
-        await view.api.call(sessions.log_out, sessions.LogoutRequest())
+        await _revoke_session(view)
     except Refusal as refusal:
         if refusal.status != 401:
             message = f"You are logged out in this browser, but the session could not be revoked: {refusal}"
 
-    session.end()
+    view.session.end()
     return view.redirect("/login", message)
+
+
+async def _revoke_session(view: View) -> None:
+    """Raise Refusal unless the session has been revoked. Its status is 401 if neither token is valid."""
+    session = view.session
+    if session.access_token:
+        view.api.authorization = f"Bearer {session.access_token}"
+        try:
+            await view.api.call(sessions.log_out, sessions.LogoutRequest())
+        except Refusal as refusal:
+            if refusal.status != 401:
+                raise
+        else:
+            return
+
+    if session.refresh_token:
+        await view.api.request_tokens("refresh_token", refresh_token=session.refresh_token)
+        await view.api.call(sessions.log_out, sessions.LogoutRequest())
 
 
 def _start_session(view: View, tokens: SessionTokens, target: str) -> Response:

@@ -151,6 +151,11 @@ async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
     """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
     caller = services.caller
     if not (isinstance(caller, Principal) and caller.account and _has_session(caller)):
+        if request.everywhere:
+            raise Conflict(
+                "no session was ended, because that needs a login with a password or single sign-on. To end the "
+                "sessions of a key, revoke it. To end those of a CI identity, change or delete it."
+            )
         return AccountChanged(principal=caller.name)
 
     login = caller.login

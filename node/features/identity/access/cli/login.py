@@ -216,6 +216,8 @@ def logout(server: str | None, everywhere: bool) -> None:
     with edit_logins() as logins:
         logins.remove(saved.name)
     click.echo(f"logged out of {saved.server}")
+    if saved.username.startswith("workload+"):
+        warn("copies of a CI identity's tokens stay valid until its session expires, or the identity is changed")
 
 
 def _find_login(logins: SavedLogins, text: str | None) -> SavedLogin:

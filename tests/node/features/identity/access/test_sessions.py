@@ -96,3 +96,10 @@ async def test_can_i_explains_a_decision(secured: SecuredNode) -> None:
     ):
         query = {"principal": principal, "action": action, "repositories": repositories}
         assert (await secured.call(sender, "GET", "/auth/permission", **query)).status_code == 403
+
+
+async def test_logout_everywhere_is_refused_if_it_would_end_nothing(secured: SecuredNode) -> None:
+    alice = await secured.user("alice")
+    personal = ("alice", (await secured.call(alice, "POST", "/tokens", name="laptop")).json()["secret"])
+    for key in (personal, await secured.robot("ci")):
+        assert (await secured.call(key, "POST", "/auth/logout", everywhere=True)).status_code == 409

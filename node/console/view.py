@@ -55,8 +55,12 @@ class View:
     nonce: str = field(default_factory=lambda: entropy.token_bytes(16).hex())
 
     def __getitem__(self, name: str) -> str:
-        """Return a parameter from the path, the form or the query string, or ""."""
-        value: str = self.request.path_params.get(name) or self.form.get(name, self.request.query_params.get(name, ""))
+        """Return a parameter from the path, or else from the form of a POST or the query string of a GET, or "".
+
+        A form is posted to the URL of its page, so a link to that page could otherwise add fields to it.
+        """
+        fields = self.form if self.request.method == "POST" else self.request.query_params
+        value: str = self.request.path_params.get(name) or fields.get(name, "")
         return value
 
     @property

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 
 from node.units import format_count, format_duration, format_size
 
+MAX_REWORDED_CHARACTERS = 8192  # A text can repeat a field of a form, and is reworded on the event loop.
+
 _CAMEL_CASE = re.compile(r"(?<![^ (])(?:[A-Z][a-z]+){2,}(?![\w/-])")
 _TIME = re.compile(r"(\d{4}-\d\d-\d\d)T(\d\d:\d\d:\d\d)(?:\.\d+)?Z")
 _FLAG_HINT = re.compile(r" \((?:add|use|see) --[^()]*\)")
@@ -38,6 +40,9 @@ def plain(titles: Mapping[str, str], text: str) -> str:
 
     def replace_kind(match: re.Match[str]) -> str:
         return uncapitalize(kind_title(titles, match[0])) if match[0] in titles else match[0]
+
+    if len(text) > MAX_REWORDED_CHARACTERS:
+        return text
 
     pieces = _FLAG_HINT.sub("", text).split("`")
     for index in range(0, len(pieces), 2):  # The commands between backticks must stay as they are.

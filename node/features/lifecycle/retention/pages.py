@@ -21,6 +21,7 @@ from node.units import format_count
 POLICIES_PER_PAGE = 25
 PREVIEW_ROWS = 500
 MAX_LISTED = 10
+MAX_EFFECTS = 50  # The form of the preview has fewer lines.
 
 PAGES = PageGroup(__file__, Tab("Retention", "/policies", position=10, actions=("inspect", "grant")))
 
@@ -50,7 +51,7 @@ async def show_preview(view: View) -> Response:
 @PAGES.post("/policies/run")
 async def run_retention(view: View) -> Response:
     """Remove what a preview has shown."""
-    effects = [*view["effects"].splitlines(), "The run can be undone within the rollback window."]
+    effects = [*view["effects"].splitlines()[:MAX_EFFECTS], "The run can be undone within the rollback window."]
     if question := view.confirm("Run the retention policies?", "Remove", "/policies/preview", effects):
         return question
 

@@ -313,6 +313,12 @@
     - claims/test_defaults.py::test_defaults_have_the_stated_values
 
 - text: >-
+    With several OIDC providers, each must send iss in its redirects (RFC 9207). Otherwise a hostile one can take over
+    a user's account at another, if the user starts a login with it.
+  tests:
+    - node/console/test_hostile_requests.py::test_a_provider_does_not_get_the_code_of_another_provider
+
+- text: >-
     A change at an identity provider arrives late: after 15 minutes by default, or after about a day while the provider
     is down.
   tests:

@@ -21,7 +21,7 @@ from node.features.placement.replication.cli.commands import wait
 from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.status import ReplicationStatus
 from replication.reports import MemberReport
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import LIVE, Browser, Document
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import REPOSITORY, InProcessCluster
 from tests.support.gateway.replication import management_client, push_manifest, three_regions
@@ -143,9 +143,9 @@ async def test_dry_run_counts_only_the_selected_platforms(api: ManagedNode) -> N
 async def test_console_names_the_stored_platforms_and_offers_the_others(api: ManagedNode) -> None:
     await api.apply(rule("linux/amd64"))
     browser = Browser(api, "http://localhost")
-    assert "Stored for linux/amd64" in Document(await browser.get("/ui/repositories/team/app")).text
+    assert "Stored for linux/amd64" in Document(await browser.get("/ui/repositories/team/app", headers=LIVE)).text
 
-    page = Document(await browser.get("/ui/images/team/app:v1"))
+    page = Document(await browser.get("/ui/images/team/app:v1", headers=LIVE))
     assert "Stored for linux/amd64" in page.text
     (form,) = [form for form in page.forms if form.button.startswith("Replicate")]
     assert form.values["all_platforms"]

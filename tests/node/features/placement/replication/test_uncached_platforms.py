@@ -17,7 +17,7 @@ from node.features.placement.replication.cli.commands import wait
 from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.replicated import ReplicatedImageTracker
 from node.features.placement.replication.status import ReplicationStatus
-from tests.support.console.client import Browser, Document
+from tests.support.console.client import LIVE, Browser, Document
 from tests.support.gateway.controllers import controller_context
 from tests.support.lifecycle.webhooks import put_blob, put_manifest
 from tests.support.management import ManagedNode, document, managed_node
@@ -64,7 +64,7 @@ async def test_commands_and_console_name_the_platforms_that_are_not_cached(api: 
             output = CliRunner().invoke(command, ["team/app:v1"], catch_exceptions=False).output
         assert "not cached in any region: linux/arm/v6, linux/riscv64" in output
 
-    page = Document(await Browser(api, "http://localhost").get("/ui/images/team/app:v1"))
+    page = Document(await Browser(api, "http://localhost").get("/ui/images/team/app:v1", headers=LIVE))
     assert "Stored, except for linux/arm/v6, linux/riscv64" in page.text
 
 

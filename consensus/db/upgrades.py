@@ -120,6 +120,8 @@ _ORIGINAL_PUSHES = (
     "ALTER TABLE deleted_manifests ADD COLUMN first_ms INTEGER",
     "ALTER TABLE deleted_manifests ADD COLUMN actor TEXT NOT NULL DEFAULT ''",
     "ALTER TABLE deleted_manifests ADD COLUMN written_index INTEGER NOT NULL DEFAULT 0",  # Its last mod index.
+    # A push whose event has been trimmed is at least as old as the oldest event. Its pusher is unknown.
+    "UPDATE deleted_manifests SET first_ms = min(time_ms, (SELECT time_ms FROM events ORDER BY cursor LIMIT 1))",
     "UPDATE deleted_manifests AS d SET first_ms = e.time_ms, actor = e.actor FROM"
     " (SELECT repository, digest, time_ms, actor, max(cursor) FROM events WHERE type = 'manifest.pushed' GROUP BY 1, 2)"
     " e CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"

@@ -70,7 +70,8 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     and `denied_blobs`, which a residency rule kept out. `lost_secrets` names the secrets whose key is not in `keys`.
     `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
     `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
-    `region` is the region that the destination counted as for residency rules, or "" in a backup of release 0.10.
+    `region` is the region that the destination counted as for residency rules, and `source_region` is that of the node
+    that took the backup. Both are "" in a backup of release 0.10.
     """
 
     id: str
@@ -78,6 +79,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     configured_id: str = ""
     schedule: str = ""
     region: str = ""
+    source_region: str = ""
     generation: Annotated[int, Meta(ge=0, le=2**62)] = 0
     index: Annotated[int, Meta(ge=0, le=2**62)]
     state_digest: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]

@@ -114,6 +114,7 @@ async def create_backup(
                 configured_id=source.config.cluster.id,
                 schedule=schedule,
                 region=region,
+                source_region=source.config.node.region,
                 generation=_generation(earlier, cluster_id, index),
                 index=index,
                 state_digest=state_file.sha256,

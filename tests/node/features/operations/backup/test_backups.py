@@ -238,7 +238,9 @@ async def test_residency_rules_apply(registry: Registry) -> None:
     with pytest.raises(BackupError, match="a residency rule denies them"):
         await registry.restore("us")
     registry.put_resource("ResidencyRule", repositories=["team/*"], regions=["eu"])
-    assert (await registry.create(region="ap")).denied_images == ["team/app:v1"]  # It would pass through eu.
+    report = await registry.create(region="ap")
+    assert report.denied_images == ["team/app:v1"]  # It would pass through eu.
+    assert (report.manifest.source_region, report.manifest.region) == ("eu", "ap")
 
 
 async def test_pruning_removes_only_what_the_schedule_no_longer_needs(registry: Registry) -> None:

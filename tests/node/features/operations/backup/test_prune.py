@@ -12,17 +12,21 @@ from node.features.operations.backup.prune import _superseded
         pytest.param([("eu", 0), ("eu", 0), ("us", 3), ("us", 3)], [0, 2], id="leader in a denied region"),
         pytest.param([("eu", 0), ("us", 3), ("eu", 0)], [0, 1], id="leader has returned"),
         pytest.param([("eu", 0), ("eu", 3)], [0], id="new rule"),
+        pytest.param([("", 0), ("", 0), ("", 3), ("us", 3)], [0, 2], id="upgrade from 0.10 to a denied leader"),
+        pytest.param([("", 0), ("eu", 0)], [0], id="upgrade from 0.10 to an allowed leader"),
     ],
 )
+@pytest.mark.parametrize("destination_region", ["", "eu"])
 def test_a_change_of_leader_does_not_remove_the_last_backup_of_restricted_images(
-    regions_and_denied_blobs: list[tuple[str, int]], removed: list[int]
+    regions_and_denied_blobs: list[tuple[str, int]], removed: list[int], destination_region: str
 ) -> None:
     backups = [
         BackupManifest(
             id=str(index),
             cluster_id="cluster",
             schedule="daily",
-            region=region,
+            region=(destination_region or region) if region else "",
+            source_region=region,
             index=index,
             state_digest="0" * 64,
             state_bytes=1,

@@ -15,9 +15,10 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, build_index, descriptor_of, digest_of
 from consensus import proposer
 from consensus.fairness import queue
+from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import reachability
 from consensus.state.codec import decode
-from consensus.state.commands import Actor
+from consensus.state.commands import Actor, MoveTags, TagMove
 from consensus.system import clock
 from node.api.management import slots
 from node.features.content.history import events, rollback
@@ -244,3 +245,15 @@ async def test_unfinished_bodies_use_only_the_memory_of_their_share(
     await held
     assert statuses == [429, 200]
     assert (await node.call(second, "POST", "/apply", resources=[])).status_code == 200
+
+
+async def test_only_an_administrator_rolls_back_more_than_1000_tags(node: SecuredNode) -> None:
+    robot = await robot_of(node, "a")
+    digest = Digest.parse(await node.admin.node.push_image("a/app", "v1"))
+    moves = tuple(TagMove(RepositoryName("a/app"), Tag(f"t{number}"), None, digest) for number in range(1000))
+    await node.admin.services.proposer.propose(MoveTags(moves, "test"))
+
+    request = {"repositories": "a/app", "at": "2020-01-01T00:00:00Z"}
+    for sender, tags, status in ((robot, "*", 413), (robot, "t*", 200), (await node.robot("root", "admin"), "*", 200)):
+        response = await node.call(sender, "POST", "/rollbacks", tags=tags, dry_run=True, **request)
+        assert response.status_code == status, response.text

@@ -39,7 +39,9 @@ from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
 
 MAX_MOVES = 10_000
-MAX_DELEGATED_REFERENCES = 120_000  # In a rollback by anyone but an administrator.
+# The limits for anyone but an administrator, because all other writes wait for a rollback.
+MAX_DELEGATED_MOVES = 1000
+MAX_DELEGATED_REFERENCES = 120_000
 REASON = "rollback"
 
 _EPOCH = datetime.fromtimestamp(0, UTC)
@@ -164,11 +166,18 @@ def _find_moves(request: RollbackRequest, txn: ReadTxn) -> list[TagMove]:
 
 
 def _plan(find_moves: Callable[[ReadTxn], list[TagMove]], services: Services, txn: ReadTxn) -> _Plan:
+    wanted = find_moves(txn)
+    if len(wanted) > MAX_DELEGATED_MOVES and not services.caller.allows(Action.MANAGE):
+        raise TooLarge(
+            f"a rollback of more than {MAX_DELEGATED_MOVES} tags would delay other projects; use a narrower glob, or "
+            "ask an administrator"
+        )
+
     moves = []
     changes = []
     visited: set[tuple[int, Digest]] = set()
     references = 0
-    for move in find_moves(txn):
+    for move in wanted:
         restore = _plan_restore(txn, move, services, visited)
         references += restore.examined + sum(len(manifest.blobs) for manifest in restore.restores)
         if references > MAX_DELEGATED_REFERENCES and not services.caller.allows(Action.MANAGE):

@@ -19,14 +19,16 @@ _TAGS = (
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? AND t.name > ? ORDER BY t.name LIMIT ?"
 )
+# The scanner stores only SBOMs, and their images are listed.
+_SCANNER = "system:scanner"
 _ADDED_LIVE = (
     "SELECT r.name, m.content, c.digest FROM repositories r CROSS JOIN manifests m ON m.repository = r.id"
-    " CROSS JOIN contents c ON c.id = m.content WHERE r.name >= ?1 AND r.name < ?3"
+    " CROSS JOIN contents c ON c.id = m.content WHERE r.name >= ?1 AND r.name < ?3 AND m.actor <> ?6"
     " AND m.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, m.mod_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
 )
 _ADDED_DELETED = (
     "SELECT r.name, d.content, c.digest FROM repositories r CROSS JOIN deleted_manifests d ON d.repository = r.id"
-    " CROSS JOIN contents c ON c.id = d.content WHERE r.name >= ?1 AND r.name < ?3"
+    " CROSS JOIN contents c ON c.id = d.content WHERE r.name >= ?1 AND r.name < ?3 AND d.actor <> ?6"
     " AND d.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, d.written_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
 )
 _MANIFESTS = (
@@ -130,10 +132,11 @@ def manifests_added_since(
 ) -> list[AddedManifest]:
     """Return the manifests, including restorable ones, that got their repository name after a log index.
 
-    They are ordered by repository name and position, and follow `after`. This needs cluster version 11.
+    They are ordered by repository name and position, and follow `after`. The SBOMs of scans are left out. This needs
+    cluster version 11.
     """
     name, position = max(after, (f"{project}/", 0))
-    values = (name, position, f"{project}0", index, limit)  # "0" follows "/".
+    values = (name, position, f"{project}0", index, limit, _SCANNER)  # "0" follows "/".
     rows = txn.query(_ADDED_LIVE, *values) + txn.query(_ADDED_DELETED, *values)
     return [AddedManifest(*row) for row in sorted(rows)[:limit]]
 

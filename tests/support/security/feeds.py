@@ -14,6 +14,8 @@ from typing import Any
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.proposer import current_actor
+from consensus.state.commands import Actor
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
 from consensus.state.view import ReadTxn
 from node.features.security.advisories import feeds, matching
@@ -50,6 +52,7 @@ async def running_controller(node: ManagedNode, controller: Controller = matchin
     context = controller_context(node, controller.name)
 
     async def run() -> None:
+        current_actor.set(Actor(f"system:{controller.name}"))
         with suppress(asyncio.CancelledError):
             await controller.run(context)
 

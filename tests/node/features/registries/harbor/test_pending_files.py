@@ -11,6 +11,8 @@ from tests.support.harbor.commands import harbor as harbor
 from tests.support.harbor.server import FakeHarbor, fake_harbor, member, robot
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import document
+from tests.support.security.layers import layer, npm_package
+from tests.support.security.node import ScanningNode, speed_up
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 
@@ -261,3 +263,22 @@ async def test_later_images_do_not_renew_a_reservation(terminal: Terminal, monke
     rest = await admin.get("/import-reservations/team", after=first["next"])
     assert first["origin"] == ""
     assert [manifest["digest"] for manifest in first["items"] + rest["items"]] == digests[:3]
+
+
+async def test_the_sboms_of_scans_are_not_taken_for_other_images(
+    terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    speed_up(monkeypatch)
+    harbor.project("team")
+    harbor.push("team/app", "v1", image=harbor.images.image("", layer(npm_package("left-pad", "1.0.0"))))
+    await terminal.run(command(harbor, "--dry-run"))
+    await terminal.run(command(harbor))
+
+    node = ScanningNode(terminal.node.admin)
+    async with node.controllers():
+        (sbom,) = (await node.scan("team/app", "v1"))["sboms"]
+    await terminal.run("apply -f harbor.yaml --dry-run")
+
+    assert await Repo(node.api, "team/app").delete(sbom)
+    await terminal.run(command(harbor, "--reset-times"))
+    await terminal.run("apply -f harbor.yaml")

@@ -33,6 +33,7 @@ from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import (
     ALWAYS_RETRY,
+    EarlierScan,
     ExternalReport,
     ScanResult,
     SignatureResult,
@@ -68,6 +69,10 @@ class _CatalogerChanged(Exception):
     """The cluster's cataloger or this member's has changed during a scan."""
 
 
+class _ManifestDeleted(Exception):
+    """The job's repository has lost the manifest. Other repositories share its result, which must stay as it is."""
+
+
 class _Inputs(NamedTuple):
     manifest: ManifestInfo | None
     settings: ScanSettings
@@ -98,7 +103,7 @@ class JobRun:
         A scan stays queued if this member lacks the cluster's cataloger, or if either changes in the meantime.
 
         Raises:
-            StoreError, OSError: a blob is unavailable or this machine failed, and this is not the last attempt.
+            StoreError, OSError, BlobUnknown: a blob is unavailable or this machine failed, before the last attempt.
             ConsensusError, RegistryError: the log failed.
         """
         priority = await self._context.read(lambda txn: queries.queued_priority(txn, self._job))
@@ -120,8 +125,11 @@ class JobRun:
                 return
             self._cataloger = cataloger
 
-        with suppress(_CatalogerChanged):
-            await self._work(inputs.manifest, is_last_attempt=is_last_attempt)
+        try:
+            with suppress(_CatalogerChanged):
+                await self._work(inputs.manifest, is_last_attempt=is_last_attempt)
+        except _ManifestDeleted:
+            await self._finish(None)
 
     async def _work(self, manifest: ManifestInfo | None, *, is_last_attempt: bool) -> None:
         work = {JobKind.SCAN: self._scan, JobKind.SIGNATURE: self._verify, JobKind.EXTERNAL: self._ask_scanner}
@@ -129,11 +137,11 @@ class JobRun:
             async with while_space_lasts(self._context.config):
                 outcome = await work[self._job.kind](manifest) if manifest else None
             await self._finish(outcome)
-        except (InspectionFailed, InvalidName, BlobUnknown) as error:
+        except (InspectionFailed, InvalidName) as error:
             await self._fail(str(error), is_temporary=False)
         except InvalidCommand:
             await self._fail("the result is too large to store", is_temporary=False)
-        except (StoreError, OSError, RegionDenied) as error:
+        except (StoreError, OSError, RegionDenied, BlobUnknown) as error:
             if not is_last_attempt:
                 raise
             await self._fail(str(error), is_temporary=True)
@@ -145,13 +153,18 @@ class JobRun:
         return _Inputs(manifest, ScanSettings(txn), successor)
 
     def _earlier_result(self, txn: ReadTxn, result_type: type[R]) -> R | None:
-        """Return the stored result of this job, or None if there is none or the manifest has been deleted."""
+        """Return the stored result of this job, or None if there is none. Raises _ManifestDeleted."""
         reader = ManifestReader(txn, self._job.repository)
         manifest = reader.get(self._job.digest)
         if manifest is None:
-            return None
+            raise _ManifestDeleted
         stored = stored_result(reader, manifest, self._job.kind, result_type, self._job.scanner)
         return stored.result if stored else None
+
+    def _last_successful_scan(self, txn: ReadTxn) -> EarlierScan | None:
+        if txn.resolve(self._job.repository, self._job.digest) is None:
+            raise _ManifestDeleted
+        return successful_scan(self._job, txn)
 
     async def _check_cataloger(self) -> None:
         if await catalogers.usable_cataloger(self._context) != self._cataloger:
@@ -197,7 +210,7 @@ class JobRun:
     async def _failed_scan(self, reason: str, *, is_temporary: bool) -> _Outcome:
         """A successful scan stays, because a failure would block a running image in every repository that has it."""
         version = ALWAYS_RETRY if is_temporary else self._settings.policy_version
-        earlier = await self._context.read(partial(successful_scan, self._job))
+        earlier = await self._context.read(self._last_successful_scan)
         if earlier is None:
             result = ScanResult(error=reason, policy_version=version, cataloger=self._cataloger)
             return _Outcome(result, "scan.failed", reason)
@@ -221,7 +234,7 @@ class JobRun:
         if previous and not sbom:  # Other repositories share the result and keep their SBOM.
             sbom = previous.sbom
 
-        earlier = await self._context.read(partial(successful_scan, self._job))
+        earlier = await self._context.read(self._last_successful_scan)
         added_ms = {}
         if earlier:
             added_ms = await asyncio.to_thread(addition_times, earlier, inventory, clock.cluster_ms())

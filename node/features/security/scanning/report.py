@@ -521,9 +521,14 @@ def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions
     reason = suppressions.reason((new.id, *new.aliases), new.package, new.package_url)
     if old is None:
         return replace(new, suppressed_by=reason) if reason else new
+    severity = max(old.severity, new.severity, key=SEVERITIES.index)
+    is_added_by_writer = new.scanners == (ATTACHED_SBOM,) and old.scanners != new.scanners
+    if is_added_by_writer and old.severity == "unknown":
+        severity = old.severity  # A policy can refuse an unknown severity and still allow a low one.
+
     return replace(
         old,
-        severity=max(old.severity, new.severity, key=SEVERITIES.index),
+        severity=severity,
         fixed_in=old.fixed_in or new.fixed_in,
         scanners=tuple(dict.fromkeys((*old.scanners, *new.scanners))),
         found=min(old.found, new.found) if old.found and new.found else None,

@@ -7,12 +7,15 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from chaos.harness.images import build_index
 from node.features.security.admission import gate, verdict
 from node.features.security.inspection.model import Evidence
+from node.features.security.scanning import jobs
+from node.features.security.scanning.results import ExternalFinding, ExternalReport
 from node.registry.images import graph
 from tests.support.access import advance_wall_clock
 from tests.support.management import document, managed_node, problems
@@ -358,3 +361,23 @@ async def test_fast_clock_does_not_extend_a_grace_period(node: ScanningNode) -> 
         await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
         assert not await node.refusal("prod/app", "old")
     assert "PYSEC-2" in await node.refusal("prod/app", "old")
+
+
+async def test_attached_sbom_cannot_give_an_unrated_finding_a_low_severity(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    report = ExternalReport("scanner 1", (ExternalFinding("CVE-2030-0002", "jinja2", "1.0"),))
+    monkeypatch.setattr(jobs, "scan_externally", AsyncMock(return_value=report))
+    spec = {"repositories": ["**"], "url": "https://scanner.example", "registry_url": "https://registry.example"}
+    await node.api.apply(document("ExternalScanner", "trivy", spec))
+    await node.advise(osv_record("CVE-2030-0002", "PyPI", "jinja2", fixed="2.0", severity="low"))
+    await node.push("prod/app", CLEAN, "v1")
+    await node.scan("prod/app", "v1")
+    assert "unknown severity" in await node.refusal("prod/app", "v1")
+
+    sbom = {"bomFormat": "CycloneDX", "components": [{"name": "jinja2", "purl": "pkg:pypi/jinja2@1.0"}]}
+    evidence = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
+    await node.push("prod/app", referrer(CLEAN, evidence))
+    (finding,) = (await node.scan("prod/app", "v1"))["findings"]
+    assert finding["scanners"] == ["trivy", "sbom"]
+    assert await node.refusal("prod/app", "v1"), "the SBOM has admitted the image"

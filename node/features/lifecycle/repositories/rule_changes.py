@@ -18,7 +18,9 @@ from consensus.state.view import ReadTxn
 from node.access import Action, Caller, Forbidden
 from node.auth.kinds import ROBOT, ROLE_BINDING
 from node.features.security.scanning.kinds import EXCEPTION, VEX_SOURCE
+from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND
+from node.features.security.scanning.vulnerability_exceptions import names_repository
 from node.resources.kinds import ResourceKind
 
 MAX_NAMED = 10
@@ -81,6 +83,14 @@ class RuleChanges:
         self._left = _without_equivalent(before, self._after, new)
         self._entered = _without_equivalent(self._after, before, old)
 
+        for rule in self._after:
+            if rule.kind == VEX_SOURCE.name:  # Its statements can select repositories too.
+                old_products = _products_naming(txn, rule.name, old)
+                new_products = _products_naming(txn, rule.name, new)
+                if old_products != new_products:
+                    self._left.append(rule)
+                    self._entered.append(rule)
+
     @property
     def may_block_images(self) -> bool:
         """Whether an admission policy could refuse an image under the new name that it admits under the old one."""
@@ -142,6 +152,13 @@ def _rules_of(txn: ReadTxn, kinds: list[ResourceKind[Any]], repository: str) -> 
                 rule = _Rule(kind.name, stored.name, kind.without_secrets(stored.spec))
                 if rule.selects(repository):
                     yield rule
+
+
+def _products_naming(txn: ReadTxn, source: str, repository: str) -> set[str]:
+    products = set[str]()
+    for statement in ScanSettings(txn).statements(source):
+        products.update(product for product in statement.products if names_repository(product, repository))
+    return products
 
 
 def _without_equivalent(rules: list[_Rule], others: list[_Rule], other_name: str) -> list[_Rule]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -293,3 +294,14 @@ async def test_deleting_and_restoring_does_not_admit_an_image(
         await team.run("carol", "repo delete pay/old --yes")
         await team.run("carol", "repo restore pay/old")
     assert "expression is false" in await team.run("carol", "admission check pay/old:v1", code=1)
+
+
+async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team) -> None:
+    await push(team.node, "pay/old")
+    statement = {"vulnerability": "CVE-2030-1", "status": "not_affected", "products": ["pkg:oci/cleared"]}
+    vex = json.dumps({"@context": "https://openvex.dev/ns", "statements": [statement]})
+    await team.node.admin.apply(document("VexSource", "vendor", {"repositories": ["**"], "document": vex}))
+
+    await team.run("carol", "repo rename pay/old pay/new")
+    assert "could admit images" in await team.run("carol", "repo rename pay/new pay/cleared", code=1)
+    await team.run("root", "repo rename pay/new pay/cleared")

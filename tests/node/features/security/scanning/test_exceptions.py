@@ -1,4 +1,4 @@
-"""Exceptions that name packages."""
+"""Exceptions and VEX statements that name packages."""
 
 from datetime import UTC, datetime
 from typing import Any
@@ -8,6 +8,7 @@ import pytest
 
 from consensus.model.names import Digest
 from node.errors import InvalidRequest
+from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.kinds import EXCEPTION, VulnerabilityException
 from node.features.security.scanning.vulnerability_exceptions import Suppressions, parse_package
 from node.resources.validation import validate
@@ -50,3 +51,22 @@ def test_invalid_exceptions(fields: dict[str, Any], cluster_version: int, proble
     document = ResourceDocument(kind=EXCEPTION.name, name="unused", spec=spec)
     with pytest.raises(InvalidRequest, match=problem):
         validate(document, {EXCEPTION.name: EXCEPTION}, cluster_version)
+
+
+@pytest.mark.parametrize(
+    ("product", "applies"),
+    [
+        ("pkg:deb/debian/openssl", True),
+        ("pkg:deb/ubuntu/openssl", False),
+        ("pkg:oci/app", True),
+        ("pkg:oci/app?arch=amd64&tag=v2", False),
+        (f"pkg:oci/app@sha256:{'0' * 64}?tag=v2", True),
+    ],
+)
+def test_a_statement_about_another_distribution_or_a_tag_clears_nothing(product: str, applies: bool) -> None:
+    statement = VexStatement(vulnerabilities=("CVE-2024-1",), status="fixed", products=(product,))
+    sources = Mock(of=lambda _: {"vendor": Mock(signers=None)})
+    settings = Mock(exceptions_of=lambda _: {}, vex=sources, statements=lambda _: [statement])
+    reader = Mock(with_ancestors=lambda digest: [digest])
+    suppressions = Suppressions(reader, Digest.parse("sha256:" + "0" * 64), settings, 0, "team/app")
+    assert bool(suppressions.reason(["CVE-2024-1"], "openssl", "pkg:deb/debian/openssl@3?distro=debian-12")) == applies

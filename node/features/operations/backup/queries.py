@@ -52,14 +52,22 @@ def disable_write_ahead_log(connection: sqlite3.Connection) -> None:
     connection.execute("PRAGMA journal_mode = DELETE")
 
 
+def has_virtual_rows(connection: sqlite3.Connection) -> bool:
+    """Return whether the schema has a view or a virtual table. Reading one may never end."""
+    return any(table_type != "table" for _, _, table_type, *_ in connection.execute("PRAGMA table_list"))
+
+
 def is_intact(connection: sqlite3.Connection) -> bool:
     """Return whether the database passes SQLite's quick integrity check."""
     return bool(connection.execute("PRAGMA quick_check(1)").fetchone() == ("ok",))
 
 
 def schema_objects(connection: sqlite3.Connection) -> list[SchemaObject]:
-    """Return the objects of the schema, except SQLite's own."""
-    query = "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*'"
+    """Return the objects of the schema, except SQLite's own tables and indexes."""
+    query = (
+        "SELECT type, name, iif(type = 'trigger', sql, '') FROM sqlite_schema"
+        " WHERE name NOT GLOB 'sqlite_*' OR type NOT IN ('table', 'index')"
+    )
     return [SchemaObject(*row) for row in connection.execute(query)]
 
 

@@ -77,6 +77,8 @@ def validate(path: Path, index: int | None) -> None:
     """
     try:
         with _open(path) as connection, closing(sqlite3.connect(":memory:")) as empty:
+            if queries.has_virtual_rows(connection):
+                raise DamagedContent("the database has an unexpected schema or log index")
             meta = files.read_meta(connection)
             empty.executescript(files.SCHEMA)
             upgrade_schema(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)

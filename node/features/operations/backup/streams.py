@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import BinaryIO
@@ -43,6 +44,8 @@ async def read_file(path: Path) -> Chunks:
         # Without O_NONBLOCK, a named pipe in place of the file would block forever.
         descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_NONBLOCK)
         with open(descriptor, "rb") as file:  # noqa: ASYNC230
+            if not stat.S_ISREG(os.fstat(descriptor).st_mode):  # A device may have no end.
+                raise DamagedContent("not a regular file")
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 yield chunk
     except FileNotFoundError as error:

@@ -295,6 +295,8 @@ async def test_an_interrupted_backup_is_not_listed_and_its_blobs_are_reused(regi
     "statement",
     [
         "CREATE TRIGGER t AFTER INSERT ON tags BEGIN DELETE FROM links; END",
+        "PRAGMA writable_schema = ON; CREATE TRIGGER sqlite_t AFTER INSERT ON tags BEGIN DELETE FROM links; END",
+        "DROP TABLE meta; CREATE VIEW meta AS WITH r(n) AS (SELECT 1 UNION ALL SELECT n FROM r) SELECT n FROM r",
         "UPDATE contents SET bytes = x'00'",
         "UPDATE meta SET applied = 1",
     ],
@@ -304,7 +306,7 @@ async def test_a_forged_state_is_rejected(registry: Registry, statement: str) ->
     manifest = (await registry.create()).manifest
     path = registry.root / "backup" / "states" / manifest.id
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        connection.execute(statement)
+        connection.executescript(statement)
     fields = {"state_digest": hashlib.sha256(path.read_bytes()).hexdigest(), "state_bytes": path.stat().st_size}
     await registry.archive.write_manifest(msgspec.structs.replace(manifest, **fields))
     with pytest.raises(DamagedContent, match=r"unexpected schema or log index|the manifest sha256"):
@@ -471,3 +473,12 @@ async def test_rename_during_a_backup_leaves_it_complete(registry: Registry, mon
     await registry.restore()
     with closing(StateReader(registry.root / "new" / "state")) as reader:
         assert reader.read(lambda txn: txn.blob(APP, blob))
+
+
+async def test_a_device_is_not_read_as_a_state(registry: Registry) -> None:
+    backup_id = (await registry.create()).manifest.id
+    path = registry.root / "backup" / STATES / backup_id
+    path.unlink()
+    path.symlink_to(os.devnull)  # With /dev/zero, pruning would fill the disk.
+    with pytest.raises(DamagedContent, match="not a regular file"):
+        await registry.archive.blobs_of_unlisted(backup_id)

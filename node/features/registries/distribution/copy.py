@@ -375,13 +375,17 @@ class ImageCopier:
 
         if size_bytes is None:
             size_bytes = await self.call("source", partial(self._blob_size, image, digest), ignore=404)
+        else:  # A sparse index can list a blob that only another repository has, and that the copy would share.
+            await self.call("source", partial(self._blob_size, image, digest, size_bytes))
         if size_bytes is not None:
             await self._copy_blob(image, digest, size_bytes)
         return []
 
-    async def _blob_size(self, image: ImageCopy, digest: Digest) -> int:
+    async def _blob_size(self, image: ImageCopy, digest: Digest, declared_bytes: int | None = None) -> int:
         size_bytes, chunks = await self.source.blob(image.source, digest)
         await chunks.aclose()
+        if declared_bytes is not None:
+            return declared_bytes
         if size_bytes is None:
             raise RemoteError(f"does not declare the size of the blob {digest}")
         return size_bytes

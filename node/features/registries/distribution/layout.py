@@ -2,6 +2,9 @@
 
 One layout holds many repositories. A tag is an entry of index.json with the name REPOSITORY:TAG, and a referrer is an
 entry without a name. A layout is not trusted: all content is verified, and no file outside the directory is opened.
+
+All repositories share the files of a layout, and a manifest can mention any digest. An export therefore records what
+each repository had in CONTENTS_FILE, so that an import does not give it the images of another one.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ from node.features.registries.distribution.tag_times import RecordedTag, format_
 from node.registry.headers import parse_time
 
 MAX_INDEX_BYTES = 256 * 1024 * 1024
+CONTENTS_FILE = "meridian-contents.json"
+MAX_CONTENTS_BYTES = 4 * MAX_INDEX_BYTES
 CHUNK_BYTES = 1024 * 1024
 UNNAMED = RepositoryName("")  # The repository of the entries that name none.
 
@@ -51,6 +56,13 @@ class _Index(msgspec.Struct):
     manifests: list[dict[str, Any]] | None
 
 
+class _Contents(msgspec.Struct):
+    """The digests that were exported from one repository. `manifests` maps them to their media types there."""
+
+    manifests: dict[str, str] = {}
+    blobs: set[str] = set()
+
+
 class LayoutReader:
     """The `ImageSource` for a layout. The constructor and all methods raise RemoteError."""
 
@@ -67,6 +79,9 @@ class LayoutReader:
                 self._add(entry, replace=False)
         except (InvalidName, *DECODE_ERRORS) as error:
             raise RemoteError(f"has an invalid index.json: {error}"[:400]) from None
+
+        self._contents = self._read_contents()
+        self._unrecorded = self._find_unrecorded() if self._contents else set()
 
     async def repositories(self) -> list[RepositoryName]:
         """Return the repositories that have images. UNNAMED can be among them."""
@@ -95,6 +110,10 @@ class LayoutReader:
         """See `ImageSource.resolve`."""
         if isinstance(reference, Tag):
             return self._references[repository].get(reference)
+        if not self._may_have_manifest(repository, reference):
+            return None
+        if self._exported_type(repository, reference):
+            return reference
         with suppress(RemoteError):
             return self._read_manifest(reference).digest
         return reference if reference in self._media_types else None
@@ -102,10 +121,15 @@ class LayoutReader:
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """See `ImageSource.manifest`. A missing file is an error, because the layout is then incomplete."""
         digest = self._references[repository].get(reference) if isinstance(reference, Tag) else reference
-        return self._read_manifest(digest) if digest else None
+        if digest is None or not self._may_have_manifest(repository, digest):
+            return None
+        return self._read_manifest(digest, self._exported_type(repository, digest))
 
     async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
         """See `ImageSource.blob`."""
+        contents = self._contents.get(repository.value)
+        if contents and str(digest) not in contents.blobs and digest not in self._unrecorded:
+            raise RemoteError(f"has no blob {digest} in {repository}", 404)
 
         async def chunks() -> AsyncGenerator[bytes]:
             with self._open(_blob_name(digest)) as file:
@@ -119,6 +143,43 @@ class LayoutReader:
         """Return the referrers of a manifest, except those that were exported from another of the repositories."""
         found = self._referrers.get(subject, ())
         return [digest for name, digest in found if name in (repository, UNNAMED) or not await self.tags(name)]
+
+    def _exported_type(self, repository: RepositoryName, digest: Digest) -> str:
+        """Return the media type with which a manifest was exported from a repository, or "" if it was not."""
+        contents = self._contents.get(repository.value)
+        return contents.manifests.get(str(digest), "") if contents else ""
+
+    def _may_have_manifest(self, repository: RepositoryName, digest: Digest) -> bool:
+        contents = self._contents.get(repository.value)
+        return contents is None or str(digest) in contents.manifests or digest in self._unrecorded
+
+    def _read_contents(self) -> dict[str, _Contents]:
+        if not (self._directory / CONTENTS_FILE).exists():
+            return {}
+        try:
+            with self._open(CONTENTS_FILE) as file:
+                return msgspec.json.decode(file.read(MAX_CONTENTS_BYTES), type=dict[str, _Contents])
+        except DECODE_ERRORS as error:
+            raise RemoteError(f"has an invalid {CONTENTS_FILE}: {error}"[:400]) from None
+
+    def _find_unrecorded(self) -> set[Digest]:
+        """Return the content of the entries that other tools or release 0.10 have added. Any repository may have it."""
+        pending: list[Digest] = []
+        for repository, references in self._references.items():
+            pending += [digest for digest in references.values() if not self._exported_type(repository, digest)]
+
+        visited = set[Digest]()
+        blobs = set[Digest]()
+        while pending:
+            digest = pending.pop()
+            if digest in visited:
+                continue
+            visited.add(digest)
+            with suppress(RemoteError):
+                parsed = self._read_manifest(digest).parsed
+                pending += [*parsed.facts.manifests, *parsed.optional]
+                blobs.update(parsed.facts.blobs)
+        return visited | blobs
 
     def _read_index(self) -> bytes:
         with self._open("index.json") as file:
@@ -143,13 +204,14 @@ class LayoutReader:
                 self._dependents.add(digest)
                 self._referrers[facts.subject].append((repository, digest))
 
-    def _read_manifest(self, digest: Digest) -> RemoteManifest:
+    def _read_manifest(self, digest: Digest, media_type: str = "") -> RemoteManifest:
         with self._open(_blob_name(digest)) as file:
             content = file.read(MAX_MANIFEST_BYTES + 1)
         if hashlib.new(digest.algorithm, content).hexdigest() != digest.hex:
             raise RemoteError(f"has wrong content for the manifest {digest}")
         try:
-            return RemoteManifest(digest, content, parse_manifest(content, self._media_types.get(digest, "")))
+            media_type = parse_media_type(media_type) if media_type else self._media_types.get(digest, "")
+            return RemoteManifest(digest, content, parse_manifest(content, media_type))
         except (InvalidManifest, InvalidName) as error:
             raise RemoteError(f"has an invalid manifest {digest}: {error}"[:400]) from None
 
@@ -183,12 +245,15 @@ class LayoutWriter(LayoutReader):
 
     async def manifest(self, repository: RepositoryName, reference: Reference) -> RemoteManifest | None:
         """See `ImageTarget.manifest`."""
+        if isinstance(reference, Digest) and not self._exported_type(repository, reference):
+            return None
         with suppress(RemoteError):
             return await super().manifest(repository, reference)
         return None
 
     async def has_blob(self, repository: RepositoryName, digest: Digest) -> bool:
-        """See `ImageTarget.has_blob`."""
+        """See `ImageTarget.has_blob`. A copy asks only for the blobs that its source has in the repository."""
+        self._contents_of(repository).blobs.add(str(digest))
         with suppress(RemoteError), self._open(_blob_name(digest)) as file:
             if digest not in self._intact:
                 hasher = await asyncio.to_thread(hashlib.file_digest, file, digest.algorithm)  # type: ignore[arg-type]
@@ -205,6 +270,7 @@ class LayoutWriter(LayoutReader):
         mount_from: RepositoryName | None = None,
     ) -> None:
         """See `ImageTarget.put_blob`."""
+        self._contents_of(repository).blobs.add(str(digest))
         path = self._path(_blob_name(digest))
         temporary = self._path(f"{digest.hex}.{id(chunks)}.new")
         with _translated_errors(f"write {_blob_name(digest)}"):
@@ -234,6 +300,7 @@ class LayoutWriter(LayoutReader):
 
         self._media_types[manifest.digest] = manifest.media_type
         await self.put_blob(repository, manifest.digest, len(manifest.content), content())
+        self._contents_of(repository).manifests[str(manifest.digest)] = manifest.media_type
         await self.link_referrer(repository, manifest)
         if tag:
             annotations = {_NAME: f"{repository}:{tag}"}
@@ -251,10 +318,15 @@ class LayoutWriter(LayoutReader):
         index = {"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [*self._entries.values()]}
         for directory in (*self._directory.glob("blobs/**/"), self._directory):
             disk.sync_directory(directory)
+        contents = msgspec.json.encode(self._contents, order="deterministic")
+        atomic_file.put(self._directory / CONTENTS_FILE, contents, mode=0o666)
         atomic_file.put(self._directory / "index.json", msgspec.json.encode(index), mode=0o666)
 
     def _read_index(self) -> bytes:
         return super()._read_index() if (self._directory / "index.json").exists() else b'{"manifests":[]}'
+
+    def _contents_of(self, repository: RepositoryName) -> _Contents:
+        return self._contents.setdefault(repository.value, _Contents())
 
     def _add_to_index(self, repository: RepositoryName, manifest: RemoteManifest, annotations: dict[str, str]) -> None:
         entry = {"mediaType": manifest.media_type, "digest": str(manifest.digest), "size": len(manifest.content)}

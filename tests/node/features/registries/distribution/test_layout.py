@@ -57,7 +57,12 @@ async def test_an_export_resumes_and_replaces_damaged_files(source: MemorySource
     file_of(layout, b"layer").write_text("LAYER")
     assert not (await export(source, layout)).failures
     assert source.reads == {typed_digest(b"layer"): 1}
-    assert sorted(each.name for each in layout.iterdir()) == ["blobs", "index.json", "oci-layout"]
+    assert sorted(each.name for each in layout.iterdir()) == [
+        "blobs",
+        "index.json",
+        "meridian-contents.json",
+        "oci-layout",
+    ]
     assert sorted(map(str, json.loads((layout / "index.json").read_text())["manifests"])) == sorted(
         map(str, index["manifests"])
     )
@@ -138,3 +143,14 @@ async def test_a_run_stops_when_the_source_stays_unavailable(tmp_path: Path) -> 
     report = await export(source, tmp_path)
     assert len(report.failures) - bulk.MAX_CONSECUTIVE_OUTAGES in (0, 1)
     assert report.not_attempted == 100 - len(report.failures)
+
+
+async def test_entries_of_other_tools_are_read_beside_exported_ones(source: MemorySource, tmp_path: Path) -> None:
+    layout = tmp_path / "layout"
+    recorded = (layout / "meridian-contents.json").read_bytes()
+    source.referrer(source.index("team/app:v3", source.image("", b"added")), b"added note")
+    await export(source, layout)
+    (layout / "meridian-contents.json").write_bytes(recorded)
+
+    report = await export(LayoutReader(layout), tmp_path / "copy")
+    assert (report.verified_tags, report.verified_manifests, report.failures) == (3, 7, [])

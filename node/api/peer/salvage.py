@@ -15,7 +15,7 @@ from node.management.operation import PREFIX
 SALVAGE_HEADER = "meridian-salvage"
 
 _HEADER = (SALVAGE_HEADER.encode(), b"1")
-_PATHS = ("/v2/", f"{PREFIX}/events", f"{PREFIX}/resources/")
+_PATHS = ("/v2/", f"{PREFIX}/events", f"{PREFIX}/resources/", f"{PREFIX}/repository-descriptions/")
 
 
 def with_salvage(peer: ASGIApp, clients: ASGIApp) -> ASGIApp:

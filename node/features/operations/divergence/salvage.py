@@ -10,18 +10,25 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
-from typing import Literal
+from functools import partial
+from typing import Any, Literal, get_args
 
 import httpx
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.projects import PROJECT_KIND, split_name
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
 from consensus.state import events
 from consensus.state.events import Event, EventType
+from consensus.state.repositories.descriptions import RepositoryTexts, read_texts
 from consensus.state.resources import get_resource
+from consensus.state.scans.commands import NoticeType
 from consensus.state.view import ReadTxn
+from node.auth.kinds import ROBOT, USER
+from node.auth.state import EXTERNAL_USER
 from node.features.content.history.events import EventPage, EventRecord
 from node.features.operations.divergence import queries
 from node.features.operations.divergence.renames import Renames, new_name
@@ -39,6 +46,8 @@ Status = Literal["missing", "replayed", "present", "conflict", "failed", "skippe
 
 # Residency rules must be in effect before blobs move, and nothing can be deleted while it is referenced.
 _REPLAY_ORDER = ("resource", "manifest.pushed", "manifest.restored", "tag", "manifest.deleted", "blob")
+_NOT_WRITES = (EventType.IMAGE_REPLICATED, *get_args(NoticeType))  # They name an image, but do not change it.
+_REPEAT_REVOCATION = "credentials are not replayed, so repeat the changes to this account, including any revocation"
 
 
 class SalvageError(Exception):
@@ -77,6 +86,9 @@ class Salvage:
         self._own_renames = Renames()  # The two attributes above use the current names of this member.
         self._cluster_renames = Renames()
         self._rename_events: list[Event] = []
+        self._purged: set[str] = set()  # The digests that the cluster has purged from any repository.
+        self._revoked: set[str] = set()  # The accounts whose credentials only this member may have revoked.
+        self._missing_limits: dict[str, tuple[str, ...]] = {}  # The globs of the restrictions that the cluster lacks.
 
     async def run(self) -> list[Write]:
         """Return the writes that this member made after the histories parted, each with its outcome.
@@ -92,6 +104,8 @@ class Salvage:
             latest.pop(name, None)  # This keeps the objects in the order of their last changes.
             latest[name] = event
             original.setdefault(name, event.previous)
+            if _may_revoke_credentials(event):
+                self._revoked.add(name)
 
         writes = []
         for event in sorted(latest.values(), key=_replay_position):
@@ -170,8 +184,12 @@ class Salvage:
             for record in page.items:
                 self._cluster_renames.follow(record)
                 event = msgspec.structs.replace(record, repository=self._own_name(record.repository))
-                if event.type != EventType.IMAGE_REPLICATED:
+                if event.type not in (*_NOT_WRITES, EventType.REPOSITORY_RENAMED):
                     self._changed[_name(event)] = event.type
+                if event.type.endswith(".purged"):
+                    self._purged.add(event.digest)
+                if event.type == EventType.RESOURCE_DELETED:
+                    self._revoked.discard(event.resource)
                 if event.type == "tag.set":
                     self._tagged.add(f"{event.repository}@{event.digest}")
 
@@ -181,7 +199,10 @@ class Salvage:
 
     async def _salvage(self, event: Event) -> tuple[Status, str]:
         if event.type.startswith("resource."):
-            return await self._salvage_resource(event)
+            status, reason = await self._salvage_resource(event)
+            if status not in ("conflict", "failed"):
+                self._missing_limits.pop(event.resource, None)
+            return status, reason
         if not event.repository:
             return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
         if event.type == EventType.REPOSITORY_RENAMED:
@@ -190,10 +211,46 @@ class Salvage:
                 return "present", ""
             return "failed", f"run `meridian repo rename {event.repository} {new_name(event)}`, and salvage again"
         if event.type.startswith("repository."):
-            return "failed", "changes to a whole repository are not replayed, so repeat this one with `meridian repo`"
+            return await self._salvage_texts(event)
         if event.type.endswith(".purged"):
             return "failed", "purges are not replayed, so purge the image again on the cluster"
         return await self._salvage_content(event)
+
+    async def _salvage_texts(self, event: Event) -> tuple[Status, str]:
+        """Salvage the description and README. The tags and manifests of a deletion or restore have their own events."""
+        name = event.repository
+        repository_id = self._txn.repository_id(RepositoryName(name)) or 0
+        wanted = self._txn.inspect(partial(read_texts, repository=repository_id))
+
+        url = f"{PREFIX}/repository-descriptions/{name}"
+        response = await self._http.get(url)
+        fields = {} if response.status_code == 404 else _checked(response).json()
+        current = RepositoryTexts(fields.get("description", ""), fields.get("readme", ""))
+
+        await self._read_changes()
+        if self._own_name(name) != name:
+            return _rename_conflict(name)
+        if current == wanted and event.type == EventType.REPOSITORY_DESCRIBED:
+            return "present", ""
+        if current == wanted:
+            return "skipped", "its tags and manifests are listed separately"
+        if name in self._changed:
+            return "conflict", "the cluster has described, deleted or restored the repository since"
+        if event.type == EventType.REPOSITORY_DELETED:  # Repeating it could delete the cluster's newer images.
+            return "failed", f"a replay leaves its description and README, which `meridian repo delete {name}` removes"
+        self._require_limits(name)
+        if not self._replay:
+            return "missing", ""
+
+        _checked(await self._http.put(url, json=wanted._asdict()))
+        return "replayed", ""
+
+    def _require_limits(self, repository: str) -> None:
+        for resource, patterns in self._missing_limits.items():
+            if globs.matches(patterns, repository):
+                raise SalvageError(
+                    f"it could be exposed without this member's version of {resource}, so apply that first"
+                )
 
     async def _salvage_content(self, event: Event) -> tuple[Status, str]:
         repository = RepositoryName(event.repository)
@@ -208,10 +265,7 @@ class Salvage:
         wanted = None if is_deletion else event.digest
         await self._read_changes()
         if self._own_name(event.repository) != event.repository:
-            return "conflict", (
-                f"only one of the histories has a rename from or to {repository}. Repeat or reverse it on the cluster, "
-                "and salvage again"
-            )
+            return _rename_conflict(event.repository)
         if current == wanted:
             return "present", ""
 
@@ -221,6 +275,8 @@ class Salvage:
             return "conflict", "the deletion would remove a tag that the cluster has set or still needs"
         if not is_deletion and self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_DELETED:
             return "conflict", "the cluster has deleted the manifest since"
+        if not is_deletion:
+            self._require_limits(event.repository)
 
         if not self._replay:
             return "missing", ""
@@ -235,6 +291,9 @@ class Salvage:
     async def _salvage_resource(self, event: Event) -> tuple[Status, str]:
         kind_name, _, name = event.resource.partition("/")
         kind = self._kinds.get(kind_name)
+        await self._read_changes()
+        if kind is None and event.resource in self._revoked:
+            return "failed", _REPEAT_REVOCATION
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
 
@@ -243,8 +302,15 @@ class Salvage:
         url = f"{PREFIX}/resources/{kind_name}/{short_name}"
         scope = {"project": project} if project else {}
         wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
+        if stored:
+            self._missing_limits[event.resource] = _restricted_by(kind_name, name, kind.without_secrets(stored.spec))
+
         response = await self._http.get(url, params=scope)
         current = {} if response.status_code == 404 else _checked(response).json()
+        if kind_name == PROJECT_KIND and not current.get("spec", {}).get("public"):
+            self._missing_limits.pop(event.resource, None)
+        if stored and current and event.resource in self._revoked:
+            return "failed", _REPEAT_REVOCATION
         has_secrets = stored is not None and wanted["spec"] != msgspec.json.decode(stored.spec)
         actual = {"spec": current["spec"], "owner": current.get("owner", "")} if current else {}
         if not has_secrets and wanted == actual:
@@ -255,6 +321,8 @@ class Salvage:
             return "conflict", "the cluster has changed it since"
         if any(rename.cursor < event.cursor and not self._is_repeated(rename) for rename in self._rename_events):
             return "failed", "it could expose a repository that was renamed before, so repeat that rename first"
+        if has_secrets and current and kind_name in (USER.name, ROBOT.name):
+            return "failed", _REPEAT_REVOCATION
         if has_secrets:
             return "failed", "it has secret fields, so apply it again from its source"
         if not self._replay:
@@ -275,7 +343,7 @@ class Salvage:
         self, repository: RepositoryName, digest: Digest, tag: Tag | None, condition: dict[str, str]
     ) -> httpx.Response:
         """Push a manifest after the blobs and the children that the cluster lacks. `condition` applies to the tag."""
-        if self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_PURGED:
+        if str(digest) in self._purged and not await self._digest_at(f"/v2/{repository}/manifests/{digest}"):
             raise SalvageError(f"the cluster has purged the manifest {digest} since, so it is not pushed again")
         found = self._txn.manifest(repository, digest)
         if found is None:
@@ -298,6 +366,11 @@ class Salvage:
         )
 
     async def _push_blob(self, repository: RepositoryName, digest: Digest) -> None:
+        refusal = SalvageError(f"the cluster has purged the blob {digest} since, so it is not pushed again")
+        was_purged_here = self._changed.get(f"{repository}@{digest}") == EventType.BLOB_PURGED
+        if was_purged_here and not await self._digest_at(f"/v2/{repository}/blobs/{digest}"):
+            raise refusal
+
         started = _checked(await self._http.post(f"/v2/{repository}/blobs/uploads/", params={"mount": str(digest)}))
         if started.status_code == 201:
             return
@@ -305,6 +378,10 @@ class Salvage:
         # The location may name the cluster's public address, which need not be reachable from here.
         _, _, upload_id = started.headers["location"].rpartition("/")
         url = f"/v2/{repository}/blobs/uploads/{upload_id}"
+        if str(digest) in self._purged:  # A layer that other images still share has been mounted above.
+            await self._http.delete(url)
+            raise refusal
+
         try:
             reader = await self._blobs.open(digest)
         except BlobNotFound as error:
@@ -325,6 +402,28 @@ def _name(event: Event | EventRecord) -> str:
     return f"{event.repository}:{event.tag}" if event.tag else f"{event.repository}@{event.digest}"
 
 
+def _rename_conflict(repository: str) -> tuple[Status, str]:
+    return "conflict", (
+        f"only one of the histories has a rename from or to {repository}. Repeat or reverse it on the cluster, "
+        "and salvage again"
+    )
+
+
+def _may_revoke_credentials(event: Event) -> bool:
+    """Return whether an event may have revoked credentials in a way that the account's final spec does not show."""
+    kind, _, _ = event.resource.partition("/")
+    if event.type == EventType.RESOURCE_DELETED:
+        return kind in (USER.name, ROBOT.name, EXTERNAL_USER)
+    return kind == EXTERNAL_USER and not event.actor.startswith("system:")
+
+
+def _restricted_by(kind: str, name: str, spec: dict[str, Any]) -> tuple[str, ...]:
+    """Return the globs of the repositories that a resource keeps from the public or from some regions."""
+    if kind == PROJECT_KIND and not spec.get("public"):
+        return (repositories_of(name),)
+    return tuple(spec["repositories"]) if kind == RESIDENCY_KIND else ()
+
+
 def _replay_position(event: Event) -> int:
     if event.type == EventType.RESOURCE_APPLIED and event.resource.startswith(f"{PROJECT_KIND}/"):
         return -1  # A project must exist before its resources.
@@ -342,7 +441,7 @@ def _event_page(response: httpx.Response) -> EventPage:
 
 def _events_after(txn: ReadTxn, cursor: int) -> Iterator[Event]:
     while (batch := events.read_events(txn, cursor, MAX_PAGE_SIZE)).events:
-        yield from (event for event in batch.events if event.type != EventType.IMAGE_REPLICATED)  # It changes nothing.
+        yield from (event for event in batch.events if event.type not in _NOT_WRITES)
         cursor = batch.cursor
 
 

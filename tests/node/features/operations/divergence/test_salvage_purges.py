@@ -29,7 +29,7 @@ async def test_salvage_reports_purges_and_never_pushes_a_purged_manifest(tmp_pat
         async with httpx.AsyncClient(base_url="http://cluster", transport=httpx.MockTransport(empty_cluster)) as http:
             with halted.views.snapshot() as txn:
                 salvage = Salvage(txn, cast("Any", None), http, kinds=KIND_CATALOG, replay=True)
-                salvage._changed[f"r@{digest('leaked')}"] = "manifest.purged"
+                salvage._purged.add(str(digest("leaked")))
                 reasons = {write.name: write.reason for write in await salvage.run()}
     assert "the cluster has purged the manifest" in reasons["r:v1"]
     assert all("purges are not replayed" in reasons[f"r@{digest(name)}"] for name in ("own", "layer"))

@@ -64,12 +64,12 @@ async def test_writes_wait_until_the_members_rename_is_repeated(histories: Histo
     halted.run(manifest("early", "v3", "v4"), RENAME, DescribeRepository(NEW, "text"), DeleteTag(NEW, Tag("v2"), None))
     halted.run(manifest("unrelated", "v1"), resource("Project", "r", public=True))
     cluster.run(manifest("newer", "v4"))
-    conflicts = dict.fromkeys(["r:v1", "s:v2", "s:v3", "s:v4"], "conflict")
-    assert await statuses(*histories) == conflicts | dict.fromkeys(["r to s", "s", "Project/r"], "failed")
+    conflicts = dict.fromkeys(["r:v1", "s", "s:v2", "s:v3", "s:v4"], "conflict")
+    assert await statuses(*histories) == conflicts | dict.fromkeys(["r to s", "Project/r"], "failed")
 
     cluster.run(RENAME)
     missing = dict.fromkeys(["r:v1", "s:v2", "s:v3", "Project/r"], "missing")
-    assert await statuses(*histories) == missing | {"r to s": "present", "s": "failed", "s:v4": "conflict"}
+    assert await statuses(*histories) == missing | {"r to s": "present", "s": "missing", "s:v4": "conflict"}
 
 
 async def test_writes_conflict_with_a_rename_on_the_cluster(histories: Histories) -> None:

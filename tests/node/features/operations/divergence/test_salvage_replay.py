@@ -1,0 +1,127 @@
+"""Replays between two nodes that began as copies of one data directory."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+import pytest
+from starlette.responses import Response
+
+from chaos.harness.images import digest_of
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.scans.commands import Notice, RecordNotices
+from node.api.management.app import with_management
+from node.api.peer.salvage import SALVAGE_HEADER, with_salvage
+from node.features.loaded import KIND_CATALOG
+from node.features.operations.divergence.salvage import Salvage
+from tests.support.management import Json, ManagedNode, document, managed_node
+from tests.support.security.images import Pushable, python_image
+from tests.support.security.node import ScanningNode
+
+IMAGE = python_image(flask="1.0")
+APP = RepositoryName("team/app")
+TEXTS = "/repository-descriptions/team/app"
+
+
+class Histories(NamedTuple):
+    halted: ManagedNode
+    cluster: ManagedNode
+
+    async def replay(self) -> dict[str, str]:
+        app = with_salvage(Response(status_code=403), with_management(self.cluster.node.app, self.cluster.socket_app))
+        transport = httpx.ASGITransport(app)
+        async with httpx.AsyncClient(transport=transport, base_url="http://eu", headers={SALVAGE_HEADER: "1"}) as http:
+            with self.halted.node.state_reader.snapshot() as txn:
+                writes = await Salvage(txn, self.halted.node.blobs, http, kinds=KIND_CATALOG, replay=True).run()
+        return {write.name: write.status for write in writes}
+
+
+@pytest.fixture
+async def histories(tmp_path: Path) -> AsyncIterator[Histories]:
+    async with managed_node(tmp_path / "halted") as node:
+        await ScanningNode(node).push("team/app", IMAGE, "v1")
+        await node.apply(document("Robot", "ci"))
+    shutil.copytree(tmp_path / "halted", tmp_path / "cluster")
+    async with managed_node(tmp_path / "halted") as halted, managed_node(tmp_path / "cluster") as cluster:
+        yield Histories(halted, cluster)
+
+
+async def test_purged_content_does_not_return_in_another_image_or_repository(histories: Histories) -> None:
+    halted = ScanningNode(histories.halted)
+    rebuilt = Pushable(IMAGE.manifest + b" ", IMAGE.media_type, IMAGE.blobs)
+    await halted.push("team/app", rebuilt, "v2")
+    await halted.push("team/copy", IMAGE, "v1")
+    await halted.push("team/other", rebuilt, "v2")
+    secret = digest_of(IMAGE.blobs[-1])
+    await histories.cluster.post("/purges", digest=secret)
+
+    assert set((await histories.replay()).values()) == {"failed"}
+    for name in ("app", "copy", "other"):
+        assert (await histories.cluster.node.client.head(f"/v2/team/{name}/blobs/{secret}")).status_code == 404
+
+
+async def test_the_event_of_a_scan_neither_hides_a_deletion_nor_conflicts_with_it(histories: Histories) -> None:
+    await histories.halted.node.client.delete(f"/v2/team/app/manifests/{IMAGE.digest}")
+    for node in histories:
+        notice = Notice("scan.completed", "no findings", APP, Digest.parse(IMAGE.digest))
+        await node.services.proposer.propose(RecordNotices((notice,)))
+    assert await histories.replay() == {"team/app:v1": "replayed", f"team/app@{IMAGE.digest}": "replayed"}
+
+
+async def test_a_description_and_a_restore_are_replayed(histories: Histories) -> None:
+    await histories.halted.client.put(TEXTS, json={"description": "Payments", "readme": "# Use"})
+    await histories.halted.post("/repository-deletions/team/app")
+    await histories.halted.post("/repository-restores/team/app")
+    assert (await histories.replay())["team/app"] == "replayed"
+    assert await histories.cluster.get(TEXTS) == await histories.halted.get(TEXTS)
+    assert set((await histories.replay()).values()) == {"present", "skipped"}
+
+    await histories.cluster.client.put(TEXTS, json={"description": "Newer"})
+    assert (await histories.replay())["team/app"] == "conflict"
+
+
+async def test_a_deletion_is_replayed_and_keeps_newer_images(histories: Histories) -> None:
+    await histories.halted.post("/repository-deletions/team/app")
+    await histories.cluster.node.push_image("team/app", "newer")
+    assert set((await histories.replay()).values()) == {"replayed", "skipped"}
+    assert (await histories.cluster.node.client.get("/v2/team/app/tags/list")).json()["tags"] == ["newer"]
+
+
+async def test_a_revocation_is_not_reported_as_done(histories: Histories) -> None:
+    await histories.halted.client.delete("/resources/Robot/ci")
+    await histories.halted.apply(document("Robot", "ci"))
+    for spec in (b"{}", None):
+        await histories.halted.services.proposer.propose(WriteResources((ResourceWrite("ExternalUser", "a/b", spec),)))
+    assert await histories.replay() == {"Robot/ci": "failed", "ExternalUser/a/b": "failed"}
+
+    await histories.cluster.client.delete("/resources/Robot/ci")
+    await histories.cluster.apply(document("Robot", "ci"))
+    assert (await histories.replay())["Robot/ci"] == "present"
+
+
+@pytest.mark.parametrize(
+    ("kind", "own", "other"),
+    [
+        ("Project", {}, {"public": True}),
+        (
+            "ResidencyRule",
+            {"repositories": ["team/**"], "allowed_regions": ["eu"]},
+            {"repositories": ["other/**"], "allowed_regions": ["eu"]},
+        ),
+    ],
+)
+async def test_images_wait_for_the_rule_that_protects_them(
+    histories: Histories, kind: str, own: Json, other: Json
+) -> None:
+    await histories.halted.apply(document(kind, "team", own))
+    await histories.halted.node.push_image("team/app", "private")
+    await histories.cluster.apply(document(kind, "team", other))
+    assert set((await histories.replay()).values()) == {"conflict", "failed"}
+
+    await histories.cluster.apply(document(kind, "team", own))
+    assert set((await histories.replay()).values()) == {"present", "replayed"}

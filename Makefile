@@ -105,7 +105,7 @@ test-etcd: $(DEV) ## Test the etcd engine and the migration to it with a real et
 
 test-on-etcd: $(DEV) ## Run the e2e and slow tests of clusters with the log in etcd.
 	@.ci/install-clients
-	MERIDIAN_TEST_ENGINE=etcd $(PYTEST) -m "not raft_only" $$(grep -rlE "running_cluster|isolated_regions|pair: " --include="test_*.py" tests/e2e)
+	MERIDIAN_TEST_ENGINE=etcd $(PYTEST) -m "not raft_only" $$(grep -rlE "running_cluster|running_deployment|isolated_regions|pair: " --include="test_*.py" tests/e2e)
 
 test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
 	@.ci/install-clients identity

@@ -3,68 +3,24 @@
 from __future__ import annotations
 
 import json
-import subprocess
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from chaos.harness.cluster import ProcessCluster
-from tests.support.cli import MERIDIAN
 from tests.support.nodes import running_cluster
 from tests.support.oci_client import push_layers
 from tests.support.upgrade.next_build import NEXT_RELEASE, create_next_build
+from tests.support.upgrade.operator import REQUEST_RESTART, Operator
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 MEMBERS = ("ap-1", "eu-1", "us-1")
-# The command returns before the member stops, as one that only asks for a restart does.
-REQUEST_RESTART = 'touch "requests/$MERIDIAN_MEMBER"'
-
-
-@dataclass
-class Operator:
-    """Runs the command through the leader, and records the members that it asks to restart."""
-
-    cluster: ProcessCluster
-    directory: Path
-    leader: str
-    restarted: list[str] = field(default_factory=list)
-
-    def restart(self, name: str) -> None:
-        assert all(self.cluster[other].is_running for other in MEMBERS if other != name)
-        if self.cluster[name].is_running:
-            self.cluster[name].stop()
-        self.cluster[name].start()
-
-    def upgrade(self, *options: str, action: Callable[[str], object] | None = None) -> tuple[int, str]:
-        """Return the exit code and the output. `action` replaces `restart`."""
-        server = f"--server=unix://{self.cluster[self.leader].api_socket}"
-        command = [*MERIDIAN, "cluster", "upgrade", server, f"--exec={REQUEST_RESTART}"]
-        with (self.directory / "output").open("w") as output:
-            process = subprocess.Popen(
-                [*command, "--settle=0", *options], cwd=self.directory, stdout=output, stderr=output
-            )
-
-        def has_ended() -> bool:
-            for request in (self.directory / "requests").iterdir():
-                request.unlink()
-                self.restarted.append(request.name)
-                (action or self.restart)(request.name)
-            return process.poll() is not None
-
-        try:
-            eventually(has_ended, 200)
-        finally:
-            process.kill()
-        return process.wait(), (self.directory / "output").read_text()
 
 
 @pytest.fixture
 def operator(tmp_path: Path) -> Iterator[Operator]:
-    (tmp_path / "requests").mkdir()
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
         cluster["ap-1"].api("/cluster/leader", {"member": "ap-1"}).raise_for_status()  # Its name sorts first.
         operator = Operator(cluster, tmp_path, "ap-1")

@@ -1,13 +1,14 @@
 """Continuous pushes and pulls from clients that retry as docker does.
 
 All clients use one registry name, which resolves to the address of every region. A client stays with one address until
-a request fails, and it skips addresses that refuse the connection. It is not told which nodes are ready.
+a request fails, and it skips addresses that refuse the connection. By default, it ignores health checks.
 """
 
 from __future__ import annotations
 
 import itertools
 import random
+import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -35,6 +36,13 @@ class PushedImage(NamedTuple):
     blobs: tuple[bytes, ...]
 
 
+class TlsLogin(NamedTuple):
+    """The trusted certificates, and the user name and password, for a registry with TLS and authentication."""
+
+    context: ssl.SSLContext
+    credentials: tuple[str, str]
+
+
 class OperationFailed(Exception):
     """A push or pull failed in a way that docker would report to its user."""
 
@@ -46,10 +54,17 @@ class _Retryable(Exception):
 class RetryingClient:
     """A registry client that retries each transfer of a blob or a manifest. Use it from one thread."""
 
-    def __init__(self, addresses: Sequence[str], backoff_seconds: Sequence[float] = BACKOFF_SECONDS) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        backoff_seconds: Sequence[float] = BACKOFF_SECONDS,
+        login: TlsLogin | None = None,
+    ) -> None:
         self._addresses = list(addresses)
         self._backoff_seconds = backoff_seconds
-        self._http = httpx.Client(timeout=30, trust_env=False, verify=NO_TLS)
+        self._scheme = "https" if login else "http"
+        context, credentials = login or (NO_TLS, None)
+        self._http = httpx.Client(timeout=30, trust_env=False, verify=context, auth=credentials)
 
     def push(self, image: PushedImage) -> None:
         for blob in image.blobs:
@@ -63,6 +78,16 @@ class RetryingClient:
         for request, content in expected:
             if self._retry(partial(self._send, request)).content != content:
                 raise OperationFailed(f"{request.target} has the wrong content")
+
+    def choose_healthy_address(self, first_choice: str) -> None:
+        """Use the first address, starting with this one, that passes the health check of DNS."""
+        while self._addresses[0] != first_choice:
+            self._next_address()
+        for _ in self._addresses:
+            with suppress(httpx.TransportError):
+                if self._http.get(f"{self._scheme}://{self._addresses[0]}/healthz").is_success:
+                    return
+            self._next_address()
 
     def close(self) -> None:
         self._http.close()
@@ -85,7 +110,7 @@ class RetryingClient:
 
     def _send(self, request: oci.Request) -> httpx.Response:
         for _ in self._addresses:
-            origin = f"http://{self._addresses[0]}"
+            origin = f"{self._scheme}://{self._addresses[0]}"
             try:
                 response = oci.send(self._http, request, origin)
             except httpx.ConnectError:
@@ -109,14 +134,28 @@ class RegistryLoad:
     """A context manager that runs one client per address. Each pushes an image and pulls two, over and over.
 
     `pushed` lists the images whose push was acknowledged, and `failures` describes the operations that failed.
+    With `follows_health`, the clients leave a region while it is drained.
     """
 
-    def __init__(self, addresses: Sequence[str], backoff_seconds: Sequence[float] = BACKOFF_SECONDS) -> None:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        backoff_seconds: Sequence[float] = BACKOFF_SECONDS,
+        *,
+        login: TlsLogin | None = None,
+        pause_seconds: float = PAUSE_SECONDS,
+        follows_health: bool = False,
+    ) -> None:
+        self._addresses = addresses
+        self._follows_health = follows_health
+        self._pause_seconds = pause_seconds
         self.pushed: list[PushedImage] = []
         self.failures: list[str] = []
         self._rounds = [0] * len(addresses)
         self._stop = threading.Event()
-        clients = [RetryingClient([*addresses[n:], *addresses[:n]], backoff_seconds) for n in range(len(addresses))]
+        clients = [
+            RetryingClient([*addresses[n:], *addresses[:n]], backoff_seconds, login) for n in range(len(addresses))
+        ]
         self._threads = [threading.Thread(target=self._run, args=each) for each in enumerate(clients)]
 
     def __enter__(self) -> Self:
@@ -139,8 +178,10 @@ class RegistryLoad:
         rng = random.Random(number)
         with closing(client):
             for count in itertools.count():
-                if self._stop.wait(PAUSE_SECONDS):
+                if self._stop.wait(self._pause_seconds):
                     return
+                if self._follows_health:
+                    client.choose_healthy_address(self._addresses[number])
                 blobs = (rng.randbytes(100), rng.randbytes(20_000))
                 manifest = build_manifest(descriptor_of(blobs[0], CONFIG), [descriptor_of(blobs[1], PLAIN_LAYER)])
                 image = PushedImage(f"client{number}-{count}", manifest, blobs)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -21,6 +22,14 @@ from tests.support.waiting import eventually
 OLD_RELEASE = "0.10.0"
 OLD_VERSION = 10
 SETTINGS = {**TEST_SETTINGS, "node.gateways": 1}
+
+_LIST_FEATURES = """
+import json
+from node.features import enabled
+
+features = {name.lower(): value for name, value in vars(enabled).items() if value in enabled.FEATURES}
+print(json.dumps({name: [kind.name for kind in feature.kinds] for name, feature in features.items()}))
+"""
 
 
 @contextmanager
@@ -50,6 +59,12 @@ def run_old(build: Path, node: NodeProcess, *arguments: str) -> None:
     command = [sys.executable, "-m", "node.cli", *arguments, "--config", str(node.config_file)]
     result = subprocess.run(command, cwd=build, env={"PYTHONPATH": str(build)}, capture_output=True, check=False)
     assert result.returncode == 0, result.stderr
+
+
+def features_of(build: Path) -> dict[str, list[str]]:
+    """Return the names of the resource kinds of each feature, as the code of the previous release declares them."""
+    command = [sys.executable, "-c", _LIST_FEATURES]
+    return dict(json.loads(subprocess.check_output(command, cwd=build, env={"PYTHONPATH": str(build)})))
 
 
 def install(build: Path | None, node: NodeProcess, load: RegistryLoad) -> None:

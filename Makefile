@@ -21,13 +21,14 @@ SEEDS ?= 10000
 RUNS ?= 150
 ARCH ?= x86_64
 SERVER_PYTHON ?= 3.11
+RELEASE_DIR ?= dist/release
 
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	bench-scale docs-reference etcd-stubs
+	bench-scale docs-reference etcd-stubs release test-minimal
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -87,11 +88,18 @@ dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd servic
 	tar -C build/bundle --owner=0 --group=0 -czf dist/meridian-linux-$(ARCH).tar.gz meridian
 	@echo "The bundle is for servers with Python $(SERVER_PYTHON). Set SERVER_PYTHON to build it for another version."
 
+release: dist ## Build the wheel, bundle, image and chart, with SBOMs and checksums (BASE_IMAGE, IMAGE_OPTIONS).
+	deploy/release.sh "$(RELEASE_DIR)" $(if $(BASE_IMAGE),--build-arg=BASE="$(BASE_IMAGE)") \
+		$(if $(SYFT_CHANNEL),--build-arg=SYFT_CHANNEL="$(SYFT_CHANNEL)") $(IMAGE_OPTIONS)
+
 test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed to pytest).
 	$(PYTEST) --tier=fast
 
 test-all: $(DEV) ## Run every tier, or resume an earlier run, and print one summary (needs root; TIERS, TEST_STATE).
 	@exec $(BIN)/python -m tests.runner --state "$(or $(TEST_STATE),build/test-all)" --tiers $(TIERS)
+
+test-minimal: ## Run up, demo, down and test as an ordinary user in a minimal Debian (needs root and mmdebstrap).
+	@.ci/minimal-root
 
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
 	$(PYTEST) --tier=e2e

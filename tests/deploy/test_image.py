@@ -8,12 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.harness.ports import free_ports
 from deploy.install_syft import VERSION as SYFT_VERSION
 from tests.security.images import spring_boot_image
-from tests.support.certificates import make_certificate
 from tests.support.deploy.containers import Podman, private_podman
-from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
+from tests.support.deploy.image import HARDENED, IMAGE, admin_client, build_image, can_log_in, configure_node
 from tests.support.deploy.tools import ROOT, run
 from tests.support.oci_client import push_image
 from tests.support.security.advisories import osv_record, osv_zip
@@ -23,30 +21,12 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.timeout(900)
 
-HARDENED = ("--read-only", "--read-only-tmpfs=false", "--cap-drop=all", "--security-opt=no-new-privileges")
-
 
 @pytest.fixture(scope="module")
 def podman() -> Iterator[Podman]:
     with private_podman() as podman:
         build_image(podman)
         yield podman
-
-
-def configure_node(directory: Path) -> tuple[str, list[str]]:
-    """Write a node's secrets into a directory. Return the node's address, and the options that run it hardened."""
-    make_certificate(directory / "tls.crt", directory / "tls.key")
-    (directory / "password").write_text(PASSWORD)
-    directory.chmod(0o755)
-    address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
-    options = [*HARDENED, "--network=host", f"--volume={directory}:/secrets:ro"]
-    options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
-    options += [
-        "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
-        "--env=MERIDIAN_LISTEN_TLS_KEY=/secrets/tls.key",
-    ]
-    options += ["--env=MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE=/secrets/password"]
-    return address, options
 
 
 @pytest.mark.parametrize(

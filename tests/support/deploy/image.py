@@ -7,25 +7,48 @@ from pathlib import Path
 
 import httpx
 
+from chaos.harness.ports import free_ports
 from consensus.system.tls import verifying_context
+from tests.support.certificates import make_certificate
 from tests.support.deploy.containers import BASE_IMAGE, DOWNLOADS, Podman
 from tests.support.deploy.tools import ROOT
 
 IMAGE = "localhost/meridian:test"
 PASSWORD = "the first password"
+HARDENED = ("--read-only", "--read-only-tmpfs=false", "--cap-drop=all", "--security-opt=no-new-privileges")
 
 
-def build_image(podman: Podman) -> None:
-    """Build IMAGE from the unchanged Containerfile. A mounted pip.conf replaces PyPI with the downloaded packages.
+def offline_options(podman: Podman) -> list[str]:
+    """Return the options for a build without a network. A mounted pip.conf replaces PyPI with the downloaded packages.
 
     The same directory serves as the mirror of conda-forge, from which syft comes.
     """
     pip_conf = podman.directory / "pip.conf"
     pip_conf.write_text("[global]\nno-index = true\nfind-links = /mnt\n")
-    options = ["--network=none", "--layers=false", f"--build-arg=BASE={BASE_IMAGE}", f"--tag={IMAGE}"]
-    options += [f"--volume={pip_conf}:/etc/pip.conf:ro", f"--volume={DOWNLOADS}:/mnt:ro"]
-    options += ["--build-arg=SYFT_CHANNEL=file:///mnt"]
+    volumes = [f"--volume={pip_conf}:/etc/pip.conf:ro", f"--volume={DOWNLOADS}:/mnt:ro"]
+    return ["--network=none", "--layers=false", "--build-arg=SYFT_CHANNEL=file:///mnt", *volumes]
+
+
+def build_image(podman: Podman) -> None:
+    """Build IMAGE from the unchanged Containerfile."""
+    options = [*offline_options(podman), f"--build-arg=BASE={BASE_IMAGE}", f"--tag={IMAGE}"]
     podman("build", *options, "--file", ROOT / "deploy/container/Containerfile", ROOT)
+
+
+def configure_node(directory: Path) -> tuple[str, list[str]]:
+    """Write a node's secrets into a directory. Return the node's address, and the options that run it hardened."""
+    make_certificate(directory / "tls.crt", directory / "tls.key")
+    (directory / "password").write_text(PASSWORD)
+    directory.chmod(0o755)
+    address, admin = (f"127.0.0.1:{port}" for port in free_ports(2))
+    options = [*HARDENED, "--network=host", f"--volume={directory}:/secrets:ro"]
+    options += [f"--env=MERIDIAN_LISTEN_ADDRESS={address}", f"--env=MERIDIAN_LISTEN_ADMIN={admin}"]
+    options += [
+        "--env=MERIDIAN_LISTEN_TLS_CERTIFICATE=/secrets/tls.crt",
+        "--env=MERIDIAN_LISTEN_TLS_KEY=/secrets/tls.key",
+    ]
+    options += ["--env=MERIDIAN_AUTH_INITIAL_ADMIN_PASSWORD_FILE=/secrets/password"]
+    return address, options
 
 
 class _AdminLogin(httpx.Auth):

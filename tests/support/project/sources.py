@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[3]
 PRODUCT = ("consensus", "replication", "node")
 
 TEXT_SUFFIXES = {".py", ".toml", ".md", ".sh", ".yaml", ".yml", ".sql", ".txt", ".cfg", ".tf", ".c", ".go", ".svg", ""}
-HIDDEN_SOURCES = {".ci", ".gitignore", ".pre-commit-config.yaml"}  # Tools create all other hidden files.
+HIDDEN_SOURCES = {".ci", ".github", ".gitignore", ".pre-commit-config.yaml"}  # Tools create all other hidden files.
 GENERATED_DIRECTORIES = {"__pycache__", "build", "dist"}
 
 

@@ -120,6 +120,7 @@ nav:
           - reference/signature-formats.md
           - reference/other-registries.md
           - reference/differences-from-distribution.md
+          - reference/compatibility.md
           - glossary.md
       - How it works:
           - explanation/replication.md

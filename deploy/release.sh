@@ -41,9 +41,11 @@ for wheel in "$scratch"/meridian/wheels/*.whl; do
 done
 
 write_sbom() {
-	SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none "$scratch/meridian/syft/bin/syft" scan "$1" \
-		--override-default-catalogers image --source-name meridian --source-version "$version" \
-		--output "cyclonedx-json@1.6=$2"
+	local syft=$scratch/meridian/syft/bin/syft
+	SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none "$syft" scan "$1" \
+		--override-default-catalogers image --select-catalogers=-file \
+		--source-name meridian --source-version "$version" --output "cyclonedx-json@1.6=$2"
+	.venv/bin/python -m deploy.add_syft_to_sbom "$syft" "$2"
 }
 write_sbom "dir:$scratch/meridian" "$bundle.cdx.json"
 write_sbom "oci-archive:$image.oci.tar" "$image.cdx.json"

@@ -81,6 +81,7 @@ def test_sbom_is_valid_and_lists_meridian_its_locked_packages_and_syft(release: 
     locked = {requirement.split()[0] for requirement in requirements}
     assert packages_in(sbom, "pypi") >= {*locked, f"meridian-registry=={RELEASE}"}
     assert f"syft==v{SYFT_VERSION}" in packages_in(sbom, "golang")
+    assert "pkg:golang/github.com/anchore/stereoscope@v" in text  # A dependency of syft.
 
 
 def test_sbom_of_the_image_lists_its_debian_packages(release: Path, podman: Podman) -> None:

@@ -229,8 +229,8 @@ class RawHttpClient:
         headers = {}
         for line in head[1:-2]:
             name, _, value = line.partition(": ")
-            assert name not in headers
-            headers[name] = value
+            assert name.lower() not in headers
+            headers[name.lower()] = value
         body = b""
         if not skip_body:
             if headers.get("transfer-encoding") == "chunked":

@@ -13,29 +13,35 @@ import re
 import signal
 import socket
 import ssl
-import subprocess
 import tarfile
 import tomllib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import httpx
 import msgspec
 import pytest
 
-from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
+from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_addresses
 from node.config.addresses import split_address
 from node.config.schema import HttpConfig
-from tests.clients.workspace import Workspace, find_program
+from tests.clients.workspace import Workspace
 from tests.support.certificates import make_certificate
+from tests.support.deploy.load_balancers import (
+    HAPROXY,
+    HAPROXY_FORWARDED,
+    NGINX,
+    example,
+    is_listening,
+    localize,
+    running_proxy,
+)
 from tests.support.nodes import running_node
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
-GUIDE = (Path(__file__).parents[3] / "docs/how-to/run-behind-a-load-balancer.md").read_text()
-STREAM_MODULE = Path("/usr/lib/nginx/modules/ngx_stream_module.so")
 LAYER = os.urandom(2 * 1024 * 1024)  # Larger than the default body limit of nginx.
 FORGED = {
     "x-forwarded-for": "6.6.6.6",
@@ -46,20 +52,12 @@ FORGED = {
 }
 
 
-def example(heading: str, language: str, number: int = 0) -> str:
-    """Return a code block from a section of the guide."""
-    section = GUIDE.partition(f"# {heading}\n")[2].partition("\n#")[0]
-    return str(re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)[number])
-
-
 TCP = "Forward TCP with the PROXY protocol"
 X_FORWARDED_SETTINGS, EXTERNAL_URL_SETTINGS = (example("Trust the proxy", "toml", number) for number in range(2))
 FORWARDED_SETTINGS, TCP_SETTINGS = example("Use the Forwarded header", "toml"), example(TCP, "toml")
 UNTRUSTED_SETTINGS = EXTERNAL_URL_SETTINGS + example("Allow web pages to use the registry", "toml").removeprefix(
     "[http]"
 )
-NGINX, HAPROXY = example("nginx", "nginx"), example("HAProxy", "haproxy")
-HAPROXY_FORWARDED = "".join([*HAPROXY.splitlines(keepends=True)[:-4], example("Use the Forwarded header", "haproxy")])
 SETUPS = {  # Those with the same settings are adjacent, which saves reloads.
     "nginx": (X_FORWARDED_SETTINGS, "nginx", NGINX),
     "haproxy": (X_FORWARDED_SETTINGS, "haproxy", HAPROXY),
@@ -92,24 +90,11 @@ class Site:
             node.signal(signal.SIGHUP)
             node.wait_for("gateway_stopped", stopped + 1)
 
-    @contextmanager
-    def proxy(self, program: str, config: str) -> Iterator[None]:
+    def proxy(self, program: str, config: str) -> AbstractContextManager[None]:
         """Run nginx or HAProxy for the duration of the block."""
-        directory, config = self.node.directory, self._localize(config)
-        file = directory / f"{program}.conf"
-        if program == "nginx":
-            file.write_text(complete_nginx_config(config))
-            options = ["-p", str(directory), "-e", "stderr", "-c", str(file)]
-        else:
-            file.write_text(f"global\n    maxconn 100\n    stats socket ipv4@{self._stats_address}\n{config}")
-            options = ["-db", "-f", str(file)]
-        with subprocess.Popen([*KILL_ON_PARENT_EXIT, find_program(program), *options]) as process:
-            try:
-                eventually(lambda: process.poll() is not None or is_listening(self.address))
-                assert process.poll() is None
-                yield
-            finally:
-                process.kill()
+        if program == "haproxy":
+            config = f"global\n    stats socket ipv4@{self._stats_address}\n{config}"
+        return running_proxy(program, self._localize(config), self.address, self.node.directory)
 
     def client(self, source: str) -> httpx.Client:
         """Return a client of the proxy that connects from `source`, and tries to forge its address."""
@@ -131,26 +116,7 @@ class Site:
         return [*dict.fromkeys(event["address"] for event in events if event.get("repository") == repository)]
 
     def _localize(self, text: str) -> str:
-        text = re.sub(r"10\.0\.1\.\d:5000", self.node.address, text)
-        text = re.sub(r"(listen |bind ):?443", rf"\g<1>{self.address}", text)
-        text = text.replace("registry.example.com", self.address)
-        return text.replace("10.0.0.5", "127.0.0.1").replace("/etc/ssl", str(self.node.directory))
-
-
-def complete_nginx_config(config: str) -> str:
-    """Add what nginx needs to run in the foreground and without privileges."""
-    start = "daemon off; master_process off; pid nginx.pid; events {}\n"
-    if config.startswith("stream"):
-        if not STREAM_MODULE.exists():
-            pytest.skip("the stream module of nginx is not installed")
-        return f"load_module {STREAM_MODULE};\n{start}{config}"
-    paths = "".join(f"{name}_temp_path nginx; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    return f"{start}http {{ access_log off; {paths}\n{config}}}"
-
-
-def is_listening(address: str) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(split_address(address)) == 0
+        return localize(text, self.address, self.node.address, self.node.directory)
 
 
 @pytest.fixture(scope="module")

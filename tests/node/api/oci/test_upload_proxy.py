@@ -355,3 +355,18 @@ async def test_search_for_unknown_owner_gives_up_on_hung_member(
     async with two_regions(cluster, "ap") as (_, us):
         response = await us.client.get(f"{UPLOADS}{new_uuid()}.{'8' * 32}.{'0' * 32}")
         assert response.status_code == 404
+
+
+@on_uvloop
+async def test_forwarded_body_cannot_hide_a_request_to_the_peer_api(cluster: InProcessCluster) -> None:
+    hidden = b"GET /meridian/peer/v1/identity HTTP/1.1\r\nHost: here\r\nX-Request-Id: hidden\r\n\r\n"
+    async with two_regions(cluster) as (eu, us):
+        for method in ("GET", "HEAD", "DELETE", "PATCH", "PUT"):
+            for body in (hidden, in_chunks(hidden), in_chunks(b"0\r\n\r\n", hidden)):
+                response = await us.client.request(method, await start_upload(eu), content=body)
+                assert response.status_code < 500
+
+                location = await start_upload(eu)
+                following = await us.client.get(location)
+                assert upload_path(following).startswith(location)
+        assert "hidden" not in [record.request_id for record in eu.peer_recorder.finished]

@@ -264,8 +264,8 @@ class InboundStreams:
             yield heartbeat_frame(0)
             for frame in requests:
                 self._authenticator.wait_while_cut(caller.name, context)
+                self._authenticator.check(caller)
                 if is_heartbeat(frame):
-                    self._authenticator.check(caller)
                     yield frame
                     continue
                 if not peer_stream.deliver(context, decode(frame), receive, caller.name):

@@ -159,3 +159,18 @@ def test_tls_context_is_kept_while_the_credentials_are_unchanged(
         with raw_stream(server.transport.address, credentials_of("a"), hello_metadata(generation)) as stream:
             assert stream.accepted()
     assert not rebuilt
+
+
+@pytest.mark.parametrize(("member_id", "status"), [("id-a", REMOVED_STATUS), ("another-id", DENIED)])
+def test_former_member_cannot_keep_its_stream_by_omitting_heartbeats(
+    server: TransportMember, member_id: str, status: grpc.StatusCode
+) -> None:
+    metadata = (*hello_metadata(), (MEMBER_ID_KEY, member_id))
+    with raw_stream(server.transport.address, credentials_of("a"), metadata) as stream:
+        assert stream.accepted()
+        server.transport.authenticator.membership = MEMBERS.without("a", revoke_ms=clock.wall_ms())
+
+        stream.send(encode({"type": "hello"}))
+        stream.send(heartbeat_frame(1))
+        assert stream.wait_for_status() == status
+    assert not server.recorder.messages

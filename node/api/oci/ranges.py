@@ -15,7 +15,7 @@ MAX_BACKWARD_RANGES = 16  # Ranges that overlap or precede the previous one. Eac
 _RANGE = re.compile(r"([0-9]{1,30})\s*-\s*([0-9]{0,30})|-\s*([0-9]{1,30})", re.ASCII)
 # The specification's `<first>-<last>`, optionally with the unit and the total length of RFC 9110, section 14.4.
 _CONTENT_RANGE = re.compile(
-    r"(?:bytes[\s=]*)?(?:([0-9]{1,18})\s*-\s*(-1|[0-9]{0,18})|\*)(?:\s*/\s*(?:\*|[0-9]{1,18}))?",
+    r"(?:bytes[\s=]*)?(?:([0-9]{1,18})\s*-\s*+(-1|[0-9]{0,18})|\*)(?:\s*/\s*(?:\*|[0-9]{1,18}))?",
     re.ASCII | re.IGNORECASE,
 )
 _INVALID_CONTENT_RANGE = "invalid Content-Range header: expected inclusive offsets <first>-<last>, such as 0-1023"

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from consensus.system import clock
 from node.api.oci.ranges import MAX_BACKWARD_RANGES, MAX_RANGES, ByteRange, parse_content_range, parse_ranges
 from node.http.errors import LengthMismatch, MalformedRange, RangeUnsatisfiable
 from node.registry.uploads import ChunkRange
@@ -134,3 +135,11 @@ def test_malformed_content_range_is_rejected(text: str) -> None:
 def test_content_range_must_match_content_length() -> None:
     with pytest.raises(LengthMismatch):
         parse_content_range("0-4", 6)
+
+
+@pytest.mark.parametrize("start", ["bytes", "0", "0-", "0-1", "0-1/", "*"])
+def test_spaces_in_a_content_range_take_linear_time(start: str) -> None:
+    started = clock.thread_cpu_seconds()
+    with pytest.raises(MalformedRange):
+        parse_content_range(start + " " * 32_000 + "x", None)
+    assert clock.thread_cpu_seconds() - started < 0.25

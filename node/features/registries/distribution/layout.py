@@ -43,7 +43,7 @@ _NAME = "org.opencontainers.image.ref.name"
 _FULL_NAME = "io.containerd.image.name"
 _REPOSITORY = "io.meridian.repository"
 _TAG_TIME = "io.meridian.tag.time"
-_HOST = re.compile(r"^([^/]*[.:][^/]*|localhost)/")
+_HOST = re.compile(r"^([^/.:]*[.:][^/]*|localhost)/")
 
 
 class _Entry(msgspec.Struct, rename="camel"):

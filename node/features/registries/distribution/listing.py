@@ -219,19 +219,34 @@ class ListReader:
         names = [entry.digest if isinstance(entry, _Referrer) else entry for entry in entries or ()]
 
         links = ",".join(response.headers.getall("Link", ()))
-        has_more = re.search(r"rel\s*=[^;,]*\bnext\b", links, re.IGNORECASE) is not None
         is_docker_api = "Docker-Distribution-Api-Version" in response.headers
-        return _Page(names, has_more, self._next_target(response), is_docker_api)
+        return _Page(names, _has_next_relation(links), self._next_target(response, links), is_docker_api)
 
-    def _next_target(self, response: aiohttp.ClientResponse) -> str | None:
+    def _next_target(self, response: aiohttp.ClientResponse, links: str) -> str | None:
         """Return the target of the link to the next page (RFC 8288), unless it leads to another list."""
+        link = next_link_in(links)
+        if link is None:
+            return None
         try:
-            url = URL(response.links["next"]["url"])
+            url = response.url.join(URL(link))
             if url.path in (self._path, response.url.path):  # Behind a proxy, a registry may not know its own host.
                 return f"{self._path}?{url.raw_query_string}"
             return None if _LIST_PATH.search(url.path) else str(url)
-        except (KeyError, ValueError):
+        except ValueError:
             return None
+
+
+def next_link_in(header: str) -> str | None:
+    """Return the URL of the next page in a Link header, if any. The parser of aiohttp can take quadratic time."""
+    for link in re.finditer("<([^<>]*+)>([^<]*+)", header):
+        if _has_next_relation(link[2]):
+            return link[1]
+    return None
+
+
+def _has_next_relation(text: str) -> bool:
+    relations = re.findall(r"rel\s*+=([^;,]*+)", text.lower())
+    return any(re.search(r"\bnext\b", relation) for relation in relations)
 
 
 def _looks_like_limit(count: int) -> bool:

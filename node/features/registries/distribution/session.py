@@ -164,13 +164,17 @@ class RegistrySession:
 
     async def read(self, response: aiohttp.ClientResponse, max_bytes: int) -> bytes:
         """Return a whole body, or raise RemoteError if it is too large. A slow one raises TimeoutError."""
+        too_large = f"sent a response of more than {max_bytes} bytes"
+        if (response.content_length or 0) > max_bytes:
+            raise ResponseTooLarge(too_large)
+
         expected_mib = (response.content_length or max_bytes) / 2**20
         content = bytearray()
         async with asyncio.timeout(self.spec.timeout_seconds * (1 + expected_mib)):
             async for chunk in response.content.iter_any():
                 content += chunk
                 if len(content) > max_bytes:
-                    raise ResponseTooLarge(f"sent a response of more than {max_bytes} bytes")
+                    raise ResponseTooLarge(too_large)
         return bytes(content)
 
     async def require(self, response: aiohttp.ClientResponse, *statuses: int) -> None:

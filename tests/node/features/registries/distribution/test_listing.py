@@ -10,6 +10,8 @@ import pytest
 from yarl import URL
 
 from consensus.model.names import RepositoryName
+from consensus.system import clock
+from node.features.registries.distribution import listing
 from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.copy import CopyError, ImageCopier
 from node.features.registries.distribution.session import RemoteError
@@ -198,3 +200,31 @@ async def test_a_cataloged_repository_is_empty_only_if_the_registry_or_the_opera
     assert await tags_of_cataloged_repository(b"<html>", trust_lists=True) == 0
     with pytest.raises(CopyError, match="in its catalog"):
         await tags_of_cataloged_repository(b"<html>")
+
+
+@pytest.mark.parametrize(
+    "link", ["rel=" * 2000, "<a>;x=y" + " " * 8000 + "x", "<" * 8000], ids=["rel", "spaces", "brackets"]
+)
+async def test_long_links_take_linear_time(link: str) -> None:
+    class Handler(QuietHandler):
+        def do_GET(self) -> None:
+            links = f"Link: {link}\r\n".encode() * 20
+            self.wfile.write(b'HTTP/1.0 200 OK\r\nContent-Length: 11\r\n%b\r\n{"tags":[]}' % links)
+
+    with serving(Handler) as address:
+        async with registry_writer(address) as target:
+            started = clock.thread_cpu_seconds()
+            assert await RegistryClient(target.session).tags(APP) == []
+            assert clock.thread_cpu_seconds() - started < 1
+
+
+async def test_false_content_length_does_not_extend_the_deadline() -> None:
+    class Handler(QuietHandler):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.0 200 OK\r\nContent-Length: 999999999999999\r\n\r\n")
+            self.close_connection = True
+
+    with serving(Handler) as address:
+        async with registry_writer(address) as target:
+            with pytest.raises(RemoteError, match=f"more than {listing.MAX_PAGE_BYTES} bytes"):
+                await RegistryClient(target.session).tags(APP)

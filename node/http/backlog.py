@@ -13,8 +13,8 @@ _READ_BYTES = 256 * 1024
 class InputBacklog:
     """A server's shared read buffer, and its accounting of buffered input.
 
-    Buffered input consists of incomplete request heads and of body data that the application has not consumed. Each
-    connection reports its amount and learns whether a limit is exceeded.
+    Buffered input consists of incomplete and pipelined request heads, of trailers, and of body data that the
+    application has not consumed. Each connection reports its amount and learns whether a limit is exceeded.
     """
 
     __slots__ = ("_bytes", "_small_buffer", "_usage", "read_buffer")

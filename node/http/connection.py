@@ -38,6 +38,8 @@ from node.http.writer import SocketWriter
 
 MAX_PIPELINED = 64
 MAX_FAST_BODY_BYTES = 4096
+CYCLE_OVERHEAD_BYTES = 1500  # The approximate memory of a queued request, apart from its head.
+LARGE_HEAD_BYTES = 16 * 1024  # Larger headers and trailers count as buffered input until the body is complete.
 # The minimum rate of a request body, apart from the allowed pauses. Without it, a client could hold a connection
 # forever by sending an occasional byte.
 MIN_BODY_BYTES_PER_SECOND = 500
@@ -120,6 +122,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         # other connections.
         self._used_fast_path = False
         self._unparsed_bytes = 0
+        self._framing_bytes = 0  # The part of the last read that was not body data.
         self._backlog_bytes = 0  # Buffered input, as last reported to the server's backlog.
 
     # Event loop callbacks.
@@ -184,7 +187,10 @@ class HttpConnection(asyncio.BufferedProtocol):
             )
 
         self._parser_progressed = self._used_fast_path = False
+        self._framing_bytes = nbytes
         self._parse(data)
+        if self._head and self._head.trailer_bytes is not None:
+            self._head.trailer_bytes += self._framing_bytes
         if self._parser_progressed:
             self._unparsed_bytes = 0
         elif not self._discarding_input:
@@ -330,11 +336,20 @@ class HttpConnection(asyncio.BufferedProtocol):
                 keep_alive=self._is_keep_alive(),
                 expects_continue=head.expects_continue,
                 expected_bytes=head.body_bytes,
+                head_bytes=head.memory_bytes,
             )
         )
 
+    def on_chunk_header(self) -> None:
+        """Note that trailers may follow, because httptools does not report the chunk's size (httptools callback)."""
+        assert self._head
+        self._head.trailer_bytes = 0
+
     def on_body(self, body: bytes) -> None:
         """Buffer a body chunk, and pause reading if too much is buffered (httptools callback)."""
+        assert self._head
+        self._head.trailer_bytes = None
+        self._framing_bytes -= len(body)
         self._parser_progressed = True
         if self._is_postponed and self._serve_postponed(body):
             return
@@ -355,6 +370,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         cycle.feed_end()
         if not self._parser.should_keep_alive():
             self._discarding_input = True  # Data after the connection's last request is ignored.
+            cycle.keep_alive = False  # llhttp also honors `Connection: close` in a trailer.
         if cycle.response_complete:
             self._finish_cycle()
 
@@ -452,19 +468,32 @@ class HttpConnection(asyncio.BufferedProtocol):
         """
         before = self._backlog_bytes
         buffered = sum(cycle.buffered_bytes + cycle.in_use_bytes for cycle in self._cycles)
-        if self._head and self._head.is_open:
-            buffered += self._head.memory_bytes + self._unparsed_bytes + received_bytes
+        buffered += sum(cycle.head_bytes + CYCLE_OVERHEAD_BYTES for cycle in self._cycles[1:])
+        header_bytes = self._held_header_bytes(received_bytes)
+        buffered += header_bytes
         self._backlog_bytes = buffered
-        if self.server.backlog.update(self.client_key, before, buffered) or self._discarding_input:
+        if self.server.backlog.update(self.client_key, before, buffered):
             return True
 
-        if self._in_head:
-            self._reject(CLIENT_LIMIT_EXCEEDED)
-        elif len(self._cycles) > 1:
+        if len(self._cycles) > 1:
             self.abort()
+        elif self._discarding_input:
+            return True
+        elif header_bytes:
+            self._reject(CLIENT_LIMIT_EXCEEDED)
         else:
             self._pause()
         return False
+
+    def _held_header_bytes(self, received_bytes: int) -> int:
+        """Return the memory of the unfinished request's headers and trailers, which pausing would not free."""
+        head = self._head
+        if head is None:
+            return 0
+        if head.is_open:
+            return head.memory_bytes + self._unparsed_bytes + received_bytes
+        size_bytes = head.memory_bytes + (head.trailer_bytes or 0)
+        return size_bytes if size_bytes > LARGE_HEAD_BYTES else 0
 
     def _reject(self, rejection: Rejection) -> None:
         """Reject the request that is being received. Earlier requests still get their responses."""

@@ -91,6 +91,7 @@ class RequestCycle:
         "aborted",
         "buffered_bytes",
         "expected_bytes",
+        "head_bytes",
         "in_use_bytes",
         "keep_alive",
         "request_complete",
@@ -107,11 +108,12 @@ class RequestCycle:
         keep_alive: bool,
         expects_continue: bool,
         expected_bytes: int | None,
+        head_bytes: int,
     ) -> None:
         """Create a cycle for a parsed request head.
 
         `expects_continue` means that the client sends the body only after 100 (Continue). `expected_bytes` is the
-        length of the body, or None if it is unknown.
+        length of the body, or None if it is unknown. `head_bytes` is the memory that the head uses.
         """
         self.scope = scope
         self.keep_alive = keep_alive
@@ -122,6 +124,7 @@ class RequestCycle:
         self.buffered_bytes = 0
         self.in_use_bytes = 0  # Bytes given to the application. They count as in use until it calls `receive` again.
         self.expected_bytes = expected_bytes
+        self.head_bytes = head_bytes
         self._connection = connection
         self._continue_pending = expects_continue
         self._chunks: list[bytes] = []

@@ -80,6 +80,7 @@ class RequestHead:
         "is_open",
         "size_bytes",
         "started_at",
+        "trailer_bytes",
         "url",
     )
 
@@ -90,6 +91,8 @@ class RequestHead:
         self.headers: list[tuple[bytes, bytes]] = []
         self.body_bytes: int | None = 0  # The declared length, or None for chunked encoding.
         self.body = b""  # The first part of a short body, while the request is offered to the fast path.
+        # The most that the parser may hold of a trailer, or None unless the input ends after the size of a chunk.
+        self.trailer_bytes: int | None = None
         self.forwarded: Forwarded | None = None  # Set if the request came through a trusted proxy.
         self.expects_continue = False  # The client waits for 100 (Continue) before it sends the body.
         self._limits = limits

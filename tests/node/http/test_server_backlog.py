@@ -59,3 +59,45 @@ async def test_body_data_in_use_counts_until_application_reads_again(
         assert 0 < response.json["length"] < 100_001
         assert service.application.requests[-1][2].endswith(b"y")
         assert connection.transport.is_reading()
+
+
+WAITING = b"GET /wait HTTP/1.1\r\nHost: here\r\n\r\n"
+MANY_HEADERS = b"GET / HTTP/1.1\r\nHost: here\r\n" + b"ab: cd\r\n" * 90 + b"\r\n"
+CHUNKED = b"POST / HTTP/1.1\r\nHost: here\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+@pytest.mark.parametrize("last", [b"", b"GET / HT", b"invalid", b"GET / HTTP/1.0\r\n\r\n"])
+@on_uvloop
+async def test_pipelined_heads_count_against_the_limit(last: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 100_000)
+    async with running_http_server() as service, service.client() as client:
+        await client.send(WAITING + MANY_HEADERS * 20 + last)
+        assert await asyncio.wait_for(client.read_until_closed(), CLOSE_SECONDS) == b""
+
+
+@pytest.mark.parametrize(
+    "unfinished",
+    [
+        pytest.param(CHUNKED + b"0\r\nX: " + b"x" * 25_000, id="trailer"),
+        pytest.param(CHUNKED + b"1\r\nx\r\n0\r\nX: " + b"x" * 25_000, id="trailer-after-data"),
+        pytest.param(post_request(b"/", b"xx", b"X: " + b"x" * 25_000)[:-1], id="head"),
+    ],
+)
+@on_uvloop
+async def test_large_headers_of_an_unfinished_body_count_against_the_limit(
+    unfinished: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 20_000)
+    async with running_http_server() as service:
+        response = await asyncio.wait_for(service.request(unfinished), CLOSE_SECONDS)
+        assert response.status == 429
+
+
+@on_uvloop
+async def test_read_that_ends_after_a_chunk_size_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.http.backlog.MAX_CLIENT_BYTES", 20_000)
+    async with running_http_server() as service, service.client() as client:
+        await client.send(CHUNKED + b"7000\r\n" + b"x" * 0x7000 + b"\r\n1\r\n")
+        await until(lambda: bool(service.server.cycles))
+        await client.send(b"x\r\n0\r\n\r\n")
+        assert (await client.read_response()).json["length"] == 0x7001

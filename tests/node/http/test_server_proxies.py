@@ -102,3 +102,13 @@ async def test_buffered_input_counts_against_the_client(monkeypatch: pytest.Monk
             await bob.read_response()
             await until(lambda: not usage.get(BOB))
         await until(lambda: nothing_is_counted(service))
+
+
+@on_uvloop
+async def test_trailer_cannot_close_the_connection_of_a_proxy_without_notice() -> None:
+    request = b"POST / HTTP/1.1\r\nHost: here\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nConnection: close\r\n\r\n"
+    async with running_http_server() as service, service.client() as client:
+        await client.send(request)
+        response = await client.read_response()
+        assert await client.read_until_closed() == b""
+        assert response.headers.get("connection") == "close"

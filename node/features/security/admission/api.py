@@ -24,7 +24,7 @@ from node.features.security.admission.kinds import (
     ADMISSION_POLICY,
     AdmissionPolicy,
     admission_policies,
-    check_project_policy,
+    check_expression,
 )
 from node.features.security.admission.verdict import Criteria, PolicyViolation, decide, needs_scan
 from node.features.security.inspection.model import Claim
@@ -184,7 +184,7 @@ async def preview_admission_draft(services: Services, request: AdmissionDraft) -
 
     try:
         draft = convert_with_units(spec, AdmissionPolicy)
-        check_project_policy(_draft_name(request), draft)
+        check_expression(_draft_name(request), draft)
     except (msgspec.ValidationError, ValueError) as error:
         raise InvalidRequest(Problem(str(error), "spec")) from error
     return await read_in_background(services, partial(_preview, services, request, draft))

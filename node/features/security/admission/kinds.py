@@ -137,8 +137,6 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
             self.require_signature.check("require_signature")
         if self.require_provenance:
             self.require_provenance.check("require_provenance")
-        if self.expression:
-            compile_expression(self.expression)
 
     @property
     def denies_third_party(self) -> bool:
@@ -163,14 +161,19 @@ def admission_policies(txn: ReadTxn) -> RuleIndex[AdmissionPolicy]:
     return txn.indexed(_POLICIES)
 
 
-def check_project_policy(name: str, policy: AdmissionPolicy) -> None:
-    """Raise ValueError if a policy, given with its qualified name, belongs to a project and has an expression."""
+def check_expression(name: str, policy: AdmissionPolicy) -> None:
+    """Raise ValueError if a policy, given with its qualified name, has an invalid or forbidden expression.
+
+    Compiling can take exponential time and memory, so the caller must already be authorized to write the policy.
+    """
     project, _ = split_name(name)
     if project and policy.expression:
         raise ValueError(
             f"{ADMISSION_KIND} {name} belongs to a project, so it cannot have an expression, whose cost has no limit; "
             "use the other rules, or ask an administrator for a cluster-wide policy"
         )
+    if policy.expression:
+        compile_expression(policy.expression)
 
 
 def _uses_syft(txn: ReadTxn) -> bool:
@@ -181,7 +184,7 @@ def _uses_syft(txn: ReadTxn) -> bool:
 async def _review(review: Review) -> None:
     changed = set(review.after) - set(review.before)
     for name, policy in _POLICIES.filled(changed).all.items():
-        check_project_policy(name, policy)
+        check_expression(name, policy)
         if policy.vulnerabilities:
             grace_seconds = policy.vulnerabilities.grace_period_seconds
             review.warn_if_short(f"{ADMISSION_KIND} {name}", "grace_period_seconds", grace_seconds)

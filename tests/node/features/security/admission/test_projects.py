@@ -8,6 +8,7 @@ import pytest
 
 from consensus.state.commands import Command, CommandResult, PromoteImages
 from node.features.security.admission import gate
+from node.features.security.admission.expression import compile_expression
 from node.features.security.scanning import planner
 from tests.support.access import secured_node
 from tests.support.identity.project_resources import in_project, maintainer_of, projects
@@ -155,3 +156,12 @@ async def test_maintainer_previews_only_the_project_and_has_no_expressions(tmp_p
         )
         assert "cannot have an expression" in problems(draft)["spec"]
         assert "cannot have an expression" in problems(applied)["resources[0].spec"]
+
+        # The compiler's time and memory double with each further `map`, so only an administrator may reach it.
+        costly = {"expression": "[1]" + ".map(x, {x: x})" * 10 + " == 1", "repositories": ["team/**"]}
+        compilations = compile_expression.cache_info()
+        await node.call(lead, "POST", "/admission-preview", project="team", spec=costly)
+        for project in ("team", "other", ""):
+            resource = in_project(project, "AdmissionPolicy", **costly)
+            assert (await node.call(lead, "POST", "/apply", resources=[resource])).is_client_error
+        assert compile_expression.cache_info() == compilations

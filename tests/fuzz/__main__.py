@@ -19,7 +19,7 @@ import click
 from tests.fuzz.targets import CORPUS_DIR, TARGETS, FuzzTarget
 
 OUTPUT_DIR = Path("build/fuzz")
-FLAGS = {"timeout": 60, "rss_limit_mb": 512, "max_len": 8192, "print_final_stats": 1}
+FLAGS = {"timeout": 60, "rss_limit_mb": 512, "max_len": 16_384, "print_final_stats": 1}
 
 
 def fuzz(name: str, minutes: float) -> bool:
@@ -37,7 +37,7 @@ def fuzz(name: str, minutes: float) -> bool:
         # libFuzzer exits the process without letting it delete its temporary files.
         environment = {**os.environ, "TMPDIR": temp_dir}
         status = subprocess.call(
-            [*command, OUTPUT_DIR / name, CORPUS_DIR / name], stdout=output, stderr=output, env=environment
+            [*command, OUTPUT_DIR / name, *CORPUS_DIR.glob(name)], stdout=output, stderr=output, env=environment
         )
     stats = dict(re.findall(r"stat::(\w+):\s+(\d+)", log.read_text(errors="replace")))
     verdict = f"FAILED, see {log}" if status else "no failures found"

@@ -12,7 +12,7 @@ import atheris
 
 def main() -> None:
     """Run the target. This function does not return, because libFuzzer exits the process."""
-    with atheris.instrument_imports(include=["consensus", "replication", "node"]):
+    with atheris.instrument_imports(include=["consensus", "replication", "node", "markdown_it", "packageurl", "yaml"]):
         from tests.fuzz.targets import TARGETS
     target = TARGETS[sys.argv.pop(1)]
     with target.open() as run:

@@ -101,6 +101,7 @@ def fuzz_manifest(data: bytes) -> None:
         facts = parse_manifest(content, MEDIA_TYPES[sum(selector) % len(MEDIA_TYPES)]).facts
     except (InvalidManifest, InvalidName):
         return
+    assert facts.media_type.isprintable()  # The fast path copies it into a response header.
     put = PutManifest(APP, numbered_digest(0), len(content), None, facts, (Tag("v1"),), None, sparse=False)
     *parts, last = (codec.decode_command(codec.encode_command(command)) for command in codec.split_manifest(put))
     staged = b"".join(part.content for part in parts if isinstance(part, StageContent))

@@ -13,7 +13,7 @@ from tests.fuzz.targets import CORPUS_DIR, TARGETS
 @pytest.mark.parametrize("name", TARGETS)
 def test_seeds_and_saved_corpus_pass(name: str) -> None:
     target = TARGETS[name]
-    inputs = [*target.seeds(), *(file.read_bytes() for file in sorted((CORPUS_DIR / name).iterdir()))]
+    inputs = [*target.seeds(), *(file.read_bytes() for file in sorted((CORPUS_DIR / name).glob("*")))]
     assert len(inputs) > 10
     with target.open() as run:
         for data in inputs:

@@ -32,7 +32,6 @@ _KINDS = {kind.name: kind for kind in KINDS}
 def example_specs() -> list[dict[str, Any]]:
     """Return the example of each kind as `{KIND: SPEC}`. The specs include the default values."""
     examples = [(kind, example["spec"]) for kind, example in yaml.safe_load(EXAMPLES_FILE.read_bytes()).items()]
-    examples.append(("AdmissionPolicy", {"repositories": ["a/**"], "expression": "size(signatures) > 0"}))
     examples.append(
         (
             "AdmissionPolicy",

@@ -173,7 +173,10 @@ def check_expression(name: str, policy: AdmissionPolicy) -> None:
             "use the other rules, or ask an administrator for a cluster-wide policy"
         )
     if policy.expression:
-        compile_expression(policy.expression)
+        try:
+            compile_expression(policy.expression)
+        except ValueError as error:
+            raise ValueError(f"{ADMISSION_KIND} {name} cannot be used, because its {error}") from None
 
 
 def _uses_syft(txn: ReadTxn) -> bool:

@@ -180,7 +180,9 @@ def fuzz_signer(data: bytes) -> None:
 
 def signer_seeds() -> Iterator[bytes]:
     """Yield certificates and a key in DER, subjects, and the outline of a trusted root."""
-    yield from envelopes.read_cose(real_envelope()).certificates
+    for certificate in envelopes.read_cose(real_envelope()).certificates:
+        yield certificate
+        yield certificate.replace(b"\x13\x07Seattle", b"\x03\x07Seattle")  # A name with a bit string for a text.
     yield base64.b64decode("".join(_KEY.public_pem.splitlines()[1:-1]))
     yield from (b"CN=a", b"C=US, O=a", b"CN=a+O=b", b"2.5.4.45=#0302", rb"CN=a\,b", rb"CN=\c3\a9", b"1.2.3=a", b"")
     yield b'{"certificateAuthorities":[1],"tlogs":[1],"ctlogs":[1]}'

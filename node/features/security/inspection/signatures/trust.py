@@ -36,7 +36,7 @@ def check_notation_signer(signer: NotationSigner) -> tuple[list[x509.Certificate
     except ValueError:
         raise ValueError("the subject must be a list of attributes such as O=Acme,CN=ci (RFC 4514)") from None
 
-    with suppress(ValueError, x509.InvalidVersion):
+    with suppress(ValueError, TypeError, x509.InvalidVersion):
         roots = x509.load_pem_x509_certificates(signer.certificate.encode())
         has_only_certificates = signer.certificate.count("-----BEGIN") == len(roots)
         if has_only_certificates and all(root.issuer == root.subject for root in roots):

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Protocol
@@ -42,6 +44,16 @@ _NOT_APPLIED = {ResultReason.PROPOSER_UNKNOWN, ResultReason.ALREADY_ACKNOWLEDGED
 
 current_actor: ContextVar[Actor] = ContextVar("current_actor", default=SYSTEM)
 """The actor that is recorded for the commands of the current request or controller."""
+
+
+@contextmanager
+def acting_as(actor: Actor) -> Iterator[None]:
+    """Record `actor` for the commands of the block, and then restore the actor of the surrounding request."""
+    token = current_actor.set(actor)
+    try:
+        yield
+    finally:
+        current_actor.reset(token)
 
 
 class ProposalChannel(Protocol):

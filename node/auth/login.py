@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from consensus.proposer import Proposer, current_actor
+from consensus.proposer import Proposer, acting_as
 from consensus.state.commands import Actor
 from consensus.system import clock, entropy
 from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimited
@@ -238,9 +238,9 @@ class Logins:
         self, state: AccessState, check: Callable[[], Awaitable[tuple[Login, str]]], address: str, claimed: str = ""
     ) -> Principal:
         """Run a check and record its outcome. An unknown name is not recorded, because it may be a mistyped secret."""
-        current_actor.set(Actor("system:login", address))
         try:
-            login, method = await check()
+            with acting_as(Actor("system:login", address)):
+                login, method = await check()
             # The check may have changed the record of a provider's user.
             is_external = login.principal.startswith("user:") and "/" in login.principal
             current_state = await self._load() if is_external else state
@@ -311,8 +311,8 @@ class Logins:
         if not state.keys:
             async with self._key_lock:
                 if not (await self._load()).keys:
-                    current_actor.set(Actor("system:login"))
-                    await self._create_key()
+                    with acting_as(Actor("system:login")):
+                        await self._create_key()
             state = await self._load()
 
         key_id = next(key_id for key_id, key in state.keys.items() if key.private)

@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
-from consensus.proposer import Proposer, current_actor
+from consensus.proposer import Proposer, acting_as
 from consensus.state.commands import ResultStatus
 from consensus.state.intents.commands import MAX_ENDED_INTENTS, EndIntents, IntentId
 from consensus.state.intents.queries import intents_of, intents_on
@@ -72,11 +72,8 @@ class IntentHolder:
         command = record.command
         refusal = None
         if is_new or command.source or await self._is_stored(command.blob.digest):
-            token = current_actor.set(record.actor)
-            try:
+            with acting_as(record.actor):
                 result = await self.proposer.propose(command)
-            finally:
-                current_actor.reset(token)
             refusal = result.violation
             if result.status is not ResultStatus.DONE:
                 _report_dropped(record, result.reason)

@@ -106,6 +106,17 @@ def configure_logging(process: str, telemetry: TelemetryConfig) -> None:
     root.handlers[:] = [handler]
     root.setLevel(telemetry.log_level.upper())
     logging.captureWarnings(True)
+    logging.getLogger("asyncio").addFilter(_is_worth_logging)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """Return false if TLS had bytes to send on a connection that was already closed, as happens after a partition.
+
+    uvloop does not log the OSError of a lost connection, but in this case it gets a RuntimeError from its transport.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    is_closed = isinstance(error, RuntimeError) and str(error).endswith("the handler is closed")
+    return not (is_closed and record.getMessage().startswith("Fatal error on SSL protocol"))
 
 
 def divert_native_output(descriptor: int) -> None:

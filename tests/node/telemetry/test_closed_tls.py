@@ -1,0 +1,29 @@
+"""Tests that the log leaves out uvloop's report of a closed TLS connection, and nothing else."""
+
+import logging
+
+import pytest
+
+from node.config.schema import TelemetryConfig
+from node.telemetry.logs import configure_logging
+
+CLOSED = "unable to perform operation on <TCPTransport closed=True reading=False 0x1>; the handler is closed"
+
+
+@pytest.mark.parametrize(
+    ("message", "error", "is_logged"),
+    [
+        ("Fatal error on SSL protocol", CLOSED, False),
+        ("Fatal error on SSL protocol", "another cause", True),
+        ("Exception in callback", CLOSED, True),
+    ],
+)
+def test_closed_connection_is_not_an_error(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, message: str, error: str, is_logged: bool
+) -> None:
+    monkeypatch.setattr(logging.root, "handlers", [])
+    monkeypatch.setattr(logging.root, "level", logging.root.level)
+    monkeypatch.setattr(logging, "captureWarnings", lambda _: None)
+    configure_logging("maintenance", TelemetryConfig(log_level="warning"))
+    logging.getLogger("asyncio").error(message, exc_info=RuntimeError(error))
+    assert (message in capsys.readouterr().err) == is_logged

@@ -2,23 +2,15 @@
 
 from __future__ import annotations
 
-import json
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 from bench.harness.servers import program, running
-from chaos.harness.ports import free_ports
-from consensus.system import entropy
+from chaos.harness.seaweed import configure_seaweed
 
-# Without a key, SeaweedFS rejects requests for server-side encryption.
-ENCRYPTION_ENV = {"WEED_S3_SSE_KEY": "any words make a key"}
 STOP_SECONDS = 1.0  # A graceful shutdown takes 15 s, and the data is no longer needed.
-PORTS = ("master", "volume", "filer", "s3")
-# Without these limits, SeaweedFS uses all available memory and takes CPU time from the processes being measured.
-RESOURCE_LIMIT_ENV = {"GOMEMLIMIT": "1GiB", "GOGC": "50"}
 
 
 @dataclass(frozen=True)
@@ -36,48 +28,7 @@ def seaweed_server(directory: Path, *, port: int = 0) -> Iterator[SeaweedServer]
 
     A server that is started again in the same directory has the same objects and credentials.
     """
-    directory.mkdir(parents=True, exist_ok=True)
-    access_key = "meridian"
-    secret_file = directory / "secret-key"
-    if not secret_file.exists():
-        secret_file.write_text(entropy.token_bytes(16).hex())
-    secret_key = secret_file.read_text()
-    actions = ["Admin", "Read", "Write", "List", "Tagging"]
-    identity = {
-        "name": "tests",
-        "credentials": [{"accessKey": access_key, "secretKey": secret_key}],
-        "actions": actions,
-    }
-    (directory / "identities.json").write_text(json.dumps({"identities": [identity]}))
-    credentials = directory / "credentials"
-    credentials.write_text(f"[default]\naws_access_key_id = {access_key}\naws_secret_access_key = {secret_key}\n")
-    (directory / "data").mkdir(exist_ok=True)
-    ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
-    ports["s3"] = port or ports["s3"]
-    port_flags = [f"-{name}.port={number}" for name, number in ports.items()]
-    port_flags += [f"-{name}.port.grpc={number}" for name, number in zip(PORTS, free_ports(len(PORTS)), strict=True)]
-    command = [
-        program("weed"),
-        "-logtostderr",
-        "server",
-        f"-dir={directory / 'data'}",
-        "-ip=127.0.0.1",
-        "-master.telemetry=false",
-        "-master.volumeSizeLimitMB=1024",
-        "-volume.max=0",
-        "-volume.preStopSeconds=0",
-        "-s3",
-        f"-s3.config={directory / 'identities.json'}",
-        "-s3.port.iceberg=0",
-        "-s3.port.lance=0",
-        *port_flags,
-    ]
-    endpoint = f"http://127.0.0.1:{ports['s3']}"
-    with running(
-        command,
-        directory,
-        f"{endpoint}/healthz",
-        {**os.environ, **RESOURCE_LIMIT_ENV, **ENCRYPTION_ENV},
-        stop_seconds=STOP_SECONDS,
-    ) as pid:
-        yield SeaweedServer(endpoint, credentials, pid)
+    setup = configure_seaweed(directory, port=port)
+    command = [program("weed"), *setup.arguments]
+    with running(command, directory, f"{setup.endpoint}/healthz", setup.environment, stop_seconds=STOP_SECONDS) as pid:
+        yield SeaweedServer(setup.endpoint, setup.credentials, pid)

@@ -21,7 +21,7 @@ from chaos.dos.command import dos_command
 from chaos.histories.command import histories_command
 from chaos.powercut.fsyncs import TABLE_HEADER, find_fsyncs, run_without_fsync
 from chaos.simulation.command import simulate_command
-from chaos.soak.command import soak_command
+from chaos.system.command import system_command
 from node.client.options import Duration
 
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent
@@ -32,8 +32,8 @@ def chaos() -> None:
     """Run fault injection tests against nodes on this machine.
 
     The tests kill nodes, partition the network, exhaust resources and corrupt data, and then check that Meridian's
-    guarantees still hold. Everything runs on loopback ports and in temporary directories. No configured cluster is
-    touched.
+    guarantees still hold. Everything runs in temporary directories, and on loopback ports or in network namespaces.
+    No configured cluster is touched.
     """
     # Handle SIGTERM like Ctrl+C, so that the nodes that were started are stopped.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -178,7 +178,7 @@ def fsyncs(only: str, control: bool, both: bool, verbose: bool, work: Path | Non
 chaos.add_command(histories_command)
 chaos.add_command(simulate_command)
 chaos.add_command(dos_command)
-chaos.add_command(soak_command)
+chaos.add_command(system_command)
 
 
 def _work_dir(work: Path | None) -> Path:

@@ -57,9 +57,9 @@ SUB_LAYERS = {
     "chaos": (
         "checkers disk network",
         "harness",
-        "crash dos lab soak",
+        "crash dos lab",
         "drills histories powercut",
-        "membership simulation",
+        "membership simulation system",
         "cli",
     ),
 }

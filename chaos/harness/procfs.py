@@ -92,6 +92,11 @@ def pss_bytes(pid: int) -> int:
     return _read_size_field(pid, "smaps_rollup", "Pss:")
 
 
+def anonymous_bytes(pid: int) -> int:
+    """Return the resident anonymous memory of one process, which other processes do not affect, or 0 if it is gone."""
+    return _read_size_field(pid, "status", "RssAnon:")
+
+
 def peak_bytes(pid: int) -> int:
     """Return the peak resident set size of one process, including shared pages, or 0 if it is gone."""
     return _read_size_field(pid, "status", "VmHWM:")
@@ -107,10 +112,11 @@ def _read_size_field(pid: int, file: str, field: str) -> int:
 
 def count_descriptors(root: int) -> int:
     """Return the number of files and sockets that a process tree has open."""
-    return sum(map(_descriptors, process_tree(root)))
+    return sum(map(process_descriptors, process_tree(root)))
 
 
-def _descriptors(pid: int) -> int:
+def process_descriptors(pid: int) -> int:
+    """Return the number of files and sockets that one process has open, or 0 if it is gone."""
     try:
         return len(os.listdir(f"/proc/{pid}/fd"))
     except OSError:

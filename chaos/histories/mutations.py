@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -97,6 +98,65 @@ MUTATIONS: Mapping[str, NodeMutation] = {
 }
 
 
+def _retention_keeps_oldest() -> None:
+    from node.features.lifecycle.retention import decisions
+
+    newest = decisions._newest
+    decisions._newest = lambda tags, ranks, count: newest(tags[::-1], ranks, count)
+
+
+def _quota_off_by_one() -> None:
+    from consensus.state.rules import quotas
+
+    excess = quotas.excess
+
+    def allow_one_more_tag(name: str, quota: Any, before: quotas.Usage, after: quotas.Usage) -> Any:
+        return excess(name, quota, before._replace(tags=before.tags - 1), after._replace(tags=after.tags - 1))
+
+    quotas.excess = allow_one_more_tag
+
+
+def _promotion_skips_admission() -> None:
+    from node.registry.checks import ContentChecks
+
+    async def admit_all(*_: object) -> dict[Any, str]:
+        return {}
+
+    ContentChecks._admit_copies = admit_all  # type: ignore[method-assign,assignment]
+
+
+def _backup_ignores_residency() -> None:
+    from node.features.operations.backup.source import BackupSource
+
+    authorize = BackupSource.authorize
+
+    async def authorize_own_region(source: BackupSource, _: str, *arguments: Any) -> Any:
+        return await authorize(source, source.config.node.region, *arguments)
+
+    BackupSource.authorize = authorize_own_region  # type: ignore[method-assign,assignment]
+
+
+def _webhook_never_retries() -> None:
+    # The feature is removable, so no module may import it statically.
+    controller = import_module("node.features.lifecycle.webhooks.controller")
+
+    async def deliver_once(sender: Any, endpoint: Any, event: Any) -> None:
+        await sender._attempt(endpoint, event, is_brief=False)
+
+    controller._Sender._deliver = deliver_once
+
+
+# Only the whole-system test uses these features.
+FEATURE_MUTATIONS: Mapping[str, NodeMutation] = {
+    "retention-keeps-oldest": NodeMutation("keep_last keeps the newest tags in log order", _retention_keeps_oldest),
+    "quota-off-by-one": NodeMutation("a quota counts the tag that is being pushed", _quota_off_by_one),
+    "promotion-skips-admission": NodeMutation("a promotion obeys the target's policies", _promotion_skips_admission),
+    "backup-ignores-residency": NodeMutation("residency applies to a backup's destination", _backup_ignores_residency),
+    "webhook-never-retries": NodeMutation("a webhook gets each event at least once", _webhook_never_retries),
+}
+ALL_MUTATIONS = {**MUTATIONS, **FEATURE_MUTATIONS}
+
+
 def mutation_environment(mutation: str) -> dict[str, str]:
     """Return the environment variables that enable a mutation in a node, or none if `mutation` is empty.
 
@@ -105,7 +165,7 @@ def mutation_environment(mutation: str) -> dict[str, str]:
     """
     if not mutation:
         return {}
-    assert MUTATIONS[mutation]
+    assert ALL_MUTATIONS[mutation]
     return {"PYTHONPATH": f"{_HOOK_DIR}:{_SOURCE_ROOT}", MUTATION_ENV_VAR: mutation}
 
 
@@ -115,4 +175,4 @@ def apply_mutation(mutation: str, command: list[str]) -> None:
     Errors from the patch propagate, so a patch that no longer fits the code fails visibly.
     """
     if "node.supervisor.forkserver" in command:
-        MUTATIONS[mutation].patch()
+        ALL_MUTATIONS[mutation].patch()

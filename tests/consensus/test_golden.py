@@ -11,6 +11,7 @@ import tomllib
 from collections import defaultdict
 from contextlib import closing
 from pathlib import Path
+from typing import get_args, get_type_hints
 
 import msgpack
 import pytest
@@ -20,9 +21,10 @@ from consensus.db import files
 from consensus.db.upgrades import UPGRADES, upgrade_schema
 from consensus.log.port import Entry
 from consensus.model.names import RepositoryName, Tag
+from consensus.model.rules import Violation
 from consensus.state import catalog, events
 from consensus.state.codec import encode
-from consensus.state.commands import Command, Envelope, RaiseClusterVersion, RegisterProposer
+from consensus.state.commands import Actor, Command, Envelope, RaiseClusterVersion, RegisterProposer
 from consensus.state.machine import StateMachine
 from consensus.version import FIRST_RELEASES, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import open_state
@@ -111,6 +113,20 @@ def test_every_command_and_field_appears_in_a_golden_log() -> None:
         command = msgpack.unpackb(each.payload)["command"]
         encoded[command.pop("type")].update(command)
     assert encoded == {each.__struct_config__.tag: set(each.__struct_fields__) for each in Command.__subclasses__()}
+
+
+def test_every_field_of_an_actor_and_every_kind_of_violation_appears_in_a_golden_log() -> None:
+    entries = [entry for entry in GoldenData(MAX_CLUSTER_VERSION).log() if entry.command not in ("", MEMBERSHIP)]
+    actor_fields = {field for entry in entries for field in msgpack.unpackb(entry.payload).get("actor", ())}
+    assert actor_fields == set(Actor.__struct_fields__)
+    violations = {entry.result["violation"]["kind"] for entry in entries if "violation" in entry.result}
+    assert violations == set(get_args(get_type_hints(Violation)["kind"]))
+
+
+def test_every_table_has_rows_in_the_newest_snapshot(tmp_path: Path) -> None:
+    with closing(files.open_immutable(GoldenData(MAX_CLUSTER_VERSION).snapshot(tmp_path / "snapshot").path)) as state:
+        for (table,) in state.execute("SELECT name FROM sqlite_schema WHERE type = 'table'").fetchall():
+            assert state.execute(f"SELECT 1 FROM {table}").fetchone(), table
 
 
 def test_every_version_has_golden_data_and_an_upgrade() -> None:

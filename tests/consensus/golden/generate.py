@@ -1,8 +1,8 @@
 """Writes the golden data of this release's cluster version: `python -m tests.consensus.golden.generate`.
 
 Run it once per release, after adding the release's new commands and fields to `write_commands`. It overwrites only the
-data of MAX_CLUSTER_VERSION. Never regenerate data that has been released: if a test of that data fails, the code has
-become incompatible with existing clusters.
+data of MAX_CLUSTER_VERSION, and only if that is above FROZEN_VERSION. If a test of frozen data fails, the code has
+become incompatible with existing clusters. `--force` is for a version that is frozen, but was never published.
 
 Each log starts with the log of the previous version, so its hash also covers the upgrade of a populated state.
 """
@@ -39,8 +39,10 @@ from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import snapshot_of
 from tests.support.content import MIB, typed_digest
+from tests.support.upgrade.formats import describe_formats
 from tests.support.upgrade.golden import (
     CLUSTER_ID,
+    FROZEN_VERSION,
     MEMBERSHIP,
     GoldenData,
     GoldenEntry,
@@ -60,6 +62,7 @@ class LogWriter:
 
     def __init__(self, state: StateMachine, reader: StateReader, log: list[GoldenEntry]) -> None:
         self.log = log
+        self.actor = c.Actor("zoë", "192.0.2.1")
         self._state = state
         self._reader = reader
         self._sequence = 0
@@ -81,7 +84,7 @@ class LogWriter:
         """Append a command that must have this status, and return its index. The last three results stay stored."""
         self._sequence += 1
         session = (self._proposer, self._sequence, max(0, self._sequence - 3))
-        actor = c.Actor("zoë", "192.0.2.1", source_time=source_time)
+        actor = replace(self.actor, source_time=source_time)
         result = self.append(c.Envelope(*session, self.now_ms, command, actor, "eu"))
         assert result.status is status, (command, result)
         return result.index
@@ -152,6 +155,8 @@ def write_commands(log: LogWriter) -> None:
     _write_usage(log)
     _write_intents(log)
     _write_repositories(log)
+    _write_project(log)
+    _write_shares(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
@@ -176,6 +181,44 @@ def _write_repositories(log: LogWriter) -> None:
     log.propose(replace(rename, max_cost=50_000))
 
 
+def _write_project(log: LogWriter) -> None:
+    """Append a project, a rule that belongs to it, and a violation of each of its limits."""
+
+    def write(kind: str, name: str, **spec: object) -> None:
+        log.propose(c.WriteResources((c.ResourceWrite(kind, name, msgspec.json.encode(spec)),)))
+
+    project = f"team{MAX_CLUSTER_VERSION}"
+    first = replace(put(build_index([]), STABLE, media_type=OCI_INDEX), repository=RepositoryName(f"{project}/first"))
+    second = replace(first, repository=RepositoryName(f"{project}/second"))
+    write("ClusterSettings", "default", require_project=True, default_quota={"max_repositories": 1})
+    log.refuse(first, "project")
+    write("Project", project)
+    log.propose(first)
+    log.refuse(second, "repositories")
+
+    write("Quota", project, repositories=[f"{project}/**"], max_repositories=2, max_metadata_bytes=1)
+    log.refuse(second, "metadata")
+    write("ImmutabilityRule", f"{project}/releases", repositories=[f"{project}/**"], tags=["*"])
+    log.refuse(c.DeleteManifest(first.repository, first.digest), "delete")
+    write("ClusterSettings", "default")
+
+
+def _write_shares(log: LogWriter) -> None:
+    """Append a Helm chart that a mirror pushes within a project's share, and a deletion that is not cheap."""
+    charts = RepositoryName(f"charts/{APP}")
+    config = descriptor(str(blob("chart").digest), 100, "application/vnd.cncf.helm.config.v1+json")
+    chart = replace(put(build_manifest(config, [])), repository=charts)
+    tags = tuple(Tag(f"1.0.{patch}") for patch in range(11))
+
+    usual_actor = log.actor
+    log.actor = replace(usual_actor, is_mirror=True, share="project:charts", cheap_only=True)
+    log.propose(c.RecordBlobs(charts, EU, (blob("chart"),)))
+    log.propose(replace(chart, tags=tags))
+    log.propose(chart)
+    log.propose(c.DeleteManifest(charts, chart.digest), c.ResultStatus.REJECTED)
+    log.actor = usual_actor
+
+
 def _write_imports(log: LogWriter) -> None:
     content = build_index([], annotations={"imported": "1"})
     manifest = replace(put(content, Tag("imported"), media_type=OCI_INDEX), repository=CI)
@@ -197,6 +240,10 @@ def _write_intents(log: LogWriter) -> None:
     log.propose(c.DeleteBlob(CI, upload.blob.digest))
     log.propose(upload, c.ResultStatus.REJECTED)
     log.propose(replace(upload, blob=blob("unknown"), source=CI), c.ResultStatus.NOT_FOUND)
+    resident = RepositoryName(f"resident/{APP}")
+    log.propose(_rule("ResidencyRule", repositories=[resident.value], allowed_regions=["us"]))
+    log.propose(intents.OpenIntent("4" * 32, resident, "ap-1", EU))
+    log.refuse(intents.RecordPendingBlob("4" * 32, log.last_index, resident, EU, blob("resident")), "residency")
     log.propose(intents.EndIntents((ended,)))
     log.change_members(membership.without("ap-1"))
 
@@ -405,6 +452,9 @@ def _write_resources(log: LogWriter) -> None:
 
 def main() -> None:
     """Write the golden data, and print the name of its directory."""
+    if MAX_CLUSTER_VERSION <= FROZEN_VERSION and sys.argv[1:] != ["--force"]:
+        sys.exit(f"cluster version {MAX_CLUSTER_VERSION} is frozen: make the change under a new cluster version")
+
     golden = GoldenData(MAX_CLUSTER_VERSION)
     previous = GoldenData(MAX_CLUSTER_VERSION - 1).log()
     with (
@@ -416,6 +466,7 @@ def main() -> None:
         writer = LogWriter(state, reader, previous)
         write_commands(writer)
         golden.write(writer.log, state.hash(), snapshot_of(state, Path(directory, "snapshot")))
+    golden.write_formats(describe_formats())
     sys.stdout.write(f"wrote {golden.directory}\n")
 
 

@@ -5,6 +5,7 @@
 - `log.jsonl`: one entry per line, with its payload in Base64 and the result of applying it.
 - `snapshot.sqlite.xz` and `snapshot.meta`: the state after the last entry, and the encoded metadata of that snapshot.
 - `state.sha256`: the hash of that state.
+- `formats.txt`, from version 11 on: the other formats and the public names, as `formats.py` describes them.
 
 Every log continues `start.sqlite.xz`, a populated state that release 0.10 has just raised to cluster version 10.
 """
@@ -23,6 +24,7 @@ from consensus.log.port import Entry
 from consensus.state.commands import CommandResult
 
 ROOT = Path(__file__).resolve().parents[2] / "consensus" / "golden"
+FROZEN_VERSION = 11  # The data up to this cluster version has been released, and must not change.
 CLUSTER_ID = "cluster"
 MEMBERSHIP = "membership"
 
@@ -52,6 +54,14 @@ class GoldenData:
 
     def state_hash(self) -> str:
         return (self.directory / "state.sha256").read_text().strip()
+
+    def formats(self) -> dict[str, str]:
+        lines = (self.directory / "formats.txt").read_text("utf-8").splitlines()
+        return dict(line.split(": ", 1) for line in lines)
+
+    def write_formats(self, formats: dict[str, str]) -> None:
+        lines = [f"{path}: {description}\n" for path, description in sorted(formats.items())]
+        (self.directory / "formats.txt").write_text("".join(lines), "utf-8")
 
     def snapshot(self, target: Path) -> VerifiedSnapshot:
         """Decompress the snapshot into the file `target`, and verify it."""

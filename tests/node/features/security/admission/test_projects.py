@@ -158,7 +158,7 @@ async def test_maintainer_previews_only_the_project_and_has_no_expressions(tmp_p
         assert "cannot have an expression" in problems(applied)["resources[0].spec"]
 
         # The compiler's time and memory double with each further `map`, so only an administrator may reach it.
-        costly = {"expression": "[1]" + ".map(x, {x: x})" * 10 + " == 1", "repositories": ["team/**"]}
+        costly: Json = {"expression": "[1]" + ".map(x, {x: x})" * 10 + " == 1", "repositories": ["team/**"]}
         compilations = compile_expression.cache_info()
         await node.call(lead, "POST", "/admission-preview", project="team", spec=costly)
         for project in ("team", "other", ""):

@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	bench-scale docs-reference etcd-stubs release test-minimal test-system
+	bench-scale docs-reference etcd-stubs release minimal-root test-system
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -98,7 +98,7 @@ test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed
 test-all: $(DEV) ## Run every tier, or resume an earlier run, and print one summary (needs root; TIERS, TEST_STATE).
 	@exec $(BIN)/python -m tests.runner --state "$(or $(TEST_STATE),build/test-all)" --tiers $(TIERS)
 
-test-minimal: ## Run up, demo, down and test as an ordinary user in a minimal Debian (needs root and mmdebstrap).
+minimal-root: ## Run up, demo, down and test as an ordinary user in a minimal Debian (needs root and mmdebstrap).
 	@.ci/minimal-root
 
 test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.

@@ -27,5 +27,5 @@ jobs:
   minimal-root:
     uses: ./.github/workflows/job.yaml
     with:
-      command: make test-minimal
+      command: make minimal-root
       minutes: 90

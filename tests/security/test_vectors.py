@@ -9,9 +9,12 @@ import json
 import socket
 import ssl
 import zipfile
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from sigstore._utils import read_embedded
+from sigstore.models import Bundle
 
 from node.features.security.inspection.model import (
     Evidence,
@@ -128,3 +131,25 @@ def test_notation_envelopes(test_data: Path, scheme: str, kind: str, reason: str
     result = verify_attachment(request, io.BytesIO())
     assert [claim.subjects for claim in result.claims] == ([] if reason else [(NOTATION_SUBJECT,)]), result
     assert reason in "".join(result.rejected)
+
+
+@pytest.mark.parametrize("case", ["happy-path-v0.3", "happy-path-intoto-in-dsse-v3", "rekor2-happy-path"])
+@pytest.mark.parametrize("part", ["certificateAuthorities", "tlogs", "ctlogs"])
+def test_a_key_of_the_trust_root_counts_only_for_signatures_of_its_validity_period(
+    cases: dict[str, dict[str, bytes]], case: str, part: str
+) -> None:
+    files = cases[case]
+    public_root = read_embedded("trusted_root.json", "https://tuf-repo-cdn.sigstore.dev")
+    root = json.loads(files["trusted_root.json"] or public_root)
+    issued = Bundle.from_json(files["bundle.sigstore.json"]).signing_certificate.not_valid_before_utc
+
+    def passes(start_hours: int, end_hours: int) -> bool:
+        start = issued + timedelta(hours=start_hours)
+        end = issued + timedelta(hours=end_hours)
+        for entry in root[part]:
+            entry.get("publicKey", entry)["validFor"] = {"start": start.isoformat(), "end": end.isoformat()}
+        return verify_case(files | {"trusted_root.json": json.dumps(root).encode()})[0]
+
+    assert passes(-1, 1)
+    assert not passes(-2, -1)
+    assert not passes(1, 2)

@@ -1,8 +1,9 @@
 """Signatures and attestations in cosign's tag format and in Sigstore bundles. Any exception rejects a layer."""
 
 from base64 import urlsafe_b64decode  # It accepts the standard alphabet too.
+from datetime import datetime
 from hashlib import sha256
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from cryptography import exceptions, x509
 from cryptography.hazmat.primitives import hashes, serialization
@@ -99,7 +100,10 @@ def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Cl
 
     # Verifier.production would prefer a copy in the user's cache directory to the packaged trust root.
     root = signer.trusted_root or _utils.read_embedded("trusted_root.json", "https://tuf-repo-cdn.sigstore.dev")
-    verifier = verify.Verifier(trusted_root=models.TrustedRoot(TrustedRoot.from_json(root)))
+    trusted = TrustedRoot.from_json(root)
+    timestamps = verify.Verifier(trusted_root=models.TrustedRoot(trusted))._establish_time(bundle)
+    trusted = _valid_at(trusted, [timestamp.time for timestamp in timestamps])
+    verifier = verify.Verifier(trusted_root=models.TrustedRoot(trusted))
     policy = verify.policy.Identity(identity=name, issuer=signer.issuer)
 
     if signed.message:
@@ -109,6 +113,26 @@ def verify_keyless(signed: _Signed, content: bytes, signer: KeylessSigner) -> Cl
     else:
         verifier.verify_artifact(hashes.Hashed(algorithm=HashAlgorithm.SHA2_256, digest=signed.digest), bundle, policy)
     return replace(signed.claim, identity=f"{name} ({signer.issuer})")
+
+
+def _valid_at(root: Any, times: list[datetime]) -> Any:
+    """Return a trust root with only the certificate authorities and logs that were valid at all of the signing times.
+
+    The library checks the end of a validity period only for timestamp authorities, so it would accept retired keys.
+    """
+
+    def is_valid(period: Any) -> bool:
+        return period is None or all(period.start <= time <= (period.end or time) for time in times)
+
+    valid = {
+        "certificate_authorities": [issuer for issuer in root.certificate_authorities if is_valid(issuer.valid_for)],
+        "tlogs": [log for log in root.tlogs if is_valid(log.public_key.valid_for)],
+        "ctlogs": [log for log in root.ctlogs if is_valid(log.public_key.valid_for)],
+    }
+    for name, entries in valid.items():
+        if not entries:
+            raise ValueError(f"none of the trust root's {name} was valid at the time of signing")
+    return root.model_copy(update=valid)
 
 
 def _dsse_message(payload_type: str, payload: bytes) -> bytes:

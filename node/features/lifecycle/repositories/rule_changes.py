@@ -7,6 +7,7 @@ could delete a resource may rename a repository out of it.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any, NamedTuple
 
 from consensus.model import globs
@@ -17,10 +18,11 @@ from consensus.state.resources import Section, list_section
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller, Forbidden
 from node.auth.kinds import ROBOT, ROLE_BINDING
+from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.kinds import EXCEPTION, VEX_SOURCE
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.features.security.scanning.vulnerability_exceptions import names_repository
+from node.features.security.scanning.vulnerability_exceptions import products_naming
 from node.resources.kinds import ResourceKind
 
 MAX_NAMED = 10
@@ -85,10 +87,10 @@ class RuleChanges:
 
         for rule in self._after:
             if rule.kind == VEX_SOURCE.name:  # Its statements can select repositories too.
-                old_products = _products_naming(txn, rule.name, old)
-                new_products = _products_naming(txn, rule.name, new)
-                if old_products != new_products:
+                statements = ScanSettings(txn).statements(rule.name)
+                if _clears_more(statements, old, new):
                     self._left.append(rule)
+                if _clears_more(statements, new, old):
                     self._entered.append(rule)
 
     @property
@@ -154,11 +156,11 @@ def _rules_of(txn: ReadTxn, kinds: list[ResourceKind[Any]], repository: str) -> 
                     yield rule
 
 
-def _products_naming(txn: ReadTxn, source: str, repository: str) -> set[str]:
-    products = set[str]()
-    for statement in ScanSettings(txn).statements(source):
-        products.update(product for product in statement.products if names_repository(product, repository))
-    return products
+def _clears_more(statements: tuple[VexStatement, ...], name: str, other_name: str) -> bool:
+    """Return whether the statements could clear a finding under one name that counts under the other."""
+    clearing = partial(products_naming, statements=statements, clearing=True)
+    keeping = partial(products_naming, statements=statements, clearing=False)
+    return bool(clearing(name) - clearing(other_name) or keeping(other_name) - keeping(name))
 
 
 def _without_equivalent(rules: list[_Rule], others: list[_Rule], other_name: str) -> list[_Rule]:

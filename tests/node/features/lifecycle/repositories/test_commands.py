@@ -305,3 +305,22 @@ async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team
     await team.run("carol", "repo rename pay/old pay/new")
     assert "could admit images" in await team.run("carol", "repo rename pay/new pay/cleared", code=1)
     await team.run("root", "repo rename pay/new pay/cleared")
+
+
+@pytest.mark.parametrize(
+    ("status", "product", "code"),
+    [
+        ("not_affected", "pkg:docker/old/app", 0),
+        ("affected", "pkg:docker/old/app", 1),
+        ("not_affected", "pkg:oci/app?repository_url=registry.example/pay/new/app", 1),
+        ("not_affected", "pkg:docker/new/app?tag=v1", 0),
+    ],
+)
+async def test_vex_statements_prevent_only_a_rename_that_could_clear_findings(
+    team: Team, status: str, product: str, code: int
+) -> None:
+    await push(team.node, "pay/old/app")
+    statement = {"vulnerability": "CVE-2030-1", "status": status, "products": [product]}
+    vex = json.dumps({"@context": "https://openvex.dev/ns", "statements": [statement]})
+    await team.node.admin.apply(document("VexSource", "vendor", {"repositories": ["**"], "document": vex}))
+    await team.run("carol", "repo rename pay/old/app pay/new/app", code=code)

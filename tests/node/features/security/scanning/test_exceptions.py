@@ -60,6 +60,13 @@ def test_invalid_exceptions(fields: dict[str, Any], cluster_version: int, proble
         ("pkg:deb/ubuntu/openssl", False),
         ("pkg:oci/app", True),
         ("pkg:oci/app?arch=amd64&tag=v2", False),
+        ("pkg:OCI/app?TAG=v2", False),
+        ("pkg:oci/app?repository_url=registry.example:5000%2Fteam%2Fapp", True),
+        ("pkg:oci/app?repository_url=https://registry.example/team/", True),
+        ("pkg:docker/team/app?repository_url=registry.example", True),
+        ("pkg:oci/app?repository_url=registry.example/other/app", False),
+        ("pkg:oci/app?repository_url=registry.example/app", False),
+        (f"pkg:oci/app@sha256:{'0' * 64}?repository_url=registry.example/other/app", True),
         (f"pkg:oci/app@sha256:{'0' * 64}?tag=v2", True),
     ],
 )

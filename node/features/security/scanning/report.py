@@ -311,9 +311,9 @@ class ReportBuilder:
             for name, scanner in self._settings.scanners(self._scope).items():
                 if self._settings.may_read(scanner, self._reader.repository.value):
                     findings += self._external_findings(leaf, name)
-        for sbom in self._reader.attached_sboms(leaf.digest):
-            findings += self._sbom_findings(sbom, leaf)
         self._add_findings(findings, suppressions)
+        for sbom in self._reader.attached_sboms(leaf.digest):  # Its aliases must not merge the findings of scanners.
+            self._add_findings(list(self._sbom_findings(sbom, leaf)), suppressions)
 
         for job in suppressions.pending:
             self.jobs[job] = None
@@ -333,6 +333,8 @@ class ReportBuilder:
         for key, finding in zip(keys, findings, strict=True):
             is_external = not finding.package_url
             primary_key = primary_keys.get(key, key) if is_external else key
+            if _is_rated_by_writer(self._findings.get(primary_key), finding):
+                primary_key = key._replace(id=f"{key.id} {ATTACHED_SBOM}")
             self._findings[primary_key] = _merge(self._findings.get(primary_key), finding, suppressions)
 
     def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
@@ -513,6 +515,12 @@ def rank(finding: ScanFinding) -> tuple[object, ...]:
     )
 
 
+def _is_rated_by_writer(old: ScanFinding | None, new: ScanFinding) -> bool:
+    """Return whether an attached SBOM rates an unrated finding. Both are listed, as a policy can refuse either."""
+    is_unrated = old is not None and old.severity == "unknown"
+    return is_unrated and new.severity != "unknown" and new.scanners == (ATTACHED_SBOM,)
+
+
 def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions) -> ScanFinding:
     """Combine two reports of one finding, so that it counts if it does on any platform or for any scanner."""
     if old and not new.package_url:  # An external scanner gives neither of these, and VEX statements need them.
@@ -521,14 +529,9 @@ def _merge(old: ScanFinding | None, new: ScanFinding, suppressions: Suppressions
     reason = suppressions.reason((new.id, *new.aliases), new.package, new.package_url)
     if old is None:
         return replace(new, suppressed_by=reason) if reason else new
-    severity = max(old.severity, new.severity, key=SEVERITIES.index)
-    is_added_by_writer = new.scanners == (ATTACHED_SBOM,) and old.scanners != new.scanners
-    if is_added_by_writer and old.severity == "unknown":
-        severity = old.severity  # A policy can refuse an unknown severity and still allow a low one.
-
     return replace(
         old,
-        severity=severity,
+        severity=max(old.severity, new.severity, key=SEVERITIES.index),
         fixed_in=old.fixed_in or new.fixed_in,
         scanners=tuple(dict.fromkeys((*old.scanners, *new.scanners))),
         found=min(old.found, new.found) if old.found and new.found else None,

@@ -197,6 +197,24 @@ async def test_attached_vex_counts_only_if_a_trusted_signer_has_signed_it(node: 
     assert not await node.refusal("prod/app", "bad")
 
 
+async def test_a_document_withdraws_an_attestation_in_every_copy_of_the_image(node: ScanningNode) -> None:
+    key = SigningKey()
+    spec = {"repositories": ["prod/**"], "signers": {"public_keys": [key.public_pem]}}
+    await node.api.apply(document("VexSource", "vendor", spec))
+    cleared = ("pkg:pypi/flask", "not_affected")
+    older = referrer(VULNERABLE, key.bundle_attestation(VULNERABLE.digest, OPENVEX, vex(cleared)))
+    await node.push("prod/app", older)
+    assert not await node.refusal("prod/app", "bad")
+
+    withdrawal = vex(cleared, ("pkg:pypi/flask", "affected"))
+    del withdrawal["statements"][0]
+    await node.api.apply(document("VexSource", "vendor", spec | {"document": json.dumps(withdrawal)}))
+    await node.push("prod/copy", VULNERABLE, "bad")
+    await node.push("prod/copy", older)
+    for repository in ("prod/app", "prod/copy"):
+        assert CVE in await node.refusal(repository, "bad")
+
+
 async def test_blocked_digest_covers_its_children_and_the_indexes_that_contain_it(node: ScanningNode) -> None:
     inner = index_of(VULNERABLE)
     await node.push("prod/app", index_of(inner, CLEAN), "all")
@@ -363,14 +381,18 @@ async def test_fast_clock_does_not_extend_a_grace_period(node: ScanningNode) -> 
     assert "PYSEC-2" in await node.refusal("prod/app", "old")
 
 
+@pytest.mark.parametrize("has_alias", [False, True])
 async def test_attached_sbom_cannot_give_an_unrated_finding_a_low_severity(
-    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, has_alias: bool
 ) -> None:
-    report = ExternalReport("scanner 1", (ExternalFinding("CVE-2030-0002", "jinja2", "1.0"),))
+    findings = [ExternalFinding("CVE-2030-0002", "jinja2", "1.0")]
+    if has_alias:
+        findings.append(ExternalFinding("GHSA-2", "jinja2", "1.0", severity="low"))
+    report = ExternalReport("scanner 1", tuple(findings))
     monkeypatch.setattr(jobs, "scan_externally", AsyncMock(return_value=report))
     spec = {"repositories": ["**"], "url": "https://scanner.example", "registry_url": "https://registry.example"}
     await node.api.apply(document("ExternalScanner", "trivy", spec))
-    await node.advise(osv_record("CVE-2030-0002", "PyPI", "jinja2", fixed="2.0", severity="low"))
+    await node.advise(osv_record("CVE-2030-0002", "PyPI", "jinja2", fixed="2.0", severity="medium", aliases=["GHSA-2"]))
     await node.push("prod/app", CLEAN, "v1")
     await node.scan("prod/app", "v1")
     assert "unknown severity" in await node.refusal("prod/app", "v1")
@@ -378,6 +400,8 @@ async def test_attached_sbom_cannot_give_an_unrated_finding_a_low_severity(
     sbom = {"bomFormat": "CycloneDX", "components": [{"name": "jinja2", "purl": "pkg:pypi/jinja2@1.0"}]}
     evidence = Evidence("application/vnd.cyclonedx+json", {}, json.dumps(sbom).encode())
     await node.push("prod/app", referrer(CLEAN, evidence))
-    (finding,) = (await node.scan("prod/app", "v1"))["findings"]
-    assert finding["scanners"] == ["trivy", "sbom"]
+    await node.scan("prod/app", "v1")
     assert await node.refusal("prod/app", "v1"), "the SBOM has admitted the image"
+
+    await node.api.apply(limit(deny_severity="medium", unknown_severity="allow"))
+    assert "(medium" in await node.refusal("prod/app", "v1"), "the unrated finding hides the rated one"

@@ -8,6 +8,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from chaos.harness.images import digest_of
+from consensus.system import clock
 from node.cluster.client import UnreachableMember
 from node.cluster.settings import SettingValues, current_settings
 from node.config.schema import Config, GcConfig
@@ -18,6 +20,8 @@ from node.features.placement.settings.controller import log_ignored_keys, record
 from node.schemas.api import ApiRequest
 from tests.support.gateway.controllers import controller_context, in_background
 from tests.support.management import ManagedNode, managed_node
+from tests.support.security.images import python_image
+from tests.support.security.node import ScanningNode
 from tests.support.waiting import until
 
 WEEK = 7 * 86400
@@ -102,3 +106,29 @@ async def test_too_many_copies_and_a_short_grace_period_get_warnings(tmp_path: P
         for seconds in (0, 3600):
             result = await node.apply(document(default_copies=1, gc_grace_seconds=seconds))
             assert result["warnings"] == []
+
+
+async def test_a_preview_shows_what_a_shorter_grace_period_deletes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with managed_node(tmp_path) as node:
+
+        async def removed(seconds: int) -> dict[str, int]:
+            impact = (await node.apply(document(gc_grace_seconds=seconds), dry_run=True))["impact"]
+            assert impact["needs_confirmation"] == bool(impact["consequences"])
+            return {consequence["unit"]: consequence["count"] for consequence in impact["consequences"]}
+
+        image = python_image(flask="1.0")
+        await node.apply(document(gc_grace_seconds=WEEK))
+        await ScanningNode(node).push("app", image, "v1")
+        await node.node.client.delete(f"/v2/app/manifests/{image.digest}")
+        assert await removed(3600) == {}
+
+        await node.node.client.post("/v2/app/blobs/uploads/", params={"digest": digest_of(b"layer")}, content=b"layer")
+        assert await removed(3600) == {"blob": 1}
+        assert await removed(2 * WEEK) == await removed(0) == {}
+
+        await node.apply(document(gc_grace_seconds=0))
+        wall_ms = clock.wall_ms
+        monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + 3 * WEEK * 1000)
+        assert await removed(WEEK) == {"blob": 1, "deleted manifest": 1}

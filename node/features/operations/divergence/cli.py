@@ -94,8 +94,13 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
     "A URL needs an administrator's login if the cluster has authentication.",
 )
 @click.option("--replay", is_flag=True, help="Make the missing writes on the cluster, instead of only listing them.")
+@click.option(
+    "--as-new-pushes", is_flag=True, help="Replay images even if an admission policy depends on their pusher or age."
+)
 @json_option
-def salvage(path: Path | None, source: Path | None, server: str | None, replay: bool, as_json: bool) -> None:
+def salvage(
+    *, path: Path | None, source: Path | None, server: str | None, replay: bool, as_new_pushes: bool, as_json: bool
+) -> None:
     """List and replay the writes that only this halted member has.
 
     Run this on the member's machine, with the node running or stopped. It reaches the cluster with the member's
@@ -123,7 +128,9 @@ def salvage(path: Path | None, source: Path | None, server: str | None, replay: 
         raise click.ClickException(f"{source or config.data} has no state: give --from-dir a directory in previous/")
 
     try:
-        writes = asyncio.run(_salvage(config, source or config.data, server, replay=replay))
+        writes = asyncio.run(
+            _salvage(config, source or config.data, server, replay=replay, as_new_pushes=as_new_pushes)
+        )
     except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
         raise click.ClickException(str(error) or repr(error)) from error
 
@@ -148,7 +155,9 @@ def _show_writes(writes: Sequence[Write]) -> None:
         click.echo("run this command again with --replay to make the missing writes on the cluster")
 
 
-async def _salvage(config: Config, source: Path, server: str | None, *, replay: bool) -> list[Write]:
+async def _salvage(
+    config: Config, source: Path, server: str | None, *, replay: bool, as_new_pushes: bool
+) -> list[Write]:
     from consensus.state.cluster import get_membership
     from consensus.state.view import StateReader
     from node.features.operations.divergence.salvage import Salvage
@@ -165,9 +174,8 @@ async def _salvage(config: Config, source: Path, server: str | None, *, replay: 
         reader = stack.enter_context(closing(StateReader(copy / "state")))
         txn = stack.enter_context(reader.snapshot())
         http = await _connect(config, get_membership(txn), server, stack)
-        return await Salvage(
-            txn, await open_store(config, identity, stack), http, kinds=resource_kinds(), replay=replay
-        ).run()
+        blobs = await open_store(config, identity, stack)
+        return await Salvage(txn, blobs, http, kinds=resource_kinds(), replay=replay, as_new_pushes=as_new_pushes).run()
 
 
 async def _connect(

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing, suppress
 from functools import partial
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 
 import httpx
 import msgspec
@@ -32,11 +32,14 @@ from node.auth.state import EXTERNAL_USER
 from node.features.content.history.events import EventPage, EventRecord
 from node.features.operations.divergence import queries
 from node.features.operations.divergence.renames import Renames, new_name
+from node.features.security.admission.kinds import admission_policies
+from node.features.security.scanning.signatures import ADMISSION_KIND
 from node.management.operation import PREFIX
 from node.registry.images import queries as image_queries
 from node.resources.kinds import KindCatalog
-from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse
+from node.schemas.api import MAX_PAGE_SIZE, ErrorResponse, Page
 from node.schemas.base import Schema
+from node.schemas.resources import ResourceDocument
 from node.telemetry.logs import timestamp
 from replication.stores import BlobNotFound, BlobReader, BlobStore, StoreError
 
@@ -69,17 +72,26 @@ class Write(Schema, frozen=True):
 class Salvage:
     """The comparison of a halted member's state (`txn`) with the cluster that `http` reaches.
 
-    With `replay`, the missing writes are made on the cluster, with blobs from `blobs`.
+    With `replay`, the missing writes are made on the cluster, with blobs from `blobs`. A replayed manifest gets a new
+    pusher and age. If an admission policy depends on those, it is replayed only with `as_new_pushes`.
     """
 
     def __init__(
-        self, txn: ReadTxn, blobs: BlobStore, http: httpx.AsyncClient, *, kinds: KindCatalog, replay: bool
+        self,
+        txn: ReadTxn,
+        blobs: BlobStore,
+        http: httpx.AsyncClient,
+        *,
+        kinds: KindCatalog,
+        replay: bool,
+        as_new_pushes: bool = False,
     ) -> None:
         self._kinds = {kind.name: kind for kind in kinds.public}
         self._txn = txn
         self._blobs = blobs
         self._http = http
         self._replay = replay
+        self._as_new_pushes = as_new_pushes
         self._cursor = 0  # The cluster's events have been read up to here.
         self._changed: dict[str, str] = {}  # The type of the cluster's last change to each object.
         self._tagged: set[str] = set()  # Manifests that must not be deleted, because a tag may still point at them.
@@ -88,7 +100,8 @@ class Salvage:
         self._rename_events: list[Event] = []
         self._purged: set[str] = set()  # The digests that the cluster has purged from any repository.
         self._revoked: set[str] = set()  # The accounts whose credentials only this member may have revoked.
-        self._missing_limits: dict[str, tuple[str, ...]] = {}  # The globs of the restrictions that the cluster lacks.
+        self._missing_limits: dict[str, ResourceDocument] = {}  # This member's resources that were not replayed.
+        self._listed: dict[str, list[ResourceDocument]] = {}  # The cluster's resources by kind, after their replay.
 
     async def run(self) -> list[Write]:
         """Return the writes that this member made after the histories parted, each with its outcome.
@@ -238,19 +251,51 @@ class Salvage:
             return "conflict", "the cluster has described, deleted or restored the repository since"
         if event.type == EventType.REPOSITORY_DELETED:  # Repeating it could delete the cluster's newer images.
             return "failed", f"a replay leaves its description and README, which `meridian repo delete {name}` removes"
-        self._require_limits(name)
+        await self._require_limits(name)
         if not self._replay:
             return "missing", ""
 
         _checked(await self._http.put(url, json=wanted._asdict()))
         return "replayed", ""
 
-    def _require_limits(self, repository: str) -> None:
-        for resource, patterns in self._missing_limits.items():
-            if globs.matches(patterns, repository):
-                raise SalvageError(
-                    f"it could be exposed without this member's version of {resource}, so apply that first"
-                )
+    async def _cluster_resources(self, kind: str) -> list[ResourceDocument]:
+        if kind not in self._listed:
+            documents: list[ResourceDocument] = []
+            after: str | None = ""
+            while after is not None:
+                response = await self._http.get(f"{PREFIX}/resources/{kind}", params={"after": after})
+                page = msgspec.json.decode(_checked(response).content, type=Page[ResourceDocument])
+                documents += page.items
+                after = page.next
+            self._listed[kind] = documents
+        return self._listed[kind]
+
+    async def _require_limits(self, repository: str) -> None:
+        for resource, own in self._missing_limits.items():
+            if not _restricts(own, repository):
+                continue
+            others = await self._cluster_resources(own.kind)
+            if not any(_restricts(other, repository) and _has_same_effect(own, other) for other in others):
+                advice = "apply that first" if own.kind == PROJECT_KIND else "apply that first, under any name"
+                raise SalvageError(f"it could be exposed without this member's version of {resource}, so {advice}")
+
+    async def _require_same_verdict(self, repository: RepositoryName, digest: Digest) -> None:
+        """Refuse a push whose new pusher and age could admit a blocked image, or block an admitted one."""
+        if self._as_new_pushes:
+            return
+
+        own_policies = admission_policies(self._txn).of(repository.value)
+        expressions = [(name, policy.expression) for name, policy in own_policies.items() if policy.mode == "enforce"]
+        documents = await self._cluster_resources(ADMISSION_KIND)
+        enforced = [document for document in documents if _restricts(document, repository.value)]
+        expressions += [(document.name, document.spec.get("expression", "")) for document in enforced]
+
+        names = [name for name, expression in expressions if "pushed_by" in expression or "age_seconds" in expression]
+        if names and not await self._digest_at(f"/v2/{repository}/manifests/{digest}"):
+            raise SalvageError(
+                f"{ADMISSION_KIND} {names[0]} depends on the pusher or the age, which a replay changes. Have the image "
+                "pushed again, or accept the change with --as-new-pushes"
+            )
 
     async def _salvage_content(self, event: Event) -> tuple[Status, str]:
         repository = RepositoryName(event.repository)
@@ -276,7 +321,8 @@ class Salvage:
         if not is_deletion and self._changed.get(f"{repository}@{digest}") == EventType.MANIFEST_DELETED:
             return "conflict", "the cluster has deleted the manifest since"
         if not is_deletion:
-            self._require_limits(event.repository)
+            await self._require_limits(event.repository)
+            await self._require_same_verdict(repository, digest)
 
         if not self._replay:
             return "missing", ""
@@ -303,7 +349,9 @@ class Salvage:
         scope = {"project": project} if project else {}
         wanted = {"spec": kind.without_secrets(stored.spec), "owner": stored.owner} if stored else {}
         if stored:
-            self._missing_limits[event.resource] = _restricted_by(kind_name, name, kind.without_secrets(stored.spec))
+            self._missing_limits[event.resource] = ResourceDocument(
+                kind=kind_name, project=project, name=short_name, spec=kind.without_secrets(stored.spec)
+            )
 
         response = await self._http.get(url, params=scope)
         current = {} if response.status_code == 404 else _checked(response).json()
@@ -356,6 +404,7 @@ class Salvage:
         for child in image_queries.children(self._txn, repository_id, digest):
             child_url = f"/v2/{repository}/manifests/{child}"
             if self._txn.resolve(repository, child) and not await self._digest_at(child_url):
+                await self._require_same_verdict(repository, child)
                 _checked(await self._push(repository, child, tag=None, condition={}))
 
         return await self._http.put(
@@ -417,11 +466,21 @@ def _may_revoke_credentials(event: Event) -> bool:
     return kind == EXTERNAL_USER and not event.actor.startswith("system:")
 
 
-def _restricted_by(kind: str, name: str, spec: dict[str, Any]) -> tuple[str, ...]:
-    """Return the globs of the repositories that a resource keeps from the public or from some regions."""
-    if kind == PROJECT_KIND and not spec.get("public"):
-        return (repositories_of(name),)
-    return tuple(spec["repositories"]) if kind == RESIDENCY_KIND else ()
+def _restricts(resource: ResourceDocument, repository: str) -> bool:
+    """Return whether a resource keeps a repository's images from the public, from some clients or from some regions."""
+    spec = resource.spec
+    if resource.kind == PROJECT_KIND:
+        return not spec.get("public") and globs.matches((repositories_of(resource.name),), repository)
+
+    is_enforced_admission = resource.kind == ADMISSION_KIND and spec.get("mode") != "warn"
+    is_restriction = is_enforced_admission or resource.kind == RESIDENCY_KIND or spec.get("effect") == "deny"
+    everything = repositories_of(resource.project) if resource.project else "**"
+    return is_restriction and globs.matches(tuple(spec.get("repositories") or [everything]), repository)
+
+
+def _has_same_effect(first: ResourceDocument, second: ResourceDocument) -> bool:
+    ignored = {"repositories": None}
+    return first.project == second.project and first.spec | ignored == second.spec | ignored
 
 
 def _replay_position(event: Event) -> int:

@@ -21,7 +21,8 @@ async def test_salvage_reports_purges_and_never_pushes_a_purged_manifest(tmp_pat
     def empty_cluster(request: httpx.Request) -> httpx.Response:
         methods.add(request.method)
         page: dict[str, object] = {"items": [], "next": None, "cursor": "0"}
-        return httpx.Response(200, json=page) if request.url.path.endswith("/events") else httpx.Response(404)
+        is_list = request.url.path.endswith(("/events", "/AdmissionPolicy"))
+        return httpx.Response(200, json=page) if is_list else httpx.Response(404)
 
     with closing(ImageNode(tmp_path)) as halted:
         halted.run(manifest("leaked"), manifest("index", "v1", children=["leaked"]), manifest("own", blobs=["layer"]))

@@ -46,6 +46,8 @@ async def statuses(halted: ImageNode, cluster: ImageNode) -> dict[str, str]:
                 found = txn.resolve(RepositoryName(name), parse_reference(reference))
                 if found:
                     return httpx.Response(200, headers={"docker-content-digest": str(found.digest)})
+            if request.url.path.endswith("/AdmissionPolicy"):
+                return httpx.Response(200, json={"items": [], "next": None})
             if not request.url.path.endswith("/events"):
                 return httpx.Response(404)
             after = request.url.params["after"].replace("latest", str(events.latest_cursor(txn)))

@@ -32,12 +32,13 @@ class Histories(NamedTuple):
     halted: ManagedNode
     cluster: ManagedNode
 
-    async def replay(self) -> dict[str, str]:
+    async def replay(self, **options: bool) -> dict[str, str]:
         app = with_salvage(Response(status_code=403), with_management(self.cluster.node.app, self.cluster.socket_app))
         transport = httpx.ASGITransport(app)
         async with httpx.AsyncClient(transport=transport, base_url="http://eu", headers={SALVAGE_HEADER: "1"}) as http:
             with self.halted.node.state_reader.snapshot() as txn:
-                writes = await Salvage(txn, self.halted.node.blobs, http, kinds=KIND_CATALOG, replay=True).run()
+                salvage = Salvage(txn, self.halted.node.blobs, http, kinds=KIND_CATALOG, replay=True, **options)
+                writes = await salvage.run()
         return {write.name: write.status for write in writes}
 
 
@@ -125,3 +126,47 @@ async def test_images_wait_for_the_rule_that_protects_them(
 
     await histories.cluster.apply(document(kind, "team", own))
     assert set((await histories.replay()).values()) == {"present", "replayed"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "project", "spec"),
+    [
+        ("ResidencyRule", "", {"allowed_regions": ["eu"]}),
+        ("AdmissionPolicy", "team", {"blocked_digests": [IMAGE.digest]}),
+        ("RoleBinding", "", {"subjects": ["robot:ci"], "role": "reader", "effect": "deny"}),
+    ],
+)
+async def test_a_conflicting_restriction_can_be_added_under_another_name(
+    histories: Histories, kind: str, project: str, spec: Json
+) -> None:
+    def rule(name: str, repository: str) -> Json:
+        return document(kind, name, spec | {"repositories": [repository]}) | {"project": project}
+
+    for node in histories:
+        await node.apply(document("Project", "team"))
+    await histories.halted.node.push_image("team/app", "private")
+    await histories.halted.apply(rule("limit", "team/app"))
+    await histories.cluster.apply(rule("limit", "team/other"))
+    assert (await histories.replay())["team/app:private"] == "failed"
+
+    await histories.cluster.apply(rule("salvaged", "team/app"))
+    assert (await histories.replay())["team/app:private"] == "replayed"
+
+
+@pytest.mark.parametrize(
+    ("side", "expression"), [("halted", "image.pushed_by != 'user:mallory'"), ("cluster", "image.age_seconds < 3600")]
+)
+async def test_a_new_pusher_or_age_needs_consent_if_a_policy_depends_on_it(
+    histories: Histories, side: str, expression: str
+) -> None:
+    await histories.halted.node.push_image("team/app", "new")
+    await histories.halted.node.push_image("other/app", "new")
+    await ScanningNode(histories.halted).push("team/app", IMAGE, "alias")
+    policy = document("AdmissionPolicy", "origin", {"repositories": ["team/**"], "expression": expression})
+    await getattr(histories, side).apply(policy)
+
+    statuses = await histories.replay()
+    assert statuses["team/app:new"] == "failed"
+    assert statuses["team/app:alias"] == statuses["other/app:new"] == "replayed"
+    assert list(statuses.values()).count("failed") == 2  # The image is not pushed by digest either.
+    assert (await histories.replay(as_new_pushes=True))["team/app:new"] == "replayed"

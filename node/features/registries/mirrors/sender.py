@@ -107,6 +107,8 @@ class MirrorSender:
         """Queue the skipped and running images of the projects, because their verdicts may have changed."""
         if not projects:
             return
+        if len(self._skipped) >= MAX_PROBLEMS:
+            self._compare_soon()
         for tag in chain(self._skipped, self._running):
             if project_of(tag.repository.value) in projects:
                 self._retries[tag] = None
@@ -238,18 +240,24 @@ class MirrorSender:
             is_pending = isinstance(error, ImageSkipped | ImageRefused) and error.is_pending
             if not is_pending:
                 problem = problem._replace(retry_at=math.inf)
-            self._record(self._skipped, tag, problem)
+            is_recorded = self._record(self._skipped, tag, problem)
+            if is_pending and not is_recorded:
+                self._compare_soon()
         except Exception as cause:
             failure = CopyError("target", cause) if isinstance(cause, RemoteError) else cause
             problem = self._note_failure(str(tag), failure, self._failed.get(tag))
             is_recorded = self._record(self._failed, tag, problem)
             if not is_recorded:
-                self._compare_at = min(self._compare_at, clock.monotonic() + MAX_RETRY_SECONDS)
+                self._compare_soon()
             if isinstance(failure, CopyError) and failure.side == "target":
                 await _wait_for_target(target, failure)
         else:
             self._failed.pop(tag, None)
             self._skipped.pop(tag, None)
+
+    def _compare_soon(self) -> None:
+        """Schedule a full comparison, which finds the images whose problems there was no room to record."""
+        self._compare_at = min(self._compare_at, clock.monotonic() + MAX_RETRY_SECONDS)
 
     def _record(self, problems: dict[MirroredTag, _Problem], tag: MirroredTag, problem: _Problem) -> bool:
         """Replace an image's problem, and return whether there was room for it."""

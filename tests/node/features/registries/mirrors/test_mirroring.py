@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import msgspec
@@ -19,11 +20,13 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import events
 from consensus.state.commands import TrimEvents
 from node.access import Caller
+from node.errors import ImageRefused
 from node.features.registries.distribution.client import RegistryClient
 from node.features.registries.distribution.session import RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
 from node.features.registries.mirrors import controller, sender
 from node.features.registries.mirrors.status import list_mirrors
+from node.features.registries.mirrors.transfer import MirrorTarget
 from node.features.security.inspection.model import Evidence
 from node.metadata.rpc import MetadataClient
 from node.outbound import Outbound
@@ -304,6 +307,27 @@ async def test_failures_beyond_the_limit_are_found_by_a_comparison(site: Site, m
     async with site.running():
         await until(lambda: any(status == 500 for *_, status in site.proxy.requests))
         site.proxy.fault = ""
+        await site.arrives(ONE, "v1")
+
+
+@pytest.mark.parametrize("is_pending", [True, False])
+async def test_skipped_images_beyond_the_limit_are_found_by_a_comparison(
+    site: Site, monkeypatch: pytest.MonkeyPatch, is_pending: bool
+) -> None:
+    monkeypatch.setattr(sender, "MAX_PROBLEMS", 0)
+    monkeypatch.setattr(sender, "MAX_RETRY_SECONDS", 0.05)
+    reconcile = MirrorTarget.reconcile
+    refuse = AsyncMock(side_effect=ImageRefused("it is blocked", is_pending=is_pending))
+    monkeypatch.setattr(MirrorTarget, "reconcile", refuse)
+    await site.api.apply(document("Project", "team"))
+    await site.push(ONE, "v1")
+    await site.mirror()
+    async with site.running():
+        await until(lambda: refuse.called)
+        monkeypatch.setattr(MirrorTarget, "reconcile", reconcile)
+        if not is_pending:
+            spec = {"repositories": ["team/**"], "mode": "warn", "blocked_digests": [ONE.digest]}
+            await site.api.apply(document("AdmissionPolicy", "relaxed", spec) | {"project": "team"})
         await site.arrives(ONE, "v1")
 
 

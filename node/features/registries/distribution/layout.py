@@ -4,7 +4,8 @@ One layout holds many repositories. A tag is an entry of index.json with the nam
 entry without a name. A layout is not trusted: all content is verified, and no file outside the directory is opened.
 
 All repositories share the files of a layout, and a manifest can mention any digest. An export therefore records what
-each repository had in CONTENTS_FILE, so that an import does not give it the images of another one.
+each repository had in CONTENTS_FILE, so that an import does not give it the images of another one. Without that
+record, a repository is refused if it would get content that another one has too, and that it may only have mentioned.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import asyncio
 import hashlib
 import os
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -22,7 +23,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from consensus.errors import DECODE_ERRORS, InvalidManifest, InvalidName
-from consensus.model.manifest import MAX_MANIFEST_BYTES, OCI_INDEX, parse_manifest
+from consensus.model.manifest import MAX_MANIFEST_BYTES, OCI_INDEX, is_opaque, parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type
 from consensus.model.tag_order import UNDATED, TagAge
 from consensus.system import atomic_file, disk
@@ -63,14 +64,32 @@ class _Contents(msgspec.Struct):
     blobs: set[str] = set()
 
 
-class LayoutReader:
-    """The `ImageSource` for a layout. The constructor and all methods raise RemoteError."""
+class _Unrecorded(msgspec.Struct):
+    """The digests that a repository reaches through the entries that other tools or release 0.10 have added.
 
-    def __init__(self, directory: Path) -> None:
+    `manifests` has those that a copy may read as manifests, and `proven` those that the repository must have had.
+    """
+
+    digests: set[str] = set()
+    manifests: set[Digest] = set()
+    proven: set[str] = set()
+
+
+class _DeclaredType(msgspec.Struct, rename="camel"):
+    media_type: str | None = None
+
+
+class LayoutReader:
+    """The `ImageSource` for a layout. The constructor and all methods raise RemoteError.
+
+    With `trust_lists`, the entries that CONTENTS_FILE lacks get all content that they mention.
+    """
+
+    def __init__(self, directory: Path, *, trust_lists: bool = False) -> None:
         self._directory = directory.resolve()
         self._references = defaultdict[RepositoryName, dict[Reference, Digest]](dict)
         self._media_types: dict[Digest, str] = {}
-        self._referrers = defaultdict[Digest, list[tuple[RepositoryName, Digest]]](list)
+        self._referrers = defaultdict[str, list[tuple[RepositoryName, Digest]]](list)  # By subject.
         self._dependents: set[Digest] = set()  # The children and referrers of other entries.
         self._entries: dict[object, dict[str, Any]] = {}
         try:
@@ -81,14 +100,23 @@ class LayoutReader:
             raise RemoteError(f"has an invalid index.json: {error}"[:400]) from None
 
         self._contents = self._read_contents()
-        self._unrecorded = self._find_unrecorded() if self._contents else set()
+        self._unrecorded = defaultdict[RepositoryName, _Unrecorded](_Unrecorded)
+        for repository in list(self._references):
+            self._unrecorded[repository] = self._find_unrecorded(repository)
+        self._disputed = {} if trust_lists else self._find_disputed()
 
     async def repositories(self) -> list[RepositoryName]:
         """Return the repositories that have images. UNNAMED can be among them."""
-        return [name for name in [*self._references] if await self.tags(name) or self.untagged(name)]
+        return [name for name in [*self._references] if self._has_tags(name) or self.untagged(name)]
 
     async def tags(self, repository: RepositoryName) -> list[Tag]:
-        """See `ImageSource.tags`."""
+        """See `ImageSource.tags`. Every copy calls this, so it also refuses a repository with disputed content."""
+        if repository in self._disputed:
+            raise RemoteError(
+                f"does not record in {CONTENTS_FILE} whether {repository} had {self._disputed[repository]}, which may "
+                "belong to another repository. Export to a new directory, or pass --trust-lists if you trust the "
+                f"writers of {repository}"
+            )
         return [reference for reference in self._references[repository] if isinstance(reference, Tag)]
 
     async def recorded_tags(self, repository: RepositoryName) -> list[RecordedTag]:
@@ -127,8 +155,8 @@ class LayoutReader:
 
     async def blob(self, repository: RepositoryName, digest: Digest) -> tuple[int | None, AsyncGenerator[bytes]]:
         """See `ImageSource.blob`."""
-        contents = self._contents.get(repository.value)
-        if contents and str(digest) not in contents.blobs and digest not in self._unrecorded:
+        is_recorded = str(digest) in self._recorded(repository).blobs
+        if not is_recorded and str(digest) not in self._unrecorded[repository].digests:
             raise RemoteError(f"has no blob {digest} in {repository}", 404)
 
         async def chunks() -> AsyncGenerator[bytes]:
@@ -141,17 +169,29 @@ class LayoutReader:
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
         """Return the referrers of a manifest, except those that were exported from another of the repositories."""
-        found = self._referrers.get(subject, ())
-        return [digest for name, digest in found if name in (repository, UNNAMED) or not await self.tags(name)]
+        return self._referrers_in(repository, str(subject))
+
+    def _referrers_in(self, repository: RepositoryName, subject: str) -> list[Digest]:
+        found = []
+        for name, digest in self._referrers.get(subject, ()):
+            is_elsewhere = repository.value in self._contents and self._exported_type(name, digest)
+            has_owner = name != UNNAMED and (is_elsewhere or self._has_tags(name))
+            if name == repository or not has_owner:
+                found.append(digest)
+        return found
+
+    def _has_tags(self, repository: RepositoryName) -> bool:
+        return any(isinstance(reference, Tag) for reference in self._references[repository])
 
     def _exported_type(self, repository: RepositoryName, digest: Digest) -> str:
         """Return the media type with which a manifest was exported from a repository, or "" if it was not."""
-        contents = self._contents.get(repository.value)
-        return contents.manifests.get(str(digest), "") if contents else ""
+        return self._recorded(repository).manifests.get(str(digest), "")
+
+    def _recorded(self, repository: RepositoryName) -> _Contents:
+        return self._contents.get(repository.value, _Contents())
 
     def _may_have_manifest(self, repository: RepositoryName, digest: Digest) -> bool:
-        contents = self._contents.get(repository.value)
-        return contents is None or str(digest) in contents.manifests or digest in self._unrecorded
+        return bool(self._exported_type(repository, digest)) or digest in self._unrecorded[repository].manifests
 
     def _read_contents(self) -> dict[str, _Contents]:
         if not (self._directory / CONTENTS_FILE).exists():
@@ -162,24 +202,59 @@ class LayoutReader:
         except DECODE_ERRORS as error:
             raise RemoteError(f"has an invalid {CONTENTS_FILE}: {error}"[:400]) from None
 
-    def _find_unrecorded(self) -> set[Digest]:
-        """Return the content of the entries that other tools or release 0.10 have added. Any repository may have it."""
-        pending: list[Digest] = []
-        for repository, references in self._references.items():
-            pending += [digest for digest in references.values() if not self._exported_type(repository, digest)]
+    def _find_unrecorded(self, repository: RepositoryName) -> _Unrecorded:
+        entries = list(self._references[repository].values())
+        for subject in self._recorded(repository).manifests:
+            entries += self._referrers_in(repository, subject)
 
-        visited = set[Digest]()
-        blobs = set[Digest]()
+        found = _Unrecorded(proven=set(map(str, entries)))
+        pending = [(digest, True) for digest in entries]  # With whether it was pushed as a manifest, not as a blob.
+        visited = set[tuple[Digest, bool]]()
         while pending:
-            digest = pending.pop()
-            if digest in visited:
+            digest, is_manifest = pending.pop()
+            if (digest, is_manifest) in visited or self._exported_type(repository, digest):
                 continue
-            visited.add(digest)
-            with suppress(RemoteError):
-                parsed = self._read_manifest(digest).parsed
-                pending += [*parsed.facts.manifests, *parsed.optional]
-                blobs.update(parsed.facts.blobs)
-        return visited | blobs
+            visited.add((digest, is_manifest))
+            found.manifests.add(digest)
+            found.digests.add(str(digest))
+            try:
+                manifest = self._read_manifest(digest)
+            except RemoteError:
+                continue
+
+            parsed = manifest.parsed
+            referrers = self._referrers_in(repository, str(digest))
+            was_checked = is_manifest and _declares_standard_type(manifest)
+            found.digests.update(map(str, parsed.facts.blobs))
+            found.proven.update(map(str, referrers))
+            if was_checked:
+                found.proven.update(map(str, parsed.facts.blobs))
+
+            pending += [(referrer, True) for referrer in referrers]
+            pending += [(child, was_checked and child not in parsed.ambiguous) for child in parsed.facts.manifests]
+            if is_opaque(manifest.media_type):
+                pending += [(mentioned, False) for mentioned in parsed.optional]
+        return found
+
+    def _find_disputed(self) -> dict[RepositoryName, str]:
+        """Return the repositories that reach another one's content without proof, each with one such digest."""
+        owners = Counter[str]()
+        for contents in self._contents.values():
+            owners.update(contents.blobs)
+
+        unproven = {}
+        for repository, found in self._unrecorded.items():
+            if repository != UNNAMED:  # Some tools list the children of all indexes without names.
+                digests = found.digests - self._recorded(repository).blobs
+                owners.update(digests)
+                unproven[repository] = digests - found.proven
+
+        disputed = {}
+        for repository, digests in unproven.items():
+            for digest in sorted(digests):
+                if owners[digest] > 1 and os.path.lexists(self._directory / _blob_name(Digest.parse(digest))):
+                    disputed[repository] = digest
+        return disputed
 
     def _read_index(self) -> bytes:
         with self._open("index.json") as file:
@@ -202,7 +277,7 @@ class LayoutReader:
             self._dependents.update(facts.manifests)
             if facts.subject:
                 self._dependents.add(digest)
-                self._referrers[facts.subject].append((repository, digest))
+                self._referrers[str(facts.subject)].append((repository, digest))
 
     def _read_manifest(self, digest: Digest, media_type: str = "") -> RemoteManifest:
         with self._open(_blob_name(digest)) as file:
@@ -235,7 +310,7 @@ class LayoutWriter(LayoutReader):
     """The `ImageTarget` for a layout. Use `writing_layout` to get one. Damaged files count as missing."""
 
     def __init__(self, directory: Path) -> None:
-        super().__init__(directory)
+        super().__init__(directory, trust_lists=True)
         self._intact: set[Digest] = set()
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
@@ -382,6 +457,16 @@ def _parse_name(annotations: dict[str, str]) -> tuple[RepositoryName, Tag | None
     parsed_repository = RepositoryName.parse(repository) if repository else UNNAMED
     parsed_tag = Tag.parse(tag) if tag else None
     return parsed_repository, parsed_tag
+
+
+def _declares_standard_type(manifest: RemoteManifest) -> bool:
+    """Without the field `mediaType`, the bytes can be pushed as an opaque manifest, whose blobs need not exist."""
+    if is_opaque(manifest.media_type):
+        return False
+    try:
+        return bool(msgspec.json.decode(manifest.content, type=_DeclaredType).media_type)
+    except DECODE_ERRORS:
+        return False
 
 
 def _flush_and_sync(file: BinaryIO) -> None:

@@ -103,7 +103,7 @@ def run_import(
             reader: LayoutReader | RegistryClient
             with _naming(str(source) if isinstance(source, Path) else source.url):
                 if isinstance(source, Path):
-                    reader = LayoutReader(source)
+                    reader = LayoutReader(source, trust_lists=options.trust_lists)
                 else:
                     http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
                     session = RegistrySession(http, source)

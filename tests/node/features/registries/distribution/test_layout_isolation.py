@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from chaos.harness.images import IMAGE_INDEX, build_index, descriptor_of, digest_of
+import pytest
+
+from chaos.harness.images import IMAGE_INDEX, build_index, descriptor_of, digest_of, write_layout_index
 from tests.support.access import secured_node
 from tests.support.security.images import Pushable, python_image
 from tests.support.security.node import ScanningNode
@@ -53,3 +55,46 @@ async def test_mentioning_a_digest_does_not_import_its_content(terminal: Termina
     blob = digest_of(PRIVATE.blobs[-1])
     names = ["victim/app", *(f"hostile/{name}" for name in ATTACKS)]
     assert [name for name in names if (await client.head(f"/v2/{name}/blobs/{blob}")).is_success] == ["victim/app"]
+
+
+def index_around(content: bytes, media_type: str) -> Pushable:
+    return Pushable(build_index([descriptor_of(content, media_type)]), IMAGE_INDEX, (content,))
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+async def test_unrecorded_entries_get_no_content_of_other_repositories(
+    terminal: Terminal, tmp_path: Path, has_record: bool
+) -> None:
+    untyped = json.loads(PRIVATE.manifest)
+    del untyped["mediaType"]
+    attacks = ATTACKS | {
+        "blob-as-child": index_around(PRIVATE.manifest + b"\t", "application/x-note"),
+        "opaque-child": index_around(json.dumps(untyped).encode(), PRIVATE.media_type),
+    }
+    hostile = {f"hostile/{name}": attack for name, attack in attacks.items()}
+    honest = {
+        "victim/app": PRIVATE,
+        "honest/copy": PRIVATE,
+        "honest/same-layers": index_around(PRIVATE.manifest + b"\n", PRIVATE.media_type),
+        "honest/note": note(digest_of(b"own"), blobs=(b"own",)),
+    }
+
+    layout = tmp_path / "older"
+    (layout / "blobs/sha256").mkdir(parents=True)
+    images = honest | hostile
+    for image in images.values():
+        for content in (image.manifest, *image.blobs):
+            (layout / "blobs" / digest_of(content).replace(":", "/")).write_bytes(content)
+    write_layout_index(layout, {f"{name}:v1": image.descriptor for name, image in images.items()})
+    if has_record:
+        blobs = [PRIVATE.digest, *map(digest_of, PRIVATE.blobs)]
+        record = {"victim/app": {"manifests": {PRIVATE.digest: PRIVATE.media_type}, "blobs": blobs}}
+        (layout / "meridian-contents.json").write_text(json.dumps(record))
+
+    await terminal.log_in(await terminal.node.robot("importer", "admin"))
+    report = await terminal.json(f"import oci:{layout}", code=1)
+    assert {failure["name"] for failure in report["failures"]} == hostile.keys()
+    assert report["verified_tags"] == len(honest)
+
+    await terminal.run(f"import oci:{layout} --repository hostile/blobs --tag v1", code=1)
+    await terminal.run(f"import oci:{layout} --repository hostile/blobs --trust-lists")

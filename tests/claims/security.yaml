@@ -396,6 +396,27 @@
     not hide the layers of a blocked image from a reader who knows their digests.
   exempt: warning
 
+- text: >-
+    A newer VEX attestation cannot reliably withdraw an older one, because a writer can remove it, or copy the image
+    without it.
+  exempt: warning
+
+- text: A later affected statement in the document of the same VexSource applies to every copy.
+  tests:
+    - node/features/security/admission/test_vulnerabilities.py::test_a_document_withdraws_an_attestation_in_every_copy_of_the_image
+
+- text: >-
+    An OCI layout without meridian-contents.json does not say which repository had a file. It cannot protect files that
+    no named image uses, or layers if the source allowed sparse indexes.
+  exempt: warning
+
+- text: An import refuses a repository that only mentions another's content.
+  tests:
+    - node/features/registries/distribution/test_layout_isolation.py::test_unrecorded_entries_get_no_content_of_other_repositories
+
+- text: Export such a layout again, to a new directory.
+  exempt: advice
+
 - text: The tags of cosign, such as sha256-DIGEST.sig, are exempt from tag rules unless a naming rule denies them.
   tests:
     - node/features/lifecycle/rules/test_digest_tags.py::test_only_the_suffixes_of_cosign_are_exempt

@@ -189,7 +189,8 @@ async def test_salvage_does_not_take_a_report_for_a_change(member: Member) -> No
     def cluster(request: httpx.Request) -> httpx.Response:
         """Respond as a cluster that has no event in common with the member, and has only reported the tag."""
         page = {"items": [report] * (request.url.params.get("after") == "0"), "next": None, "cursor": "0"}
-        return httpx.Response(200, json=page) if request.url.path.endswith("/events") else httpx.Response(404)
+        is_list = request.url.path.endswith(("/events", "/AdmissionPolicy"))
+        return httpx.Response(200, json=page) if is_list else httpx.Response(404)
 
     async with httpx.AsyncClient(base_url="http://cluster", transport=httpx.MockTransport(cluster)) as http:
         with member.api.services.state.snapshot() as txn:

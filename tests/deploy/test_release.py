@@ -121,7 +121,7 @@ def test_chart_has_the_version_and_deploys_the_image(release: Path) -> None:
 
     values = {
         "region": "eu",
-        "regions": {"eu": {"members": [{"address": "eu.test"}]}},
+        "regions": {"eu": {"members": [{"address": "eu.test", "role": "voter"}]}},
         "cluster": {"name": "test"},
         "image": {"repository": "localhost/meridian"},
     }

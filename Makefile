@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
 	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	bench-scale docs-reference etcd-stubs release minimal-root test-system
+	bench-scale docs-reference etcd-stubs release minimal-root whole-system
 
 help: ## List the targets.
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -135,9 +135,9 @@ test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, 
 	@mkdir -p build
 	$(SERIAL_PYTEST) --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
 
-# Each run is a target named system-ENGINE-SEED-DURATION, so `make -j2 -k test-system` runs two at a time.
+# Each run is a target named system-ENGINE-SEED-DURATION, so `make -j2 -k whole-system` runs two at a time.
 SYSTEM_RUNS ?= raft-4-1h raft-1-20m etcd-1-20m raft-2-20m etcd-2-20m raft-3-20m etcd-3-20m
-test-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
+whole-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
 
 system-%: $(DEV) install-etcd
 	$(BIN)/meridian chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))

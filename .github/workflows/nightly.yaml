@@ -29,3 +29,11 @@ jobs:
     with:
       command: make minimal-root
       minutes: 90
+
+  whole-system:
+    uses: ./.github/workflows/job.yaml
+    with:
+      command: |
+        .ci/install-clients
+        make -k whole-system
+      minutes: 270

@@ -1,4 +1,4 @@
-"""Runs the whole-system test briefly, with and without bugs. `make test-system` runs it for three hours."""
+"""Runs the whole-system test briefly, with and without bugs. `make whole-system` runs it for three hours."""
 
 from __future__ import annotations
 

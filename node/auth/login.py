@@ -21,6 +21,7 @@ from node.auth.key_uses import KeyUses
 from node.auth.passwords import PasswordThrottle
 from node.auth.principal import Login, Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, WORKLOAD_IDENTITY
+from node.auth.providers.redirects import require_known_sender
 from node.auth.state import AccessState, StateCache
 from node.auth.throttle import Rate, Throttle
 from node.config.addresses import client_key
@@ -146,6 +147,9 @@ class Logins:
 
         async def check() -> tuple[Login, str]:
             provider = await self.external.oidc_provider(state, name)
+            if "code" in grant and state.has_several_issuers:
+                require_known_sender(name, grant["redirect_uri"], grant["iss"])
+
             oidc = self.external.oidc
             redeem = oidc.redeem_device if "device_code" in grant else oidc.redeem_code
             identity = await redeem(provider, **grant)

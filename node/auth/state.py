@@ -40,6 +40,7 @@ from node.auth.providers.kinds import (
     WORKLOAD_IDENTITY,
     registered_issuers,
 )
+from node.auth.providers.redirects import has_several_issuers
 from node.auth.rules import BINDINGS, PROJECTS, Decision, Permissions, Policy, Rule, decode_roles
 from node.resources.kinds import HIDDEN_FIELD, ResourceKind
 
@@ -159,6 +160,11 @@ class AccessState:
     keys: Mapping[str, signing_keys.SigningKey]
     login_version: tuple[int, int] = (0, 0)
     _grants: dict[str, Grants] = field(default_factory=dict)
+
+    @property
+    def has_several_issuers(self) -> bool:
+        """Whether people log in at more than one OIDC issuer."""
+        return has_several_issuers(stored.spec for stored in self.providers.values())
 
     def grants(self, account: Account | None) -> Grants:
         """Return the grants of an account, or of anonymous clients for None."""

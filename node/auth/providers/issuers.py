@@ -35,6 +35,7 @@ class IssuerMetadata(msgspec.Struct, frozen=True):
     token_endpoint: str | None = None
     userinfo_endpoint: str | None = None
     token_endpoint_auth_methods_supported: tuple[str, ...] = ("client_secret_basic",)
+    authorization_response_iss_parameter_supported: object = False
 
 
 class _Cached(Generic[T]):

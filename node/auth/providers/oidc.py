@@ -66,6 +66,11 @@ class OidcClient:
         separator = "&" if "?" in url else "?"
         return f"{url}{separator}{_encode(query)}"
 
+    async def sends_iss(self, provider: OidcProvider) -> bool:
+        """Return whether the provider advertises that its redirects name their issuer (RFC 9207, section 3)."""
+        discovery = await self._issuer(provider).discover()
+        return discovery.authorization_response_iss_parameter_supported is True
+
     async def start_device(self, provider: OidcProvider, code_challenge: str) -> DeviceAuthorization:
         """Start a device login."""
         form = _login_parameters(provider, code_challenge)

@@ -34,7 +34,8 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-WITHOUT_HTML = {"/static/{name}", "/login/sso", "/login/callback"}  # The last two redirect, or show the error page.
+# The pages of single sign-on redirect, or show the error page.
+WITHOUT_HTML = {"/static/{name}", "/login/sso", "/login/callback", "/login/callback/provider/{name}"}
 PATHS = {
     "start": "/",
     "overview": "/operations/overview",

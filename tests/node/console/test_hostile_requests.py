@@ -64,3 +64,35 @@ async def test_a_provider_does_not_get_the_code_of_another_provider(secured: Sec
             reply = {"code": issuer.sign_in(url), "state": httpx.URL(url).params["state"], "iss": code_issuer}
             response = await browser.get("/ui/login/callback", params=reply)
             assert (response.status_code, issuer.count("/token")) == (status, redeemed)
+
+
+@pytest.mark.parametrize("sends_iss", [False, True])
+async def test_a_provider_does_not_get_the_code_of_one_that_sends_no_iss(secured: SecuredNode, sends_iss: bool) -> None:
+    browser = Browser(secured)
+    shared = "/ui/login/callback"
+    registered = shared if sends_iss else f"{shared}/provider/partner"
+
+    async def log_in(path: str, iss: str = "") -> tuple[int, str]:
+        url = httpx.URL((await browser.get("/ui/login/sso?provider=partner")).headers["location"])
+        reply = {"code": issuer.sign_in(str(url)), "state": url.params["state"], "iss": iss}
+        response = await browser.get(path, params=reply)
+        return response.status_code, httpx.URL(url.params["redirect_uri"]).path
+
+    async def add_provider(name: str, url: str) -> list[str]:
+        result = await secured.admin.apply(document("OidcProvider", name, {"issuer": url, "client_id": CLIENT_ID}))
+        return list(result["warnings"])
+
+    with running_issuer() as issuer:
+        issuer.discovery["authorization_response_iss_parameter_supported"] = sends_iss
+        assert not await add_provider("partner", issuer.url)
+        assert await log_in(shared) == (303, shared)
+
+        warnings = await add_provider("corp", "https://corp.example")
+        issuer.requests.clear()
+        for path in (shared, f"{shared}/provider/corp"):
+            assert await log_in(path) == (403, registered)
+        assert not issuer.count("/token")
+
+        assert await log_in(registered, issuer.url if sends_iss else "") == (303, registered)
+        assert issuer.requests[0].form["redirect_uri"].endswith(registered)
+        assert all(f"{shared}/provider/{name} " in " ".join(warnings) for name in ("corp", "partner"))

@@ -25,7 +25,8 @@ async def is_logged_in(browser: Browser) -> bool:
 
 async def test_only_the_login_pages_are_served_without_a_login(secured: SecuredNode) -> None:
     public = {each.path for each in CONSOLE.pages if each.is_public}
-    assert public == {"/static/{name}", "/login", "/login/sso", "/login/callback", "/logout"}
+    callbacks = {"/login/callback", "/login/callback/provider/{name}"}
+    assert public == {"/static/{name}", "/login", "/login/sso", *callbacks, "/logout"}
     browser = Browser(secured)
     for method in ("GET", "POST"):
         for path in (each for each in paths(method) if not each.startswith(("/ui/static", "/ui/log"))):

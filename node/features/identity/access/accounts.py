@@ -18,6 +18,7 @@ from node.access import ALL_REPOSITORIES, Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
 from node.auth.principal import Principal
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER
+from node.auth.providers.redirects import has_several_issuers, own_redirect_uri
 from node.auth.state import EXTERNAL_USER, Account
 from node.config.schema import MAX_PASSWORD_CHARACTERS, MIN_PASSWORD_CHARACTERS
 from node.errors import Conflict, NotFound
@@ -199,10 +200,24 @@ async def change_credentials(
 
 
 async def review_providers(review: Review) -> None:
-    """Require the names of identity providers to be unique, because they are part of the names of users and groups."""
+    """Require unique names, which are part of the names of users and groups, and warn about new redirect URIs."""
     for name, count in Counter(name for _, name, _ in review.after).items():
         if count > 1:
             raise ValueError(f"OidcProvider {name} and LdapProvider {name} cannot have the same name")
+
+    if not has_several_issuers(spec for _, _, spec in review.after):
+        return
+    had_several_issuers = has_several_issuers(spec for _, _, spec in review.before)
+    for kind, name, spec in review.after:
+        is_affected = not had_several_issuers or (kind, name, spec) not in review.before
+        if kind == OIDC_PROVIDER.name and is_affected:
+            cli_uri = own_redirect_uri("http://127.0.0.1/callback", name)
+            console_uri = own_redirect_uri("https://HOST/ui/login/callback", name)
+            review.warnings.append(
+                f"OidcProvider {name} is one of several issuers. Unless its discovery document sets "
+                "authorization_response_iss_parameter_supported, browser logins fail until you register the redirect "
+                f"URIs {cli_uri} and {console_uri} there, without wildcards."
+            )
 
 
 async def delete_users_of_deleted_providers(context: ControllerContext) -> None:

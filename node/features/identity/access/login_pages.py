@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from starlette.responses import RedirectResponse, Response
 
 from consensus.system import entropy
+from node.auth.providers.redirects import OWN_PATH_SUFFIX
 from node.console.client import Refusal, SessionTokens
 from node.console.routing import PageGroup
 from node.console.view import PREFIX, View
@@ -53,14 +54,16 @@ async def start_single_sign_on(view: View) -> Response:
     challenge = base64.urlsafe_b64encode(hashlib.sha256(verifier.encode()).digest()).decode().rstrip("=")
 
     request = sessions.AuthorizationRequest(view["provider"], challenge, view.origin + PREFIX + CALLBACK, state)
-    url = (await view.api.call(sessions.start_authorization, request)).url
+    authorization = await view.api.call(sessions.start_authorization, request)
 
     pending = {"state": state, "verifier": verifier, "provider": view["provider"], "next": view["next"][:500]}
+    pending["path"] = authorization.redirect_uri.removeprefix(view.origin)
     view.session.set("sso", urlencode(pending), SSO_SECONDS)
-    return RedirectResponse(url, 303)
+    return RedirectResponse(authorization.url, 303)
 
 
 @PAGES.get(CALLBACK, is_public=True)
+@PAGES.get(CALLBACK + OWN_PATH_SUFFIX, is_public=True)
 async def finish_single_sign_on(view: View) -> Response:
     """Exchange the provider's code for tokens, provided that this browser started the login."""
     pending = dict(parse_qsl(view.session.take("sso")))
@@ -69,6 +72,10 @@ async def finish_single_sign_on(view: View) -> Response:
     if not view["code"]:
         raise Refusal(403, f"the provider refused the login: {view['error_description'] or view['error']}")
 
+    path = view.request.scope["path"]
+    if path != pending.get("path", PREFIX + CALLBACK):
+        raise Refusal(403, "the authorization code is from another identity provider than the chosen one")
+
     try:
         tokens = await view.api.request_tokens(
             "authorization_code",
@@ -76,7 +83,7 @@ async def finish_single_sign_on(view: View) -> Response:
             code=view["code"],
             iss=view["iss"],
             code_verifier=pending.get("verifier", ""),
-            redirect_uri=view.origin + PREFIX + CALLBACK,
+            redirect_uri=view.origin + path,
         )
     except Refusal as refusal:  # A 401 would lead to the login page without the reason.
         raise Refusal(403 if refusal.status == 401 else refusal.status, *refusal.problems) from refusal

@@ -16,6 +16,7 @@ from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, REPOSITORY_ACTIONS, 
 from node.auth.principal import ACCOUNT_TYPES, Principal
 from node.auth.providers.identity import DeviceAuthorization
 from node.auth.providers.kinds import OIDC_PROVIDER
+from node.auth.providers.redirects import own_redirect_uri
 from node.auth.rules import Decision
 from node.auth.state import AccessState
 from node.config.schema import MAX_SESSION_SECONDS
@@ -77,9 +78,14 @@ class AuthorizationRequest(DeviceLoginRequest, frozen=True):
 
 
 class AuthorizationUrl(Schema, frozen=True):
-    """The URL to open in a browser."""
+    """The URL to open in a browser, and the redirect URI that it names. Release 0.10 omits the latter.
+
+    `redirect_uri` is the requested one, with `/provider/NAME` added if the provider needs its own. A client must refuse
+    a code that arrives anywhere else.
+    """
 
     url: str
+    redirect_uri: str = ""
 
 
 @operation("GET", "/auth/identity", Action.CONNECT)
@@ -191,10 +197,15 @@ async def list_providers(services: Services, _: ApiRequest) -> Page[ProviderSumm
 async def start_authorization(services: Services, request: AuthorizationRequest) -> AuthorizationUrl:
     """Start the OIDC code flow. Exchange the resulting code at /token, with the grant type `authorization_code`."""
     client, provider = await _oidc(services, request.provider)
+    state = await services.read(services.access.load)
+    redirect_uri = request.redirect_uri
+    if state.has_several_issuers and not await client.sends_iss(provider):
+        redirect_uri = own_redirect_uri(redirect_uri, request.provider)
+
     url = await client.authorization_url(
-        provider, redirect_uri=request.redirect_uri, state=request.state, code_challenge=request.code_challenge
+        provider, redirect_uri=redirect_uri, state=request.state, code_challenge=request.code_challenge
     )
-    return AuthorizationUrl(url=url)
+    return AuthorizationUrl(url=url, redirect_uri=redirect_uri)
 
 
 @operation("POST", "/auth/devices", Action.PUBLIC, Conflict)

@@ -26,7 +26,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
     """Run the code flow with PKCE (RFC 7636), and receive the code on a loopback port (RFC 8252)."""
     verifier, challenge = _new_verifier()
     state = entropy.token_bytes(16).hex()
-    redirects = queue.SimpleQueue[dict[str, str]]()
+    redirects = queue.SimpleQueue[tuple[str, dict[str, str]]]()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -41,7 +41,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
                 self.end_headers()
                 self.wfile.write(b"You can close this page and return to the terminal.\n")
             finally:
-                redirects.put(query)
+                redirects.put((urlsplit(self.path).path, query))
 
         def log_message(self, format: str, *args: object) -> None:
             """Print nothing, because the request line contains the code."""
@@ -51,13 +51,15 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
         request = sessions.AuthorizationRequest(
             provider=provider, code_challenge=challenge, redirect_uri=redirect_uri, state=state
         )
-        url = client.call(sessions.start_authorization, request).url
+        authorization = client.call(sessions.start_authorization, request)
+        redirect_uri = authorization.redirect_uri or redirect_uri
+        url = authorization.url
         click.echo(f"Open this URL in a browser on this machine, or use --device for another one:\n  {url}", err=True)
         threading.Thread(target=listener.serve_forever, args=(0.05,), daemon=True).start()
         if open_browser and url.startswith(("https://", "http://")):
             threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
         try:
-            query = redirects.get(timeout=BROWSER_SECONDS)
+            path, query = redirects.get(timeout=BROWSER_SECONDS)
         except queue.Empty:
             raise click.ClickException("the login was not completed in time; run `meridian login` again") from None
         finally:
@@ -65,6 +67,8 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
     if "code" not in query:
         reason = query.get("error_description") or query.get("error")
         raise click.ClickException(f"the provider {provider} refused the login: {reason!r}")
+    if path != urlsplit(redirect_uri).path:
+        raise click.ClickException(f"the authorization code is from another identity provider than {provider}")
 
     client.request_tokens(
         "authorization_code",

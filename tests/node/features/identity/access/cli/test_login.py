@@ -173,6 +173,30 @@ async def test_browser_login_accepts_only_its_own_redirect(
     assert "choose one of corp, other" in await terminal.run("login", code=2)
 
 
+@pytest.mark.parametrize("sends_iss", [False, True])
+async def test_browser_login_refuses_the_code_of_a_provider_that_sends_no_iss(
+    terminal: Terminal, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch, sends_iss: bool
+) -> None:
+    async def log_in(path: str, iss: str = "", code: int = 0) -> str:
+        def browse(url: str) -> None:
+            query = httpx.URL(url).params
+            reply = {"state": query["state"], "code": issuer.sign_in(url), "iss": iss}
+            httpx.get(httpx.URL(query["redirect_uri"]).join(path), params=reply, trust_env=False, verify=NO_TLS)
+
+        monkeypatch.setattr("webbrowser.open", browse)
+        return await terminal.run(f"login {terminal.url} --provider corp", code=code)
+
+    issuer.discovery["authorization_response_iss_parameter_supported"] = sends_iss
+    await add_provider(terminal, issuer)
+    await terminal.node.admin.apply(document("OidcProvider", "honest", {"issuer": "https://a.test", "client_id": "a"}))
+    for path in ("/callback", "/callback/provider/honest"):
+        assert "another identity provider" in await log_in(path, code=1)
+    assert not issuer.count("/token")
+
+    await (log_in("/callback", issuer.url) if sends_iss else log_in("/callback/provider/corp"))
+    assert await terminal.principal() == "user:corp/alice"
+
+
 async def test_device_login_polls_until_it_is_approved(
     terminal: Terminal, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

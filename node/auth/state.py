@@ -191,7 +191,7 @@ class AccessState:
         return subjects
 
     def _possible_groups(self, account: Account) -> set[str]:
-        """Return the groups with a deny rule that a user may be in, if the provider has not reported the user's."""
+        """Return the groups with a deny rule that a user may be in, if the reported groups may be incomplete."""
         if not (account.spec.get("has_unknown_groups") and self.policy.denied_groups):
             return set()
 

@@ -37,12 +37,15 @@ def node(tmp_path_factory: pytest.TempPathFactory, keycloak: Keycloak, group: st
     with node_for_providers(tmp_path_factory.mktemp("node")) as node:
         provider = {"kind": "OidcProvider", "name": "corp", "spec": keycloak.spec}
         apply(node, provider, binding("devs", "group:corp/devs", "writer", "team/**"))
+        # With these, a login needs the parameter iss, and a push needs confirmed scopes.
+        second = {"kind": "OidcProvider", "name": "partner", "spec": {"issuer": "https://a.test", "client_id": "a"}}
+        apply(node, second, binding("guests", "group:corp/guests", "writer", "team/**", effect="deny"))
         yield node
 
 
 def _log_in(node: NodeProcess, home: Path, username: str, option: str = "--no-browser") -> str:
     """Run `meridian login`, sign in at the URL that it prints, and return the refresh token that it has saved."""
-    command = [*MERIDIAN, "login", f"http://{node.address}", option]
+    command = [*MERIDIAN, "login", f"http://{node.address}", "--provider", "corp", option]
     environment = clean_environment({"XDG_CONFIG_HOME": str(home)})
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=home, env=environment, stdout=pipe, stderr=pipe, text=True) as login:

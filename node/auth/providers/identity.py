@@ -15,7 +15,7 @@ class ExternalIdentity:
         subject: The provider's stable id of the user, which is never given to another user.
         groups: The names of the user's groups.
         refresh_token: An OIDC provider's token with which the login can be checked again, or "".
-        has_unknown_groups: Whether `groups` may be empty only because the user has withheld them.
+        has_unknown_groups: Whether `groups` may be incomplete, because the user may have withheld a scope.
     """
 
     subject: str

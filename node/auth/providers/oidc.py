@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import hashlib
+import logging
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Annotated, TypeVar
 from urllib.parse import quote_plus, urlencode
@@ -24,9 +26,13 @@ _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 # Errors in the registry's own configuration or at the provider. They say nothing about the user.
 _PROVIDER_ERRORS = ("invalid_client", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable")
 _REFUSALS = ("invalid_grant", "invalid_request", "access_denied", "expired_token")
+_STANDARD_SCOPES = ("profile", "email", "address", "phone")  # OpenID Connect Core 1.0, section 5.4.
+_GOOGLE_SCOPE_PREFIX = "https://www.googleapis.com/auth/userinfo."  # Google reports `profile` and `email` with this.
 
 T = TypeVar("T")
 _Code = Annotated[str, Meta(pattern=r"^[ -~]{1,4096}\Z")]
+
+log = logging.getLogger(__name__)
 
 
 class _Tokens(msgspec.Struct):
@@ -99,18 +105,26 @@ class OidcClient:
         # The nonce ties the code to the verifier even at a provider that ignores PKCE.
         if claims.get("nonce") != _s256(_s256(code_verifier)):
             raise InvalidCredentials("the authorization code belongs to another login")
-        return await self._identify(provider, tokens, claims)
+        return await self._finish_login(provider, tokens, claims)
 
     async def redeem_device(self, provider: OidcProvider, *, device_code: str, code_verifier: str) -> ExternalIdentity:
         """Finish a device login, or raise AuthorizationPending."""
         form = {"grant_type": _DEVICE_GRANT, "device_code": device_code, "code_verifier": code_verifier}
         tokens = await self._post(provider, "token_endpoint", form, _Tokens)
-        return await self._identify(provider, tokens, await self._verify_id_token(provider, tokens))
+        return await self._finish_login(provider, tokens, await self._verify_id_token(provider, tokens))
 
     async def refresh(self, provider: OidcProvider, refresh_token: str) -> ExternalIdentity:
         """Return the user's current identity. The caller must check that the subject is still the same."""
         form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
-        tokens = await self._post(provider, "token_endpoint", form, _Tokens)
+        try:
+            # A provider refuses scopes that the login lacked, and names those that it grants unless they are the
+            # requested ones (RFC 6749, sections 6 and 5.1).
+            tokens = await self._post(provider, "token_endpoint", {**form, "scope": _scope(provider)}, _Tokens)
+            if tokens.scope is None:
+                tokens.scope = _scope(provider)
+        except InvalidCredentials:
+            tokens = await self._post(provider, "token_endpoint", form, _Tokens)
+
         tokens.refresh_token = tokens.refresh_token or refresh_token
         claims = await self._verify_id_token(provider, tokens) if tokens.id_token else {}
         return await self._identify(provider, tokens, claims)
@@ -154,7 +168,8 @@ class OidcClient:
             raise AuthorizationPending(error)
 
         code = f" ({error})" if error in (*_REFUSALS, *_PROVIDER_ERRORS) else ""  # Other text might contain a secret.
-        if error and error not in _PROVIDER_ERRORS and status in (200, 400, 401, 403):
+        exceeds_login = error == "invalid_scope" and "refresh_token" in form and "scope" in form
+        if error and (exceeds_login or error not in _PROVIDER_ERRORS) and status in (200, 400, 401, 403):
             raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
         raise unavailable(issuer.url, f"its {endpoint} responded with status {status}{code}")
 
@@ -168,6 +183,15 @@ class OidcClient:
         if authorized_party != provider.client_id:
             raise InvalidCredentials("the ID token was issued to another client")
         return claims
+
+    async def _finish_login(self, provider: OidcProvider, tokens: _Tokens, claims: Claims) -> ExternalIdentity:
+        """Identify the user. If the provider does not name the granted scopes, a refresh tests them."""
+        if tokens.scope is None and tokens.refresh_token:
+            with suppress(InvalidCredentials):
+                identity = await self.refresh(provider, tokens.refresh_token)
+                if identity.subject == claims["sub"]:
+                    return identity
+        return await self._identify(provider, tokens, claims)
 
     async def _identify(self, provider: OidcProvider, tokens: _Tokens, claims: Claims) -> ExternalIdentity:
         """Build the identity from the ID token's claims, if any, and take missing ones from the userinfo endpoint."""
@@ -184,14 +208,29 @@ class OidcClient:
 
         username = _username(provider, claims)
         groups = _groups(provider, claims)
-        are_groups_known = find_claim(claims, provider.groups_claim) is not None or _has_all_scopes(provider, tokens)
-        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "", not are_groups_known)
+        unconfirmed = sorted(_unconfirmed_scopes(provider, tokens, claims))
+        if unconfirmed:
+            log.warning(
+                "oidc_scopes_unconfirmed", extra={"issuer": issuer.url, "user": username, "scopes": unconfirmed}
+            )
+        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "", bool(unconfirmed))
 
 
-def _has_all_scopes(provider: OidcProvider, tokens: _Tokens) -> bool:
-    """Return whether the provider confirms each scope that may add claims. A user can edit those in the login's URL."""
-    granted = tokens.scope.split() if isinstance(tokens.scope, str) else []
-    return set(provider.scopes) <= {*granted, "openid", OFFLINE_SCOPE}
+def _unconfirmed_scopes(provider: OidcProvider, tokens: _Tokens, claims: Claims) -> set[str]:
+    """Return the scopes that may add groups, and that the user may have removed from the login's URL."""
+    needed = _scope_names(_scope(provider)) - {"openid", OFFLINE_SCOPE}
+    if isinstance(tokens.scope, str):
+        return needed - _scope_names(tokens.scope)
+
+    # Without refresh tokens, this provider cannot confirm any scope. The claim is then evidence of its only source.
+    can_confirm = bool(tokens.refresh_token) or OFFLINE_SCOPE in provider.scopes
+    has_one_source = len(needed.difference(_STANDARD_SCOPES)) <= 1
+    has_groups = find_claim(claims, provider.groups_claim) is not None
+    return set() if has_groups and has_one_source and not can_confirm else needed
+
+
+def _scope_names(scope: str) -> set[str]:
+    return {name.removeprefix(_GOOGLE_SCOPE_PREFIX) for name in scope.split()}
 
 
 def _username(provider: OidcProvider, claims: Claims) -> str:
@@ -218,10 +257,14 @@ def _groups(provider: OidcProvider, claims: Claims) -> tuple[str, ...]:
     return tuple(names)
 
 
+def _scope(provider: OidcProvider) -> str:
+    return " ".join(dict.fromkeys(("openid", *provider.scopes)))
+
+
 def _login_parameters(provider: OidcProvider, code_challenge: str) -> dict[str, str]:
     return {
         "client_id": provider.client_id,
-        "scope": " ".join(dict.fromkeys(("openid", *provider.scopes))),
+        "scope": _scope(provider),
         "code_challenge": code_challenge,
         "code_challenge_method": "S256",
     }

@@ -37,7 +37,7 @@ async def test_code_flow(client: OidcClient, issuer: FakeIssuer, provider: OidcP
     assert dict(parse_qsl(urlsplit(url).query)).items() >= expected.items()
     code = issuer.sign_in(url)
     assert await client.redeem_code(provider, code=code, code_verifier=VERIFIER, redirect_uri=CALLBACK) == ALICE
-    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys"]
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys", "/token"]
     assert issuer.requests[1].authorization == f"Basic {base64.b64encode(b'meridian:top%3Asecret').decode()}"
     assert issuer.requests[1].form["code_verifier"] == VERIFIER
     with pytest.raises(InvalidCredentials, match="another login"):
@@ -136,7 +136,8 @@ async def test_token_endpoint_errors(
     with pytest.raises(expected) as error:
         await client.refresh(provider, "old")
     assert "secret" not in str(error.value)
-    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token"]
+    retry_without_scopes = ["/token"] if expected is InvalidCredentials else []
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", *retry_without_scopes]
 
 
 @pytest.mark.parametrize(
@@ -205,3 +206,43 @@ async def test_a_claim_that_is_written_as_a_pointer_gets_the_same_checks(
     issuer.claims |= {"groups": None, "_claim_names": {"groups": "src1"}}
     with pytest.raises(InvalidCredentials, match="more groups"):
         await client.refresh(replace(provider, groups_claim="/groups"), "old")
+
+
+@pytest.mark.parametrize(
+    ("requested", "granted", "groups", "is_unknown"),
+    [
+        ("profile", "openid https://www.googleapis.com/auth/userinfo.profile", None, False),
+        ("profile offline_access", "email openid profile User.Read", None, False),
+        ("profile groups", "openid profile", ["devs"], True),
+        ("profile groups", None, ["devs"], False),
+        ("profile groups", None, None, True),
+        ("groups teams", None, ["devs"], True),
+        ("groups offline_access", None, ["devs"], True),
+    ],
+)
+async def test_scopes_of_a_login_without_a_refresh_token(
+    client: OidcClient, issuer: FakeIssuer, *, requested: str, granted: str | None, groups: object, is_unknown: bool
+) -> None:
+    provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=tuple(requested.split()))
+    id_token = issuer.token(preferred_username="alice", groups=groups)
+    issuer.responses["/token"] = (200, {"access_token": "a", "id_token": id_token, "scope": granted})
+    identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
+    assert identity.has_unknown_groups == is_unknown
+
+
+@pytest.mark.parametrize("groups", [None, ["devs"]])
+@pytest.mark.parametrize("refusal", ["", "invalid_scope", "invalid_request"])
+async def test_a_refresh_tests_the_scopes_of_a_provider_that_never_names_them(
+    client: OidcClient, issuer: FakeIssuer, monkeypatch: pytest.MonkeyPatch, groups: object, refusal: str
+) -> None:
+    def respond(path: str) -> tuple[int, object]:
+        if refusal and "groups" in issuer.requests[-1].form.get("scope", ""):
+            return 400, {"error": refusal}
+        return FakeIssuer.respond(issuer, path)
+
+    monkeypatch.setattr(issuer, "respond", respond)
+    issuer.claims["groups"] = groups
+    provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=("groups", "offline_access"))
+    identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
+    assert identity.has_unknown_groups == bool(refusal)
+    assert await client.refresh(provider, identity.refresh_token) == identity

@@ -182,7 +182,9 @@ async def test_a_user_who_drops_the_scope_of_the_groups_does_not_escape_their_de
     cases: list[tuple[list[str] | None, str | None, list[str]]] = [
         (["contractors"], None, ["open", "granted"]),
         (None, "openid profile", ["open"]),
-        ([], None, ["direct", "nested", "open"]),
+        ([], None, ["open"]),
+        (["staff"], "openid profile", ["open"]),
+        (["staff"], "openid profile groups", ["direct", "nested", "open"]),
         (None, None, ["open"]),
         (None, "openid profile groups", ["direct", "nested", "open"]),
     ]

@@ -167,7 +167,7 @@ async def test_browser_login_accepts_only_its_own_redirect(
     assert f"\n  {issuer.url}/authorization?" in await terminal.run(f"login {terminal.url}")
     assert await terminal.principal() == "user:corp/alice"
     assert statuses[0] == 400
-    assert [each.form["code"] for each in issuer.requests if each.path == "/token"] == ["genuine"]
+    assert [each.form["code"] for each in issuer.requests if "code" in each.form] == ["genuine"]
 
     await add_provider(terminal, issuer, "other")
     assert "choose one of corp, other" in await terminal.run("login", code=2)

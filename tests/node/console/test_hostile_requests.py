@@ -96,3 +96,16 @@ async def test_a_provider_does_not_get_the_code_of_one_that_sends_no_iss(secured
         assert await log_in(registered, issuer.url if sends_iss else "") == (303, registered)
         assert issuer.requests[0].form["redirect_uri"].endswith(registered)
         assert all(f"{shared}/provider/{name} " in " ".join(warnings) for name in ("corp", "partner"))
+
+
+async def test_a_logout_says_that_the_session_of_a_program_continues(secured: SecuredNode) -> None:
+    with running_issuer() as issuer:
+        spec = {"issuer": issuer.url, "audience": CLIENT_ID, "claims": {"sub": ["id-1"]}}
+        await secured.admin.apply(document("WorkloadIdentity", "ci", spec))
+        for credentials in (("workload+ci", issuer.token()), await secured.robot("ci")):
+            session, _ = await secured.log_in(credentials)
+            assert (await secured.call(session, "POST", "/auth/logout")).status_code == 409
+
+            browser = await Browser(secured).log_in(credentials)
+            response = await browser.send_form("/ui/logout", {}, follow_redirects=True)
+            assert "could not be revoked" in response.text

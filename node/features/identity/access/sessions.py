@@ -154,13 +154,19 @@ async def _decide_for(services: Services, principal: str, action: Action, reposi
 
 @operation("POST", "/auth/logout", Action.CONNECT, Conflict)
 async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
-    """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid."""
+    """Revoke the access and refresh tokens of a user's session. Keys and personal access tokens stay valid.
+
+    A token that was issued for a key or a CI identity cannot be revoked by itself, and gets 409.
+    """
     caller = services.caller
+    if caller.name.startswith("workload:"):
+        raise Conflict("the session of a CI identity lasts until it expires, or the identity is changed or deleted")
     if not (isinstance(caller, Principal) and caller.account and _has_session(caller)):
-        if request.everywhere:
+        has_token = isinstance(caller, Principal) and bool(caller.login.session)
+        if request.everywhere or has_token:
             raise Conflict(
                 "no session was ended, because that needs a login with a password or single sign-on. To end the "
-                "sessions of a key, revoke it. To end those of a CI identity, change or delete it."
+                "sessions of a key, revoke it."
             )
         return AccountChanged(principal=caller.name)
 

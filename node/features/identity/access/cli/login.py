@@ -194,7 +194,8 @@ def logout(server: str | None, everywhere: bool) -> None:
     """End a session, and delete its saved login.
 
     SERVER is the name or the server of a login, by default the current one. The session's tokens are refused in every
-    region from now on. Robot keys and personal access tokens stay valid until they are revoked.
+    region from now on. Robot keys and personal access tokens stay valid until they are revoked, and the session of a
+    CI identity until it expires.
 
     \b
     Examples:
@@ -216,8 +217,6 @@ def logout(server: str | None, everywhere: bool) -> None:
     with edit_logins() as logins:
         logins.remove(saved.name)
     click.echo(f"logged out of {saved.server}")
-    if saved.username.startswith("workload+"):
-        warn("copies of a CI identity's tokens stay valid until its session expires, or the identity is changed")
 
 
 def _find_login(logins: SavedLogins, text: str | None) -> SavedLogin:

@@ -227,3 +227,4 @@ async def test_workload_login_reads_its_token_file_again(
     await terminal.run("auth whoami", code=1)
     (tmp_path / "token").write_text(issuer.token())
     assert await terminal.principal() == "workload:ci"
+    assert "the session was not ended" in await terminal.run("logout")

@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFacts
+from consensus.model.merges import ResourceMerge
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import valid_part_digests
 from consensus.model.rules import Violation
@@ -361,13 +362,15 @@ class WriteResources(Command, frozen=True):
     """A command that puts and deletes resources atomically.
 
     `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have. From
-    cluster version 11 on, a key can also be the label of a `consensus.state.resources.Section`.
+    cluster version 11 on, a key can also be the label of a `consensus.state.resources.Section`, and `merges` lets
+    writes succeed although their resources do not have the expected versions.
     """
 
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
 
     writes: tuple[ResourceWrite, ...]
     unchanged: dict[Label, Index] = {}  # noqa: RUF012
+    merges: tuple[ResourceMerge, ...] = ()
 
 
 class MarkBlobs(Command, frozen=True):

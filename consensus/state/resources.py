@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.merges import MERGES_VERSION, ResourceMerge
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, PROJECTS_VERSION, project_of_resource
 from consensus.model.resource_index import StoredResource as StoredResource  # noqa: PLC0414
 from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
@@ -56,23 +57,40 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not all(_can_be_enforced(write, ctx.cluster_version) for write in command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+    if command.merges and ctx.cluster_version < MERGES_VERSION:
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
 
+    merges = {merge.position: merge for merge in command.merges}
     changed = []
-    for write in command.writes:
+    for position, write in enumerate(command.writes):
         row = ctx.row("SELECT version, spec, owner FROM resources WHERE kind = ? AND name = ?", write.kind, write.name)
         version, spec, owner = row or (0, None, write.owner)
-        if write.expected not in (None, version):
+        effective = write if write.expected in (None, version) else _merged(write, merges.get(position), spec, owner)
+        if effective is None:
             return conflict(ctx)
-        if spec != write.spec or owner != write.owner:
-            changed.append((write, spec))
+        if spec != effective.spec or owner != effective.owner:
+            changed.append((effective, spec))
 
     for write, old_spec in changed:
         _write(ctx, write)
         if write.kind in _ON_WRITE:
             _ON_WRITE[write.kind](ctx, write.name, old_spec, write.spec)
     return ctx.done(ctx.index, created=bool(changed))
+
+
+def _merged(write: ResourceWrite, merge: ResourceMerge | None, spec: bytes | None, owner: str) -> ResourceWrite | None:
+    """Return the write to make to a resource that has changed to `spec` and `owner`, or None for a conflict."""
+    is_decoded_by_apply = write.kind in ENFORCED_SPECS or write.kind in _ON_WRITE
+    if merge is None or spec is None or is_decoded_by_apply:
+        return None
+    try:
+        if not merge.accepts(spec, owner):
+            return None
+        return write if write.spec is None else msgspec.structs.replace(write, spec=merge.combine(spec, write.spec))
+    except DECODE_ERRORS:
+        return None
 
 
 def kind_mod_index(ctx: ApplyContext, kind: str) -> int:

@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from consensus.model.merges import MERGES_VERSION, ResourceMerge
 from consensus.proposer import Proposer
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import get_resource
+from consensus.state.resources import StoredResource, get_resource
 from consensus.system import clock, entropy
 from node.auth.kinds import ActionName
 from node.errors import Conflict
@@ -114,15 +115,23 @@ def with_credentials(spec: Spec, credentials: list[Credential]) -> Spec:
 
 
 async def update_resource(
-    read: BackgroundReader, proposer: Proposer, kind: str, name: str, change: Callable[[Spec | None], Spec | None]
+    read: BackgroundReader,
+    proposer: Proposer,
+    kind: str,
+    name: str,
+    change: Callable[[Spec | None], Spec | None],
+    *,
+    merge: Callable[[StoredResource, Spec], ResourceMerge] | None = None,
 ) -> None:
     """Replace a stored spec with the result of `change`, atomically. None stands for a resource that does not exist.
 
-    `change` is called again if the resource changes in the meantime. Its exceptions propagate.
+    `change` is called again if the resource changes in the meantime. Its exceptions propagate. `merge` takes the
+    stored resource and the new spec, and describes how to make the write despite such a change.
 
     Raises:
         Conflict: the cluster version is too low, or the resource keeps changing.
     """
+    can_merge = await read(lambda txn: txn.cluster_version) >= MERGES_VERSION
     for _ in range(WRITE_ATTEMPTS):
         stored = await read(lambda txn: get_resource(txn, kind, name))
         spec = change(msgspec.json.decode(stored.spec) if stored else None)
@@ -131,7 +140,8 @@ async def update_resource(
         owner = stored.owner if stored else ""
 
         write = ResourceWrite(kind, name, encoded, version, owner)
-        result = await proposer.propose(WriteResources((write,)))
+        merges = (merge(stored, spec),) if merge and can_merge and stored and spec else ()
+        result = await proposer.propose(WriteResources((write,), merges=merges))
         if result.status is ResultStatus.DONE:
             return
         await asyncio.sleep(0.05 * entropy.fraction())

@@ -298,7 +298,7 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
 
 _BINDINGS: dict[str, Any] = {"review": review_bindings, "related": ("Role", "RoleBinding")}
 
-USER = ResourceKind("User", User, group=KindGroup.ACCESS)
+USER = ResourceKind("User", User, group=KindGroup.ACCESS, is_account=True)
 PROJECT = ResourceKind(PROJECT_KIND, Project, group=KindGroup.ACCESS, since=PROJECTS_VERSION)
 ROBOT = ResourceKind(
     "Robot",
@@ -308,6 +308,7 @@ ROBOT = ResourceKind(
     related=("Robot",),
     max_per_project=100,
     selects_repositories=False,
+    is_account=True,
     is_independent=True,
     is_reviewed_per_project=True,
 )

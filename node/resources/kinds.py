@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 import msgspec
 from msgspec import Meta
 
+from consensus.model.merges import CREDENTIALS_FIELD
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands import ResourceWrite
 from consensus.state.resources import get_resource
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from node.schemas.resources import ResourceChange
 
 SINGLETON_NAME = "default"
-HIDDEN_FIELD = "_credentials"  # A field of a stored spec that no document can read, and that `apply` preserves.
+HIDDEN_FIELD = CREDENTIALS_FIELD  # A field of a stored spec that no document can read, and that `apply` preserves.
 ORIGIN_FIELD = "origin"  # A document with this field in its spec replaces only a resource that has the same value.
 
 MAX_SECRET_CHARACTERS = 16_384
@@ -111,6 +112,7 @@ class ResourceKind(Generic[S]):
         affects_projects: Whether a cluster-wide resource can contradict those of projects, so `review` needs them all.
         is_independent: Whether resources of this kind cannot contradict each other. An administrator's change then does
             not start again if another one changes, so nobody can delay a revocation.
+        is_account: Whether deleting or disabling a resource revokes access (see `node.resources.revocations`).
         is_reviewed_per_project: Whether `review` can check a project's resources without the cluster-wide ones of this
             kind. Set it if maintainers can write those, so that they cannot delay the changes of other projects.
         on_delete: A function of the keys of deleted resources. It returns the writes to other resources that accompany
@@ -135,6 +137,7 @@ class ResourceKind(Generic[S]):
     selects_repositories: bool = True
     affects_projects: bool = False
     is_independent: bool = False
+    is_account: bool = False
     is_reviewed_per_project: bool = False
     on_delete: Callable[[ReadTxn, list[Key]], list[ResourceWrite]] | None = None
     authorize: Callable[[Caller, list[ResourceChange]], None] | None = None

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from consensus.model.merges import ResourceMerge
 from consensus.model.projects import PROJECTS_VERSION, project_of_resource, qualified_name
 from consensus.state.commands import ResourceWrite
 from consensus.state.resources import Section, StoredResource, list_section, section_mod_index
@@ -77,7 +78,8 @@ class Pruning:
 class Plan:
     """The resources that were read, the mod indexes of their sections, and the changes to make.
 
-    `relied_on` has the sections that must be unchanged when the writes are committed.
+    `relied_on` has the sections that must be unchanged when the writes are committed. `revocations` has the merges
+    of the writes that disable or delete accounts.
     """
 
     current: dict[Key, StoredResource]
@@ -86,6 +88,7 @@ class Plan:
     changes: list[ResourceChange] = field(default_factory=list)
     writes: dict[Key, ResourceWrite] = field(default_factory=dict)
     relied_on: set[Section] = field(default_factory=set)
+    revocations: dict[Key, ResourceMerge] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
 
     def specs_after(self) -> dict[Key, bytes]:
@@ -98,6 +101,10 @@ class Plan:
         """Return the resources of some kinds, before or after the change."""
         specs = self.specs_after() if changed else {key: stored.spec for key, stored in self.current.items()}
         return [(kind, name, spec) for (kind, name), spec in specs.items() if kind in kinds]
+
+    def merges(self) -> tuple[ResourceMerge, ...]:
+        """Return the field `merges` of `WriteResources`, which needs the same cluster version as projects."""
+        return tuple(self.revocations.values()) if self.has_projects else ()
 
     def preconditions(self) -> dict[str, int]:
         """Return `relied_on` as the field `unchanged` of `WriteResources`."""

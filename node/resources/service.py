@@ -22,7 +22,7 @@ from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
-from node.resources import glob_limits, origins
+from node.resources import glob_limits, origins, revocations
 from node.resources.deletions import AccompanyingWrites
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
@@ -221,7 +221,8 @@ class ResourceService:
         async for key, entry in paced(wanted.items(), current_actor.get().share):
             stored = plan.current.get(key)
             self._authorize(caller, key, entry, stored)
-            _check_preconditions(entry, stored)
+            if not (self.kinds[key.kind].is_account and revocations.only_disables(entry, stored)):
+                _check_preconditions(entry, stored)
             origins.check_origin(entry, stored, caller)
             if stored is None and entry.document.expected_repositories is not None:
                 await self._read(partial(origins.check_repositories, entry))
@@ -235,11 +236,17 @@ class ResourceService:
             self._prune(plan, wanted, pruning, caller)
         if not caller.allows(Action.MANAGE):
             self._limit_delegation(plan, caller)
+        async for position, key in paced(enumerate(plan.writes), current_actor.get().share):
+            if self.kinds[key.kind].is_account:
+                revocations.protect(plan, key, position, wanted.get(key))
 
         self._check_projects(plan, wanted)
         self._check_counts(plan, wanted)
         self._check_globs(plan, wanted, caller)
-        for section in pruned_sections | self._relied_on(plan, wanted, caller):
+
+        # A concurrent change to an account counts as the later one, because any user could otherwise prevent pruning.
+        fixed_sections = {section for section in pruned_sections if not self.kinds[section.kind].is_account}
+        for section in fixed_sections | self._relied_on(plan, wanted, caller):
             is_read = section in plan.mod_indexes  # Pruning in all projects reads whole kinds instead.
             plan.relied_on.add(section if is_read else Section(section.kind, None))
         return plan
@@ -276,14 +283,18 @@ class ResourceService:
     def _relied_on(self, plan: Plan, wanted: dict[Key, Wanted], caller: Caller) -> set[Section]:
         is_administrator = caller.allows(Action.MANAGE)
         # A document that needs no write must still be unchanged when the others are written. A project must not delay
-        # an administrator, though, so its change counts as the later one unless the document states a version.
+        # an administrator, though, so its change counts as the later one unless the document states a version. The
+        # same holds for an account, which changes with its credentials.
         sections = set()
         for key, entry in wanted.items():
-            may_change = is_administrator and bool(key.project) and entry.document.version is None
+            must_not_delay = self.kinds[key.kind].is_account or (is_administrator and bool(key.project))
+            may_change = must_not_delay and entry.document.version is None
             if key not in plan.writes and not may_change:
                 sections.add(key.section)
 
         for key, write in plan.writes.items():
+            if revocations.is_always_valid(plan, key):
+                continue
             dependencies = self._dependencies(key, is_deletion=write.spec is None)
             if is_administrator and self.kinds[key.kind].is_independent:
                 dependencies = {section for section in dependencies if section.kind != key.kind}
@@ -482,7 +493,7 @@ class ResourceService:
 
     async def _propose(self, plan: Plan, accompanying: tuple[ResourceWrite, ...]) -> CommandResult:
         try:
-            command = WriteResources((*plan.writes.values(), *accompanying), plan.preconditions())
+            command = WriteResources((*plan.writes.values(), *accompanying), plan.preconditions(), plan.merges())
             return await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(

@@ -289,4 +289,5 @@ WORKLOAD_IDENTITY = ResourceKind(
     related=("WorkloadIdentity",),
     max_per_project=50,
     is_independent=True,
+    is_account=True,
 )

@@ -22,6 +22,7 @@ from chaos.harness.images import CONFIG, LAYER, build_index, build_manifest, des
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, parse_manifest
 from consensus.model.members import EtcdTarget, Member, Membership, TermStart
+from consensus.model.merges import ResourceMerge
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
@@ -157,6 +158,7 @@ def write_commands(log: LogWriter) -> None:
     _write_repositories(log)
     _write_project(log)
     _write_shares(log)
+    _write_merges(log)
     _write_resources(log)
     log.propose(c.SaveCursor("golden", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
@@ -440,6 +442,16 @@ def _write_removals(log: LogWriter) -> None:
     log.propose(removal)
     log.propose(c.RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
     log.propose(c.PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
+
+
+def _write_merges(log: LogWriter) -> None:
+    current = b'{"description":"a","_credentials":[{"id":"1","type":"password"},{"id":"2","type":"key"}]}'
+    log.propose(c.WriteResources((c.ResourceWrite("User", "merged", current),)))
+
+    write = c.ResourceWrite("User", "merged", b'{"disabled":true,"_credentials":[{"id":"3","type":"password"}]}', 1)
+    merge = ResourceMerge(0, "", b'{"origin":null}', "1", ("disabled",), ("password",))
+    for status in (c.ResultStatus.DONE, c.ResultStatus.CONFLICT):
+        log.propose(c.WriteResources((write,), merges=(merge,)), status)
 
 
 def _write_resources(log: LogWriter) -> None:

@@ -110,7 +110,8 @@ async def save(view: View) -> Response:
     kind = await _find_kind(view)
     current = await _find_resource(view)
     version = view.number("version")
-    if current and current.version != version:
+    disables_account = kind.name in ("User", "Robot") and view["spec.disabled"]  # The API then checks the version.
+    if current and current.version != version and not disables_account:
         message = f"{current.updated_by} has changed this resource since you opened it, so nothing was saved"
         raise Refusal(409, f"{message}. Open it again to see the change.")
     if current and current.read_only:

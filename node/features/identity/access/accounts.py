@@ -7,12 +7,14 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated
 
+import msgspec
 from msgspec import Meta
 
+from consensus.model.merges import ResourceMerge
 from consensus.model.projects import repositories_of
 from consensus.model.spec import ResourceName
 from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
+from consensus.state.resources import StoredResource, list_resources
 from consensus.state.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
@@ -29,6 +31,7 @@ from node.management.services import Services
 from node.resources.deletions import AccompanyingWrites
 from node.resources.kinds import Review
 from node.resources.plan import Key
+from node.resources.revocations import merge_into
 from node.schemas.api import ApiRequest, Limit, NameCursor, Page, page_of
 from node.schemas.base import Schema
 from node.schemas.resources import ResourceDocument
@@ -146,7 +149,7 @@ async def set_password(services: Services, change: PasswordChange) -> AccountCha
         others = [credential for credential in credentials if credential.type != "password"]
         return [password, *others]
 
-    await change_credentials(services, account, replace_password)
+    await change_credentials(services, account, replace_password, replaced_types=("password",))
     return AccountChanged(principal=principal)
 
 
@@ -179,9 +182,16 @@ async def find_account(services: Services, principal: str) -> Account:
 
 
 async def change_credentials(
-    services: Services, account: Account, change: Callable[[list[Credential]], list[Credential]]
+    services: Services,
+    account: Account,
+    change: Callable[[list[Credential]], list[Credential]],
+    *,
+    replaced_types: tuple[str, ...] | None = None,
 ) -> None:
     """Replace the credentials of an account with the result of `change`, whose exceptions propagate.
+
+    A revocation gives `replaced_types`, and concurrent changes then cannot delay it. Its `change` must replace all
+    credentials of those types or, if no type is given, only remove credentials.
 
     Raises:
         Conflict: the account or the caller's own credential has changed since the request was authorized.
@@ -196,7 +206,14 @@ async def change_credentials(
             raise Conflict(f"{account.name} has changed in the meantime; retry")
         return with_credentials(spec, change(credentials))
 
-    await update_resource(services.read, services.proposer, account.kind, account.resource, update)
+    def merge_revocation(stored: StoredResource, spec: Spec) -> ResourceMerge:
+        kept = credentials_of(spec)
+        removed_ids = [old.id for old in credentials_of(msgspec.json.decode(stored.spec)) if old not in kept]
+        own_id = caller_credential_id if services.caller.name == account.name else ""
+        return merge_into(stored, 0, expected_credential=own_id, credentials=replaced_types or tuple(removed_ids))
+
+    merge = None if replaced_types is None else merge_revocation
+    await update_resource(services.read, services.proposer, account.kind, account.resource, update, merge=merge)
 
 
 async def review_providers(review: Review) -> None:

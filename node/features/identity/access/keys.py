@@ -127,7 +127,7 @@ async def create_robot_key(services: Services, request: RobotKeyRequest) -> NewK
         kept = [replace(old, expires_ms=min(old.expires_ms or deadline_ms, deadline_ms)) for old in credentials]
         return _with_key(kept, key)
 
-    await change_credentials(services, account, rotate)
+    await change_credentials(services, account, rotate, replaced_types=None if request.overlap_seconds else ("key",))
     return _new_key(account, key, secret)
 
 
@@ -236,7 +236,7 @@ async def _delete_key(services: Services, account: Account, id_or_name: str) -> 
             raise NotFound(f"{account.name} has no such key or token")
         return kept
 
-    await change_credentials(services, account, delete)
+    await change_credentials(services, account, delete, replaced_types=())
     return AccountChanged(principal=account.name)
 
 

@@ -184,7 +184,10 @@ async def log_out(services: Services, request: LogoutRequest) -> AccountChanged:
             ended[login.session] = now_ms + 1000 * MAX_SESSION_SECONDS
         return replace(credential, ended_sessions=ended)
 
-    await change_credentials(services, caller.account, lambda credentials: list(map(end_session, credentials)))
+    replaced_types = ("password", "external") if request.everywhere else None
+    await change_credentials(
+        services, caller.account, lambda credentials: list(map(end_session, credentials)), replaced_types=replaced_types
+    )
     return AccountChanged(principal=caller.name)
 
 

@@ -293,6 +293,16 @@ def _encode_messages(page: EventPage) -> bytes:
     return b"".join(messages)
 
 
+def _visible_detail(caller: Caller, event: events.Event) -> str:
+    """Return an event's detail without the names of repositories that are hidden from the caller."""
+    if event.resource.startswith("release-moved/"):  # This report of unusual activity belongs to no repository.
+        _, _, image = event.detail.partition(" moved the release tag ")
+        repository, _, _ = image.partition(":")
+        if not _is_visible(caller, repository):
+            return f"{event.resource.removeprefix('release-moved/')} moved a release tag in a hidden repository"
+    return events.visible_detail(event.detail, partial(_is_visible, caller))
+
+
 def _to_record(caller: Caller, event: events.Event) -> EventRecord:
     may_audit = caller.allows(Action.AUDIT, event.repository or ALL_REPOSITORIES)
     return EventRecord(
@@ -308,6 +318,6 @@ def _to_record(caller: Caller, event: events.Event) -> EventRecord:
         digest=event.digest,
         previous=event.previous,
         resource=event.resource,
-        detail=events.visible_detail(event.detail, partial(_is_visible, caller)),
+        detail=_visible_detail(caller, event),
         hash=event.hash.hex() if may_audit else "",
     )

@@ -27,6 +27,7 @@ ORIGIN_HASH_LENGTH = 8
 MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
 MAX_DESCRIPTION_LENGTH = 1000
 
+_ACCOUNT_RESTRICTIONS = ("disabled", "repositories", "allowed_networks")
 _HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
 
 
@@ -170,6 +171,8 @@ class Draft:
         if harbor_id is not None:
             description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
             spec = spec | {"description": description, ORIGIN_FIELD: self.origin(harbor_id)}
+        if kind in (USER.name, ROBOT.name):
+            spec = self._with_restrictions(_Key(kind, project, name), spec)
 
         owner = owner or self._owner
         fields = {"kind": kind, "name": name, "project": project, "owner": owner, "imported_from": self._owner}
@@ -188,6 +191,14 @@ class Draft:
         self._taken.add(_key_of(document))
         self._counts[kind, project] += 1
         return name
+
+    def _with_restrictions(self, key: _Key, spec: dict[str, Any]) -> dict[str, Any]:
+        """Keep an account's current restrictions. It has its own credentials here, which may have been stolen."""
+        current = self._imported.get(key, {})
+        if current.get("disabled") and not spec.get("disabled"):
+            account = f"{key.kind.lower()} {qualified_name(key.project, key.name)}"
+            self.omit("", account, "it is disabled in Meridian, and stays so until you enable it there")
+        return spec | {name: current[name] for name in _ACCOUNT_RESTRICTIONS if name in current}
 
     def add_all(self, kind: str, specs: Sequence[tuple[str, dict[str, Any]]], project: str) -> None:
         """Add named resources that are correct only together. If one raises Unconvertible, none is added."""

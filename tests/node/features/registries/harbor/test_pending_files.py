@@ -282,3 +282,17 @@ async def test_the_sboms_of_scans_are_not_taken_for_other_images(
     assert await Repo(node.api, "team/app").delete(sbom)
     await terminal.run(command(harbor, "--reset-times"))
     await terminal.run("apply -f harbor.yaml")
+
+
+async def test_a_later_import_keeps_accounts_disabled_and_confined(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team", members=[member("ann", 1)])
+    harbor.robots = [robot("robot$ci", {"team": ["repository:push"]})]
+    await terminal.run(command(harbor))
+    await terminal.run("apply -f harbor.yaml")
+
+    limits = {"disabled": True, "repositories": ["team/app"], "allowed_networks": ["10.0.0.0/8"]}
+    await terminal.node.admin.apply(document("User", "ann", {"disabled": True}), document("Robot", "ci", limits))
+    before = await terminal.run("export")
+    await terminal.run(command(harbor, "--resources-file again.yaml"))
+    await terminal.run("apply -f again.yaml")
+    assert await terminal.run("export") == before

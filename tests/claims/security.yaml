@@ -92,6 +92,11 @@
   tests:
     - node/features/identity/access/test_keys.py::test_credentials_survive_apply_but_not_deletion
 
+- text: An account cannot prevent its revocation by changing its credentials continuously.
+  tests:
+    - node/features/identity/access/test_contested_revocation.py::test_an_administrator_revokes_a_user_who_keeps_creating_tokens
+    - node/features/identity/access/test_contested_revocation.py::test_a_maintainer_revokes_a_robot_while_keys_keep_changing
+
 - text: >-
     Reading a blob by its digest | A blob is served only from repositories that contain it, and a mount needs pull on
     the source.
@@ -133,6 +138,11 @@
 - text: OIDC uses PKCE and a nonce.
   tests:
     - node/auth/providers/test_oidc.py::test_code_flow
+
+- text: With several issuers, a code is redeemed only if iss or the redirect URI identifies its provider.
+  tests:
+    - node/console/test_hostile_requests.py::test_a_provider_does_not_get_the_code_of_one_that_sends_no_iss
+    - node/features/identity/access/cli/test_login.py::test_browser_login_refuses_the_code_of_a_provider_that_sends_no_iss
 
 - text: LDAP requires TLS, and refuses empty passwords.
   tests:
@@ -313,10 +323,11 @@
     - claims/test_defaults.py::test_defaults_have_the_stated_values
 
 - text: >-
-    With several OIDC providers, each must send iss in its redirects (RFC 9207). Otherwise a hostile one can take over
+    With several OIDC providers, each must send iss or match redirect URIs exactly. Otherwise a hostile one can take over
     a user's account at another, if the user starts a login with it.
   tests:
     - node/console/test_hostile_requests.py::test_a_provider_does_not_get_the_code_of_another_provider
+    - node/console/test_hostile_requests.py::test_a_provider_does_not_get_the_code_of_one_that_sends_no_iss
 
 - text: >-
     A change at an identity provider arrives late: after 15 minutes by default, or after about a day while the provider

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from consensus.log.port import Entry
+from consensus.model.merges import ResourceMerge
 from consensus.state.codec import encode
 from consensus.state.commands import (
     Actor,
@@ -18,6 +20,7 @@ from consensus.state.commands import (
 from consensus.state.events import read_events
 from consensus.state.resources import StoredResource, get_resource, list_resources
 from tests.support.consensus.state_node import StateNode
+from tests.support.consensus.timeline import Timeline
 
 ONE, TWO = b'{"n":1}', b'{"n":2}'
 
@@ -105,3 +108,29 @@ def test_list_is_in_ascii_order_and_continues_after_a_name(node: StateNode) -> N
     write(node, *(ResourceWrite("Toy", name, ONE) for name in ("b", "a.1", "B", "a", "c")))
     assert [each.name for each in stored(node)] == ["B", "a", "a.1", "b", "c"]
     assert [each.name for each in node.views.read(lambda txn: list_resources(txn, "Toy", "a", 2))] == ["a.1", "b"]
+
+
+MERGE = ResourceMerge(0, "", b'{"origin":null}', fields=("disabled",))
+
+
+@pytest.mark.parametrize(
+    ("current", "merge", "status"),
+    [
+        (b"{}", MERGE, ResultStatus.DONE),
+        (None, MERGE, ResultStatus.CONFLICT),
+        (b'{"origin":"other"}', MERGE, ResultStatus.CONFLICT),
+        (b'{"_credentials":[1]}', MERGE, ResultStatus.CONFLICT),
+        (b"\xff", MERGE, ResultStatus.CONFLICT),
+        (b"{}", replace(MERGE, position=-1), ResultStatus.CONFLICT),
+        (b"{}", replace(MERGE, expected_owner="ci"), ResultStatus.CONFLICT),
+        (b"{}", replace(MERGE, expected_fields=b"[]"), ResultStatus.CONFLICT),
+        (b"{}", replace(MERGE, expected_credential="1"), ResultStatus.CONFLICT),
+    ],
+)
+def test_a_merge_needs_all_of_its_conditions(
+    node: StateNode, current: bytes | None, merge: ResourceMerge, status: ResultStatus
+) -> None:
+    timeline = Timeline(node)
+    version = timeline.put_resource("User", current, "alice")
+    write = ResourceWrite("User", "alice", b'{"disabled":true}', version - 1)
+    assert timeline.attempt(WriteResources((write,), merges=(merge,))).status is status

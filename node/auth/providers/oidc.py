@@ -115,6 +115,11 @@ class OidcClient:
 
     async def refresh(self, provider: OidcProvider, refresh_token: str) -> ExternalIdentity:
         """Return the user's current identity. The caller must check that the subject is still the same."""
+        tokens = await self._refresh_tokens(provider, refresh_token)
+        claims = await self._verify_id_token(provider, tokens) if tokens.id_token else {}
+        return await self._identify(provider, tokens, claims)
+
+    async def _refresh_tokens(self, provider: OidcProvider, refresh_token: str) -> _Tokens:
         form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
         try:
             # A provider refuses scopes that the login lacked, and names those that it grants unless they are the
@@ -126,8 +131,7 @@ class OidcClient:
             tokens = await self._post(provider, "token_endpoint", form, _Tokens)
 
         tokens.refresh_token = tokens.refresh_token or refresh_token
-        claims = await self._verify_id_token(provider, tokens) if tokens.id_token else {}
-        return await self._identify(provider, tokens, claims)
+        return tokens
 
     async def verify_workload(self, rule: WorkloadIdentity, token: str) -> tuple[str, int]:
         """Check a workload's token against a rule. Return its `sub`, and its `exp` in seconds since the epoch."""
@@ -188,9 +192,10 @@ class OidcClient:
         """Identify the user. If the provider does not name the granted scopes, a refresh tests them."""
         if tokens.scope is None and tokens.refresh_token:
             with suppress(InvalidCredentials):
-                identity = await self.refresh(provider, tokens.refresh_token)
-                if identity.subject == claims["sub"]:
-                    return identity
+                renewed = await self._refresh_tokens(provider, tokens.refresh_token)
+                current = await self._verify_id_token(provider, renewed) if renewed.id_token else claims
+                if current["sub"] == claims["sub"]:
+                    return await self._identify(provider, renewed, current)
         return await self._identify(provider, tokens, claims)
 
     async def _identify(self, provider: OidcProvider, tokens: _Tokens, claims: Claims) -> ExternalIdentity:
@@ -199,7 +204,8 @@ class OidcClient:
         url = (await issuer.discover()).userinfo_endpoint
         needed_claims = (provider.username_claim, provider.groups_claim)
         is_incomplete = any(find_claim(claims, name) is None for name in needed_claims)
-        if not claims or (url and is_incomplete):
+        has_id_token = bool(claims)
+        if not has_id_token or (url and is_incomplete):
             userinfo = await issuer.get("userinfo_endpoint", url, tokens.access_token)
             subject = userinfo.get("sub")
             if not (subject and isinstance(subject, str) and subject == claims.get("sub", subject)):
@@ -213,7 +219,11 @@ class OidcClient:
             log.warning(
                 "oidc_scopes_unconfirmed", extra={"issuer": issuer.url, "user": username, "scopes": unconfirmed}
             )
-        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "", bool(unconfirmed))
+
+        # A refresh need not return an ID token, and some providers put the groups only there.
+        lacks_groups = not has_id_token and find_claim(claims, provider.groups_claim) is None
+        has_unknown_groups = bool(unconfirmed) or lacks_groups
+        return ExternalIdentity(claims["sub"], username, groups, tokens.refresh_token or "", has_unknown_groups)
 
 
 def _unconfirmed_scopes(provider: OidcProvider, tokens: _Tokens, claims: Claims) -> set[str]:

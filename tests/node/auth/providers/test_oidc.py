@@ -246,3 +246,20 @@ async def test_a_refresh_tests_the_scopes_of_a_provider_that_never_names_them(
     identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
     assert identity.has_unknown_groups == bool(refusal)
     assert await client.refresh(provider, identity.refresh_token) == identity
+
+
+async def test_a_refresh_without_an_id_token_does_not_prove_that_a_user_has_no_groups(
+    client: OidcClient, issuer: FakeIssuer, provider: OidcProvider, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond(path: str) -> tuple[int, object]:
+        if issuer.requests[-1].form.get("grant_type") == "refresh_token":
+            return 200, {"access_token": "renewed"}
+        return FakeIssuer.respond(issuer, path)
+
+    monkeypatch.setattr(issuer, "respond", respond)
+    issuer.claims["groups"] = ["contractors"]
+    issuer.responses["/userinfo"] = (200, {"sub": "id-1", "preferred_username": "alice"})
+
+    login = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
+    assert (login.groups, login.has_unknown_groups) == (("contractors",), False)
+    assert (await client.refresh(provider, login.refresh_token)).has_unknown_groups

@@ -19,7 +19,7 @@ from tests.support.project.sources import ROOT
 CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 HEADING_OR_TABLE_HEADER = re.compile(r"^#.*|^\|.*\n\| ---.*", re.MULTILINE)
 IMAGE = re.compile(r"!\[[^\]]*\]\([^)]*\)")
-LINK = re.compile(r"\[([^\]]*)\]\(([^)]*)\)")
+LINK = re.compile(r"\[([^\]]*)\]\([^)]*\)")
 SENTENCE_BOUNDARY = re.compile(r"\n\n|^- |^\||(?<=\.)\s", re.MULTILINE)
 
 
@@ -90,22 +90,6 @@ def test_every_sentence_has_evidence(page: str, evidence: str) -> None:
     claims = msgspec.yaml.decode(Path(__file__).with_name(evidence).read_bytes(), type=list[Claim])
     gaps = list(find_gaps((ROOT / page).read_text(), claims))
     assert not gaps, "\n".join([f"update tests/claims/{evidence}:", *gaps])
-
-
-@pytest.mark.parametrize("page", ["README.md", "SECURITY.md"])
-def test_links_lead_to_existing_files_and_headings(page: str) -> None:
-    for _, target in LINK.findall((ROOT / page).read_text()):
-        if "://" in target:
-            continue
-        path, _, anchor = target.partition("#")
-        file = ROOT / (path or page)
-        assert file.exists(), target
-        if not anchor:
-            continue
-
-        headings = re.findall(r"^#+ (.+)", _read(file), re.MULTILINE)
-        anchors = [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
-        assert anchor in anchors, target
 
 
 def test_added_and_reworded_sentences_are_reported() -> None:

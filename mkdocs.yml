@@ -139,6 +139,7 @@ nav:
           - development/testing.md
           - development/invariants.md
           - development/wan-lab.md
+          - development/release.md
       - Design decisions:
           - decisions/index.md
           - decisions/log.md

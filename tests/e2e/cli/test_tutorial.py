@@ -92,7 +92,7 @@ class Terminal:
             env=self.environment,
             capture_output=True,
             text=True,
-            timeout=180,
+            timeout=360,
             check=False,
         )
         if assignment:

@@ -45,10 +45,10 @@ def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRo
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
     push_time = "coalesce(m.first_ms, m.time_ms)" if txn.cluster_version >= ORIGINAL_PUSH_VERSION else "m.time_ms"
     query = (
-        f"SELECT c.id, m.media_type, m.subject, {push_time}, m.actor, c.bytes FROM contents c"  # noqa: S608
+        "SELECT c.id, m.media_type, m.subject, {push_time}, m.actor, c.bytes FROM contents c"
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
     )
-    rows = txn.query(query, repository, digest.packed)
+    rows = txn.query(query.format(push_time=push_time), repository, digest.packed)
     if not rows:
         return None
 

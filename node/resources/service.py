@@ -446,6 +446,9 @@ class ResourceService:
             raise InvalidRequest(entry.problem(f"{moved[0]} has changed, so supply it again", f"spec.{omitted[0]}"))
 
         sealed |= {name: old[name] for name in (ORIGIN_FIELD, HIDDEN_FIELD) if name in old}
+        if stored and msgspec.json.encode(sealed, order="sorted") == msgspec.json.encode(old, order="sorted"):
+            return stored.spec, ()  # Another release may have stored the fields in another order.
+
         changed_secrets = tuple(name for name in kind.secret_fields if sealed.get(name) != old.get(name))
         return msgspec.json.encode(sealed), changed_secrets
 

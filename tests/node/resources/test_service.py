@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands import Command, CommandResult, ResourceWrite, WriteResources
 from node.resources import service
 from node.resources.kinds import ResourceKind, Secret
 from node.resources.validation import MAX_SPEC_BYTES
@@ -76,6 +76,12 @@ async def test_equivalent_spec_writes_nothing_to_the_log(api: ManagedNode) -> No
     reordered = document("ReplicationRule", "rule", {"priority": 0, **dict(reversed(RULE.items()))})
     assert actions(await api.apply(reordered)) == {"rule": "unchanged"}
     assert api.services.state.applied() == applied
+
+
+async def test_spec_that_another_release_stored_in_another_order_is_unchanged(api: ManagedNode) -> None:
+    reordered = msgspec.json.encode(dict(reversed(RULE.items())))
+    await api.services.proposer.propose(WriteResources((ResourceWrite("ReplicationRule", "rule", reordered),), {}))
+    assert actions(await api.apply(rule())) == {"rule": "unchanged"}
 
 
 @pytest.mark.parametrize(

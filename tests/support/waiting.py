@@ -15,14 +15,14 @@ from typing import Any
 TIMEOUT_SECONDS = 60.0
 
 
-def eventually(condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> Any:
+def eventually(condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS, *, poll_seconds: float = 0.02) -> Any:
     """Call `condition` until it returns a true value, and return that value. Fail the test after `seconds`."""
     __tracebackhide__ = True
     deadline = time.monotonic() + seconds
     while not (result := condition()):
         if time.monotonic() > deadline:
             raise _not_met(condition, seconds)
-        time.sleep(0.02)
+        time.sleep(poll_seconds)
     return result
 
 

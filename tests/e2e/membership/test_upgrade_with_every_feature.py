@@ -26,13 +26,12 @@ from tests.support.membership.checks import wait_for_voters
 from tests.support.nodes import wait_until_ready
 from tests.support.oci_client import retry_on_503
 from tests.support.storage.buckets import BUCKET
-from tests.support.upgrade.deployment import PASSPHRASE, Check, Deployment, Stage, running_deployment
+from tests.support.upgrade.deployment import PASSPHRASE, Check, Deployment, Stage, eventually, running_deployment
 from tests.support.upgrade.features import content, identity, operations, security
 from tests.support.upgrade.load import PushedImage, RegistryLoad, RetryingClient, TlsLogin
 from tests.support.upgrade.old_build import extract_release
 from tests.support.upgrade.operator import Operator
 from tests.support.upgrade.previous_release import OLD_RELEASE, features_of, install, run_old, start_old
-from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.exclusive, pytest.mark.timeout(1800)]
 

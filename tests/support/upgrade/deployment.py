@@ -6,6 +6,7 @@ import ssl
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from chaos.harness.access import RBAC
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
+from tests.support import waiting
 from tests.support.certificates import make_certificate
 from tests.support.consensus.etcd import ENGINE, running_etcd
 from tests.support.distribution.origin import ALLOW_LOOPBACK, new_image
@@ -32,6 +34,9 @@ PASSPHRASE = "correct horse battery staple"
 FAR_FUTURE = "2099-01-01T00:00:00Z"
 
 Check = Callable[[], None]
+
+# Several checks wait at once, and most polls query every member. Frequent polls would slow the cluster down.
+eventually = partial(waiting.eventually, poll_seconds=0.5)
 
 
 class Stage(StrEnum):

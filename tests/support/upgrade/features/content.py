@@ -17,8 +17,7 @@ from tests.support.nodes import blobs_at
 from tests.support.security import remote
 from tests.support.security.images import Pushable, index_of, tag_attachment
 from tests.support.security.signing import SigningKey
-from tests.support.upgrade.deployment import FAR_FUTURE, Check, Deployment, Stage
-from tests.support.waiting import eventually
+from tests.support.upgrade.deployment import FAR_FUTURE, Check, Deployment, Stage, eventually
 
 
 def catalog(deployment: Deployment) -> Check:

@@ -12,8 +12,7 @@ from tests.support.cli import meridian
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.identity.slapd import password_of
 from tests.support.oci_client import retry_on_503
-from tests.support.upgrade.deployment import Check, Deployment, Stage
-from tests.support.waiting import eventually
+from tests.support.upgrade.deployment import Check, Deployment, Stage, eventually
 
 Form = dict[str, str]
 

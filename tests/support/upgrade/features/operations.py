@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from functools import partial
 
@@ -13,9 +14,10 @@ from tests.support.distribution.servers import PASSWORD
 from tests.support.lifecycle.receiver import SECRET
 from tests.support.management import drill_summary
 from tests.support.nodes import blobs_at
-from tests.support.oci_client import retry_on_503
-from tests.support.upgrade.deployment import GC_GRACE_SECONDS, PASSPHRASE, Check, Deployment, Stage
-from tests.support.waiting import eventually
+from tests.support.oci_client import retry_on_503, send_with_retries
+from tests.support.upgrade.deployment import GC_GRACE_SECONDS, PASSPHRASE, Check, Deployment, Stage, eventually
+
+LIMIT_BYTES_PER_SECOND = 512 * 1024
 
 
 def complete_regions(deployment: Deployment, repository: str, tag: str) -> set[str]:
@@ -27,14 +29,50 @@ def complete_regions(deployment: Deployment, repository: str, tag: str) -> set[s
     return {member["region"] for member in members if member["state"] == "complete"}
 
 
+def check_bandwidth_limit(deployment: Deployment) -> None:
+    """A blob that takes two seconds at the limit does not reach ap much sooner."""
+    blob = os.urandom(2 * LIMIT_BYTES_PER_SECOND)
+    with deployment.client(deployment.cluster["eu"]) as source, deployment.client(deployment.cluster["ap"]) as target:
+        started_at = time.monotonic()
+        send_with_retries(source, oci.post_blob("throttled/app", blob))
+        assert send_with_retries(target, oci.get_blob("throttled/app", digest_of(blob))).content == blob
+        assert time.monotonic() - started_at > 1.5
+
+
+def check_pull_only_region(deployment: Deployment) -> None:
+    rule = {"spec": {"repositories": ["wide/**"], "regions": ["sa"]}}
+    with deployment.client() as client:
+        response = retry_on_503(lambda: client.put("/api/v1/resources/ReplicationRule/edge", json=rule))
+    assert response.is_client_error
+    assert "pull-only" in response.text
+
+
+def check_prefetch(deployment: Deployment) -> None:
+    """Three regions pull two releases, so all get the next one, although two copies would be enough."""
+    repository = f"prefetched/{deployment.stage}"
+    first = deployment.push(repository, "v1")
+    second = deployment.push(repository, "v2")
+
+    def counts(field: str) -> list[int]:
+        """Return a statistic of each region. It covers only v1, because v2 has not been replaced."""
+        explanation = deployment.call("GET", f"/replication/policy/images/{repository}/manifests/v1")
+        return [stats[field] for region in explanation["regions"] for stats in region["pull_stats"]]
+
+    eventually(lambda: counts("pushes") == [1, 1, 1])
+    deployment.assert_served(repository, "v2", second)
+    deployment.assert_served(repository, "v1", first)
+    eventually(lambda: counts("pulled") == [1, 1, 1])
+    deployment.push(repository, "v3")
+    eventually(lambda: complete_regions(deployment, repository, "v3") == {"eu", "us", "ap"})
+
+
 def replication(deployment: Deployment) -> Check:
     deployment.apply("ReplicationRule", "wide", repositories=["wide/**"], regions=["eu", "us", "ap"])
     deployment.apply("ResidencyRule", "resident", repositories=["resident/**"], regions=["ap"])
     deployment.apply("DurabilityRule", "durable", repositories=["durable/**"], copies=3)
-    # The effects of these three are not checked, but a member that cannot read one of them has no policy at all.
-    deployment.apply("BandwidthLimit", "links", bytes_per_second=50_000_000)
+    deployment.apply("BandwidthLimit", "links", bytes_per_second=LIMIT_BYTES_PER_SECOND, targets=["ap"])
     deployment.apply("PullOnlyRule", "edge", regions=["sa"])
-    deployment.apply("PrefetchRule", "team", repositories=["team/**"])
+    deployment.apply("PrefetchRule", "usual", repositories=["team/**", "prefetched/**"])
     resident = deployment.push("resident/app", "v1")
     layer = digest_of(resident.blobs[1])
     deployment.always_refuse(oci.get_blob("resident/app", layer), "region ap", "ap")
@@ -49,6 +87,10 @@ def replication(deployment: Deployment) -> Check:
         deployment.assert_served("resident/app", "v1", resident, "eu", "us")
         eventually(lambda: complete_regions(deployment, "resident/app", "v1") >= {"eu", "us"})
         assert layer not in blobs_at(deployment.cluster["ap"])
+
+        check_bandwidth_limit(deployment)
+        check_pull_only_region(deployment)
+        check_prefetch(deployment)
 
     return check
 
@@ -194,7 +236,9 @@ def resources(deployment: Deployment) -> Check:
             changed_by_checks = ("Robot", "RoleBinding", "AdvisorySource")
             documents = [item for item in response.json()["items"] if item["kind"] not in changed_by_checks]
             changes = deployment.call("POST", "/apply", resources=documents, dry_run=True)["changes"]
-            assert {change["action"] for change in changes} == {"unchanged"}
+            changed = [change for change in changes if change["action"] != "unchanged"]
+            assert len(changes) == len(documents) > 0
+            assert not changed, changed
 
     return check
 

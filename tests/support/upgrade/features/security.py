@@ -13,8 +13,7 @@ from tests.support.security import remote
 from tests.support.security.advisories import osv_record, osv_zip
 from tests.support.security.images import Pushable, python_image, referrer, tag_attachment
 from tests.support.security.signing import SigningKey
-from tests.support.upgrade.deployment import FAR_FUTURE, Check, Deployment, Stage
-from tests.support.waiting import eventually
+from tests.support.upgrade.deployment import FAR_FUTURE, Check, Deployment, Stage, eventually
 
 PROVENANCE = "https://slsa.dev/provenance/v1"
 ADAPTER_TOKEN = "Bearer adapter-secret"

@@ -142,14 +142,18 @@ def anomalies(deployment: Deployment) -> Check:
     deployment.apply("AnomalyPolicy", "default", learning_seconds=0)
     robots = {stage: create_robot(deployment.writer, f"denied-{stage}", "reader", ["none/**"]) for stage in Stage}
 
+    def send_denied_requests(count: int) -> None:
+        with deployment.client() as client:
+            for number in range(count):
+                assert client.get(f"/v2/hidden/app{number}/tags/list", auth=robots[deployment.stage]).is_error
+
     def is_reported() -> bool:
+        send_denied_requests(5)  # A new leader counts only the denials that follow its first query of a member.
         reports = deployment.call("GET", "/anomalies")["items"]
         return f"denials/robot:denied-{deployment.stage}" in [report["resource"] for report in reports]
 
     def check() -> None:
-        with deployment.client() as client:
-            for number in range(60):
-                assert client.get(f"/v2/hidden/app{number}/tags/list", auth=robots[deployment.stage]).is_error
+        send_denied_requests(60)
         eventually(is_reported)
 
     return check

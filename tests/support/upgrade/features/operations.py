@@ -176,7 +176,10 @@ def drills(deployment: Deployment) -> Check:
         record = deployment.call("POST", "/drill-reports", report=drill_summary(drill=deployment.stage))
         for client in deployment.clients():
             listed = {item["id"] for item in client.get("/api/v1/drill-reports").json()["items"]}
-            assert listed >= {old_record["id"], record["id"]}
+            if deployment.stage is Stage.RESTORED:  # A restore drops the reports, which describe the old cluster.
+                assert listed == {record["id"]}
+            else:
+                assert listed >= {old_record["id"], record["id"]}
 
     return check
 

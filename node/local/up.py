@@ -107,8 +107,10 @@ class _Foreground:
             stop([region.directory for region in started])
             raise
 
-        self._echo("stopping")
-        stop(self._cluster.directories())
+        try:
+            self._echo("stopping")  # This fails if the terminal or the reader of a pipe is gone.
+        finally:
+            stop(self._cluster.directories())
         self._echo("stopped")
 
     def _start(self, environ: Mapping[str, str], started: list[LocalRegion]) -> None:

@@ -96,6 +96,19 @@ def test_up_reports_crash_and_restart_and_stops_on_signal(machine: Machine) -> N
     eventually(lambda: not any(map(is_alive, second)))
 
 
+def test_up_stops_its_regions_although_its_output_is_closed(machine: Machine) -> None:
+    terminal = machine.up()
+    read_until(terminal, "ready")
+    pids = machine.processes()
+    assert terminal.stdout is not None
+    terminal.stdout.close()
+    terminal.stdout = None
+
+    terminal.send_signal(signal.SIGHUP)
+    terminal.wait(60)
+    eventually(lambda: not any(map(is_alive, pids)))
+
+
 @pytest.mark.slow
 def test_second_up_adopts_regions_that_outlived_the_first(machine: Machine) -> None:
     machine.eu.path.mkdir(parents=True)

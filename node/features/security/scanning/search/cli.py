@@ -77,6 +77,8 @@ def _show_matches(results: api.ContentResults, *, has_findings: bool) -> None:
     if truncated := sum(image.has_more_matches for image in results.items):
         images = format_count(truncated, "image")
         warn(f"only {api.MAX_LISTED} of the matches are listed for {images}. Narrow the search to see the others.")
+    if any(len(image.tags) == api.MAX_LISTED for image in results.items):
+        warn(f"at most {api.MAX_LISTED} tags are listed for each image. `meridian tag list` shows all of them.")
 
 
 def _show_coverage(results: api.ContentResults) -> None:

@@ -305,3 +305,10 @@ async def test_an_exception_for_a_version_gets_a_warning(node: ScanningNode) -> 
     packages = ["@scope/name", "urllib3@1.24.1", "urllib3<2", "pkg:pypi/urllib3"]
     result = await node.api.apply(document("VulnerabilityException", "old", spec | {"packages": packages}))
     assert [warning.split()[0] for warning in result["warnings"]] == packages[1:]
+
+
+async def test_search_warns_if_it_leaves_out_tags(terminal: Terminal, node: ScanningNode) -> None:
+    for number in range(api.MAX_LISTED + 1):
+        await node.push("team/app", python_image(flask="3.0"), f"v{number}")
+    await node.scan("team/app", "v0")
+    assert "at most 10 tags are listed" in await terminal.run("image search --package flask")

@@ -18,6 +18,7 @@ from node.features.security.scanning.catalogers import CHOICE_KIND, CatalogerCho
 from node.features.security.scanning.search import api, coverage, ids
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
+from tests.support.lifecycle.retention import Repo
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import import_records, match_all, running_controller, store_scan
@@ -308,7 +309,10 @@ async def test_an_exception_for_a_version_gets_a_warning(node: ScanningNode) -> 
 
 
 async def test_search_warns_if_it_leaves_out_tags(terminal: Terminal, node: ScanningNode) -> None:
+    await push_scanned(node, "team/app", "pkg:pypi/flask@3.0")
+    repository = Repo(node.api, "team/app")
+    (digest,) = await repository.manifests()
+    manifest = await node.pull("team/app", digest)
     for number in range(api.MAX_LISTED + 1):
-        await node.push("team/app", python_image(flask="3.0"), f"v{number}")
-    await node.scan("team/app", "v0")
+        await node.api.node.push_manifest("team/app", f"v{number}", manifest.content)
     assert "at most 10 tags are listed" in await terminal.run("image search --package flask")

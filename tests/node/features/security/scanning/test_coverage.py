@@ -18,7 +18,6 @@ from node.features.security.scanning.catalogers import CHOICE_KIND, CatalogerCho
 from node.features.security.scanning.search import api, coverage, ids
 from node.telemetry.logs import timestamp
 from tests.support.access import advance_wall_clock
-from tests.support.lifecycle.retention import Repo
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.feeds import import_records, match_all, running_controller, store_scan
@@ -310,9 +309,6 @@ async def test_an_exception_for_a_version_gets_a_warning(node: ScanningNode) -> 
 
 async def test_search_warns_if_it_leaves_out_tags(terminal: Terminal, node: ScanningNode) -> None:
     await push_scanned(node, "team/app", "pkg:pypi/flask@3.0")
-    repository = Repo(node.api, "team/app")
-    (digest,) = await repository.manifests()
-    manifest = await node.pull("team/app", digest)
     for number in range(api.MAX_LISTED + 1):
-        await node.api.node.push_manifest("team/app", f"v{number}", manifest.content)
+        await node.push("team/app", image_of(b"team/app"), f"v{number}")
     assert "at most 10 tags are listed" in await terminal.run("image search --package flask")

@@ -6,6 +6,8 @@ import json
 import re
 import runpy
 import shlex
+import subprocess
+import sys
 import textwrap
 import tomllib
 from collections.abc import Iterator
@@ -19,7 +21,7 @@ import yaml
 from consensus.model import globs
 from consensus.state.events import EventType
 from consensus.version import MAX_CLUSTER_VERSION
-from docs.generate import GENERATED_TEXT, GENERATORS, REFERENCE, regenerate
+from docs.generate import GENERATED_TEXT, GENERATORS, REFERENCE
 from node.cli.main import cli
 from node.config.schema import Config
 from node.config.unit_fields import convert_with_units
@@ -122,14 +124,24 @@ def _declared_metrics() -> set[str]:
 def test_generated_pages_are_current_on_any_machine(size: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("COLUMNS", str(size))
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("os.cpu_count", lambda: size)
     monkeypatch.chdir(tmp_path)
     pages = {page.name: page.read_text("utf-8") for page in REFERENCE.glob("*.md")}
 
     generated = [name for text in pages.values() for _, name, _ in GENERATED_TEXT.findall(text)]
     assert sorted(generated) == sorted(GENERATORS)
 
-    outdated = [name for name, text in pages.items() if regenerate(text) != text]
+    # A new process is needed, because defaults are computed on import, and click caches each command's help option.
+    script = f"""
+import os, sys
+os.cpu_count = lambda: {size}
+sys.path.insert(0, {str(REFERENCE.parents[1])!r})
+from docs.generate import REFERENCE, regenerate
+for page in REFERENCE.glob("*.md"):
+    text = page.read_text("utf-8")
+    if regenerate(text) != text:
+        print(page.name)
+"""
+    outdated = subprocess.check_output([sys.executable, "-c", script], text=True).split()
     assert not outdated, "run `make docs-reference`, and commit the result"
 
 

@@ -39,8 +39,18 @@ def apply_rule(regions: IsolatedRegions, kind: str, name: str, **spec: Any) -> N
 
 
 def put(client: httpx.Client, repository: str, tag: str, content: bytes) -> int:
-    url, headers = f"/v2/{repository}/manifests/{tag}", {"content-type": IMAGE_MANIFEST}
-    return retry_on_503(lambda: client.put(url, content=content, headers=headers)).status_code
+    """Return the registry's decision on a push. A request that an overloaded log has not taken is sent again."""
+    headers = {"content-type": IMAGE_MANIFEST}
+    send = partial(client.put, f"/v2/{repository}/manifests/{tag}", content=content, headers=headers)
+    statuses: list[int] = []
+
+    def is_decided() -> bool:
+        response = retry_on_503(send)
+        statuses.append(response.status_code)
+        return not (response.status_code == 429 and "retry-after" in response.headers)
+
+    eventually(is_decided, poll_seconds=1)
+    return statuses[-1]
 
 
 def test_exactly_one_region_wins_each_race_for_an_immutable_tag(regions: IsolatedRegions) -> None:

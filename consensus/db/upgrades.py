@@ -113,19 +113,26 @@ _WRITE_INTENTS = (
 # The account that has pushed a Helm chart by digest, until the chart is pushed under a tag.
 _CHART_PUSHER = "ALTER TABLE manifests ADD COLUMN chart_pusher TEXT"
 
+_PUSH_FROM_EVENTS = (
+    "UPDATE {table} AS m SET first_ms = e.time_ms, actor = e.actor FROM"
+    " (SELECT repository, digest, time_ms, actor, max(cursor) FROM events WHERE type = 'manifest.pushed' GROUP BY 1, 2)"
+    " e CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
+    " WHERE m.content = c.id AND m.repository = r.id AND m.first_ms = 0"
+)
 # A restored manifest keeps its pusher and the time of its push, by which admission policies can judge it. Its `time_ms`
 # is that of the restore, so that retention does not remove it again at once. `first_ms` is null if the two are equal.
+# It is 0 if the push is unknown, because version 10 kept it only in an event, which has been trimmed.
 _ORIGINAL_PUSHES = (
     "ALTER TABLE manifests ADD COLUMN first_ms INTEGER",
     "ALTER TABLE deleted_manifests ADD COLUMN first_ms INTEGER",
     "ALTER TABLE deleted_manifests ADD COLUMN actor TEXT NOT NULL DEFAULT ''",
     "ALTER TABLE deleted_manifests ADD COLUMN written_index INTEGER NOT NULL DEFAULT 0",  # Its last mod index.
-    # A push whose event has been trimmed is at least as old as the oldest event. Its pusher is unknown.
-    "UPDATE deleted_manifests SET first_ms = min(time_ms, (SELECT time_ms FROM events ORDER BY cursor LIMIT 1))",
-    "UPDATE deleted_manifests AS d SET first_ms = e.time_ms, actor = e.actor FROM"
-    " (SELECT repository, digest, time_ms, actor, max(cursor) FROM events WHERE type = 'manifest.pushed' GROUP BY 1, 2)"
-    " e CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
-    " WHERE d.content = c.id AND d.repository = r.id",
+    "UPDATE deleted_manifests SET first_ms = 0",
+    "UPDATE manifests AS m SET first_ms = 0, actor = '' FROM events e"
+    " CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
+    " WHERE e.type = 'manifest.restored' AND m.content = c.id AND m.repository = r.id AND m.mod_index = e.entry",
+    _PUSH_FROM_EVENTS.format(table="deleted_manifests"),
+    _PUSH_FROM_EVENTS.format(table="manifests"),
 )
 
 # See `consensus.state.repositories`.

@@ -8,6 +8,7 @@ last event that was trimmed, or a row of zeros.
 from __future__ import annotations
 
 import hashlib
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import cache, lru_cache
@@ -319,6 +320,19 @@ def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, lim
         if len(rows) == limit:
             break
     return [_event(row) for row in rows]
+
+
+def entry_cursors(txn: ReadTxn, index: int) -> range:
+    """Return the cursors of the remaining events of the log entry at `index`, in logarithmic time."""
+
+    def entry_at(cursor: int) -> int:
+        ((entry,),) = txn.rows("SELECT entry FROM events WHERE cursor >= ? ORDER BY cursor LIMIT 1", cursor)
+        return int(entry)
+
+    cursors = range(anchor(txn).cursor, latest_cursor(txn) + 1)
+    start = bisect_left(cursors, index, key=entry_at)
+    end = bisect_right(cursors, index, key=entry_at)
+    return cursors[start:end]
 
 
 def cursor_at(txn: ReadTxn, time_ms: int, now_ms: int) -> int:

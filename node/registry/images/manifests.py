@@ -88,7 +88,6 @@ class ManifestInfo(NamedTuple):
     kind: Literal["index", "image", "attachment", "artifact"]
     subject: Digest | None
     pushed_ms: int
-    pushed_by: str
     layers: list[LayerDescriptor]
     annotations: dict[str, str]
     entries: Sequence[LayerDescriptor] = ()  # Those of an index.
@@ -130,7 +129,6 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
         kind="artifact",
         subject=row.subject,
         pushed_ms=row.pushed_ms,
-        pushed_by=row.pushed_by,
         layers=[],
         annotations={},
     )

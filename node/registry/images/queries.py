@@ -23,7 +23,6 @@ class ManifestRow(NamedTuple):
     media_type: str
     subject: Digest | None
     pushed_ms: int
-    pushed_by: str
     body: bytes
 
 
@@ -43,18 +42,19 @@ class AttachmentEdge(NamedTuple):
 
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
-    push_time = "coalesce(m.first_ms, m.time_ms)" if txn.cluster_version >= ORIGINAL_PUSH_VERSION else "m.time_ms"
+    has_first_push = txn.cluster_version >= ORIGINAL_PUSH_VERSION
+    push_time = "coalesce(nullif(m.first_ms, 0), m.time_ms)" if has_first_push else "m.time_ms"
     query = (
-        "SELECT c.id, m.media_type, m.subject, {push_time}, m.actor, c.bytes FROM contents c"
+        "SELECT c.id, m.media_type, m.subject, {push_time}, c.bytes FROM contents c"
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
     )
     rows = txn.query(query.format(push_time=push_time), repository, digest.packed)
     if not rows:
         return None
 
-    content, media_type, packed_subject, pushed_ms, pushed_by, body = rows[0]
+    content, media_type, packed_subject, pushed_ms, body = rows[0]
     subject = Digest.from_bytes(packed_subject) if packed_subject else None
-    return ManifestRow(content, media_type, subject, pushed_ms, pushed_by, verified_manifest(digest, body))
+    return ManifestRow(content, media_type, subject, pushed_ms, verified_manifest(digest, body))
 
 
 def children(txn: ReadTxn, repository: int | None, parent: Digest) -> list[Digest]:

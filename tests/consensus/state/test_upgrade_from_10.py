@@ -23,7 +23,7 @@ from consensus.state.commands import (
     TagMove,
     TrimEvents,
 )
-from node.registry.images import queries
+from node.features.security.admission.queries import Push, original_push
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put
 
 PUSH = put(b"image", "v1")
@@ -44,15 +44,16 @@ def apply(node: StateNode, time_ms: int, actor: str, command: Command) -> None:
     assert result.status is ResultStatus.DONE
 
 
-def upgrade_and_restore(node: StateNode) -> tuple[int, str]:
-    """Return the push time and the pusher that admission policies see afterwards."""
+def visible_push(node: StateNode) -> Push | None:
+    """Return the push that admission policies see."""
+    with node.views.snapshot() as txn:
+        return original_push(txn, REPOSITORY, PUSH.digest)
+
+
+def upgrade_and_restore(node: StateNode) -> Push | None:
     apply(node, 8000, "system", RaiseClusterVersion(11))
     apply(node, 9000, "restorer", RESTORE)
-    with node.views.snapshot() as txn:
-        ((repository,),) = txn.rows("SELECT id FROM repositories WHERE name = ?", REPOSITORY.value)
-        manifest = queries.manifest(txn, repository, PUSH.digest)
-    assert manifest
-    return manifest.pushed_ms, manifest.pushed_by
+    return visible_push(node)
 
 
 def test_last_push_of_that_manifest_to_that_repository_counts(node: StateNode) -> None:
@@ -73,9 +74,35 @@ def test_restore_before_the_upgrade_is_not_a_push(node: StateNode) -> None:
     assert upgrade_and_restore(node) == (1000, "alice")
 
 
-def test_push_whose_event_was_trimmed_is_as_old_as_the_history(node: StateNode) -> None:
+def test_push_whose_event_was_trimmed_stays_unknown(node: StateNode) -> None:
     apply(node, 1000, "alice", PUSH)
     apply(node, 2000, "bob", put(b"another image"))
     apply(node, 6000, "system", TrimEvents(upto=3, policy_version=0))
     apply(node, 7000, "deleter", DELETE)
-    assert upgrade_and_restore(node) == (2000, "")
+    assert upgrade_and_restore(node) is None
+
+    apply(node, 10_000, "deleter", DELETE)
+    apply(node, 11_000, "restorer", RESTORE)
+    assert visible_push(node) is None
+
+    apply(node, 12_000, "deleter", DELETE)
+    apply(node, 13_000, "carol", PUSH)
+    assert visible_push(node) == (13_000, "carol")
+
+
+@pytest.mark.parametrize(
+    ("last_write", "trimmed", "expected"),
+    [(RESTORE, 0, (1000, "alice")), (RESTORE, 2, None), (PUSH, 0, (3000, "bob")), (PUSH, 100, (3000, "bob"))],
+)
+def test_live_manifest_has_the_same_push_before_and_after_the_upgrade(
+    node: StateNode, last_write: Command, trimmed: int, expected: Push | None
+) -> None:
+    apply(node, 1000, "alice", PUSH)
+    apply(node, 2000, "deleter", DELETE)
+    apply(node, 3000, "bob", last_write)
+    apply(node, 4000, "carol", put(b"another image"))
+    apply(node, 5000, "system", TrimEvents(upto=trimmed, policy_version=0))
+    assert visible_push(node) == expected
+
+    apply(node, 8000, "system", RaiseClusterVersion(11))
+    assert visible_push(node) == expected

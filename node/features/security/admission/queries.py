@@ -1,10 +1,12 @@
-"""The queries of previews and of the cache of verdicts."""
+"""The queries of expressions, of previews and of the cache of verdicts."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.state import events
+from consensus.state.manifests import ORIGINAL_PUSH_VERSION
 from consensus.state.view import ReadTxn
 
 
@@ -20,6 +22,50 @@ class TagTarget(NamedTuple):
 
     name: str
     digest: Digest
+
+
+class Push(NamedTuple):
+    """The Unix time at which a manifest was pushed, and the principal that pushed it."""
+
+    time_ms: int
+    actor: str
+
+
+def original_push(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push | None:
+    """Return the push of an existing manifest. A restore is not a push.
+
+    The result is None if the manifest was deleted before cluster version 11 and the event of its push was trimmed.
+    """
+    if txn.cluster_version < ORIGINAL_PUSH_VERSION:
+        return _push_in_version_10(txn, repository, digest)
+
+    query = (
+        "SELECT coalesce(m.first_ms, m.time_ms), m.actor, m.first_ms IS 0 FROM contents c"
+        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
+    )
+    ((time_ms, actor, is_unknown),) = txn.query(query, txn.repository_id(repository), digest.packed)
+    return None if is_unknown else Push(time_ms, actor)
+
+
+def _push_in_version_10(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push | None:
+    """This version writes the same row for a restore as for a push, so only the events distinguish them."""
+    query = (
+        "SELECT m.time_ms, m.actor, m.mod_index FROM contents c"
+        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
+    )
+    ((time_ms, actor, mod_index),) = txn.query(query, txn.repository_id(repository), digest.packed)
+
+    last_event = (
+        "SELECT time_ms, actor FROM events WHERE repository = ? AND digest = ? AND type = ?"
+        " AND cursor >= ? AND cursor < ? ORDER BY cursor DESC LIMIT 1"
+    )
+    manifest = (repository.value, digest.packed)
+    written = events.entry_cursors(txn, mod_index)
+    if not txn.query(last_event, *manifest, "manifest.restored", written.start, written.stop):
+        return Push(time_ms, actor)
+
+    pushes = txn.query(last_event, *manifest, "manifest.pushed", 0, written.start)
+    return Push(*pushes[0]) if pushes else None
 
 
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:

@@ -20,6 +20,7 @@ from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate
 from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRule, VulnerabilityRule
+from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
@@ -415,15 +416,19 @@ class _Facts:
         now_ms = self._criteria.now_ms
         if "age_seconds" in policy.expression:
             self._expire_at(now_ms + AGE_STEP_MS)
-        return {
+
+        image: dict[str, object] = {
             "repository": self._criteria.target or self._reader.repository.value,
             "digest": str(self._digest),
             "type": manifest.kind,
             "media_type": manifest.media_type,
             "annotations": manifest.annotations,
-            "pushed_by": manifest.pushed_by,
-            "age_seconds": max(0, now_ms - manifest.pushed_ms) // 1000,
         }
+        # Without these fields, an expression that depends on them cannot be evaluated, and so it blocks the image.
+        if push := original_push(self._reader.txn, self._reader.repository, self._digest):
+            image["pushed_by"] = push.actor
+            image["age_seconds"] = max(0, now_ms - push.time_ms) // 1000
+        return image
 
     def _signatures_variable(self, policy: AdmissionPolicy) -> list[dict[str, str]]:
         claims: list[Claim] = []

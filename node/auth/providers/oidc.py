@@ -20,6 +20,7 @@ from node.auth.providers.identity import AuthorizationPending, DeviceAuthorizati
 from node.auth.providers.issuers import Issuer
 from node.auth.providers.kinds import OFFLINE_SCOPE, OidcProvider, WorkloadIdentity
 from node.config.schema import Config
+from node.errors import ProviderUnavailable
 from node.outbound import Outbound
 
 _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
@@ -27,6 +28,7 @@ _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 _PROVIDER_ERRORS = ("invalid_client", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable")
 _REFUSALS = ("invalid_grant", "invalid_request", "access_denied", "expired_token")
 _STANDARD_SCOPES = ("profile", "email", "address", "phone")  # OpenID Connect Core 1.0, section 5.4.
+_NEVER_GRANTED_SCOPE = "meridian-scope-check"
 _GOOGLE_SCOPE_PREFIX = "https://www.googleapis.com/auth/userinfo."  # Google reports `profile` and `email` with this.
 
 T = TypeVar("T")
@@ -40,6 +42,7 @@ class _Tokens(msgspec.Struct):
     id_token: str | None = None
     refresh_token: str | None = None
     scope: object = None
+    may_ignore_scopes: bool = False  # The provider did not refuse a scope that the login lacked.
 
 
 class _Device(msgspec.Struct):
@@ -120,16 +123,33 @@ class OidcClient:
         return await self._identify(provider, tokens, claims)
 
     async def _refresh_tokens(self, provider: OidcProvider, refresh_token: str) -> _Tokens:
-        form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
-        try:
-            # A provider refuses scopes that the login lacked, and names those that it grants unless they are the
-            # requested ones (RFC 6749, sections 6 and 5.1).
-            tokens = await self._post(provider, "token_endpoint", {**form, "scope": _scope(provider)}, _Tokens)
-            if tokens.scope is None:
-                tokens.scope = _scope(provider)
-        except InvalidCredentials:
-            tokens = await self._post(provider, "token_endpoint", form, _Tokens)
+        """Refresh the tokens, and find out which scopes they have.
 
+        A provider must refuse scopes that the login lacked, and name those that it grants unless they are the requested
+        ones (RFC 6749, sections 6 and 5.1). If it names none, a second refresh tests whether it follows that rule.
+        """
+        scope = _scope(provider)
+        try:
+            tokens = await self._send_refresh(provider, refresh_token, scope=scope)
+        except InvalidCredentials:
+            return await self._send_refresh(provider, refresh_token)
+        if tokens.scope is not None:
+            return tokens
+
+        assert tokens.refresh_token
+        try:
+            tokens = await self._send_refresh(provider, tokens.refresh_token, scope=f"{scope} {_NEVER_GRANTED_SCOPE}")
+        except InvalidCredentials:
+            tokens.scope = scope
+        except ProviderUnavailable:  # The first refresh has the current groups, and may have replaced the token.
+            tokens.may_ignore_scopes = True
+        else:
+            tokens.may_ignore_scopes = True
+        return tokens
+
+    async def _send_refresh(self, provider: OidcProvider, refresh_token: str, **parameters: str) -> _Tokens:
+        form = {"grant_type": "refresh_token", "refresh_token": refresh_token, **parameters}
+        tokens = await self._post(provider, "token_endpoint", form, _Tokens)
         tokens.refresh_token = tokens.refresh_token or refresh_token
         return tokens
 
@@ -232,8 +252,9 @@ def _unconfirmed_scopes(provider: OidcProvider, tokens: _Tokens, claims: Claims)
     if isinstance(tokens.scope, str):
         return needed - _scope_names(tokens.scope)
 
-    # Without refresh tokens, this provider cannot confirm any scope. The claim is then evidence of its only source.
-    can_confirm = bool(tokens.refresh_token) or OFFLINE_SCOPE in provider.scopes
+    # If no refresh can confirm the scopes at this provider, the claim is evidence of its only source.
+    can_refresh = bool(tokens.refresh_token) or OFFLINE_SCOPE in provider.scopes
+    can_confirm = can_refresh and not tokens.may_ignore_scopes
     has_one_source = len(needed.difference(_STANDARD_SCOPES)) <= 1
     has_groups = find_claim(claims, provider.groups_claim) is not None
     return set() if has_groups and has_one_source and not can_confirm else needed

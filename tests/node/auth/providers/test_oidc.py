@@ -37,7 +37,7 @@ async def test_code_flow(client: OidcClient, issuer: FakeIssuer, provider: OidcP
     assert dict(parse_qsl(urlsplit(url).query)).items() >= expected.items()
     code = issuer.sign_in(url)
     assert await client.redeem_code(provider, code=code, code_verifier=VERIFIER, redirect_uri=CALLBACK) == ALICE
-    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys", "/token"]
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys", "/token", "/token"]
     assert issuer.requests[1].authorization == f"Basic {base64.b64encode(b'meridian:top%3Asecret').decode()}"
     assert issuer.requests[1].form["code_verifier"] == VERIFIER
     with pytest.raises(InvalidCredentials, match="another login"):
@@ -136,8 +136,10 @@ async def test_token_endpoint_errors(
     with pytest.raises(expected) as error:
         await client.refresh(provider, "old")
     assert "secret" not in str(error.value)
-    retry_without_scopes = ["/token"] if expected is InvalidCredentials else []
-    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", *retry_without_scopes]
+    is_retried_without_scopes = expected is InvalidCredentials
+    tests_scopes = isinstance(body, dict) and isinstance(body.get("access_token"), str)
+    second_request = ["/token"] if is_retried_without_scopes or tests_scopes else []
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", *second_request]
 
 
 @pytest.mark.parametrize(
@@ -245,6 +247,23 @@ async def test_a_refresh_tests_the_scopes_of_a_provider_that_never_names_them(
     provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=("groups", "offline_access"))
     identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
     assert identity.has_unknown_groups == bool(refusal)
+    assert await client.refresh(provider, identity.refresh_token) == identity
+
+
+@pytest.mark.parametrize(
+    ("scopes", "groups", "is_unknown"),
+    [("groups", None, True), ("groups teams", ["devs"], True), ("groups", ["devs"], False)],
+)
+@pytest.mark.parametrize("fails", [False, True])
+async def test_a_refresh_proves_nothing_at_a_provider_that_does_not_refuse_an_unknown_scope(
+    client: OidcClient, issuer: FakeIssuer, *, scopes: str, groups: object, is_unknown: bool, fails: bool
+) -> None:
+    provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=(*scopes.split(), "offline_access"))
+    issuer.claims["groups"] = groups
+    issuer.unknown_scope_response = (500, b"") if fails else None
+
+    identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
+    assert identity.has_unknown_groups == is_unknown
     assert await client.refresh(provider, identity.refresh_token) == identity
 
 

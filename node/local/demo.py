@@ -11,6 +11,7 @@ import itertools
 import json
 import signal
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
@@ -30,6 +31,7 @@ from node.local.up import READY_SECONDS, Echo
 REPOSITORY = "demo/hello"
 TAG = "latest"
 REQUEST_TIMEOUT_SECONDS = 30.0
+RETRY_SECONDS = 0.5
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -161,6 +163,19 @@ def _build_image() -> BuiltManifest:
     return build_manifest(build_config(layers), layers)
 
 
+class _RetryingTransport(httpx.HTTPTransport):
+    """Repeats a request while the region is unavailable, as it is during an election, for REQUEST_TIMEOUT_SECONDS."""
+
+    def handle_request(self, request: httpx.Request) -> httpx.Response:
+        deadline = clock.monotonic() + REQUEST_TIMEOUT_SECONDS
+        while True:
+            response = super().handle_request(request)
+            if response.status_code != httpx.codes.SERVICE_UNAVAILABLE or clock.monotonic() >= deadline:
+                return response
+            response.close()
+            time.sleep(RETRY_SECONDS)
+
+
 @contextlib.contextmanager
 def _connect(region: LocalRegion, repository: str, password: str) -> Iterator[httpx.Client]:
     """Yield a client for a repository in `region`. Any failed request other than a HEAD raises LocalClusterError.
@@ -180,7 +195,7 @@ def _connect(region: LocalRegion, repository: str, password: str) -> Iterator[ht
             base_url=f"http://{region.address}/v2/{repository}/",
             timeout=REQUEST_TIMEOUT_SECONDS,
             trust_env=False,
-            verify=False,  # noqa: S501  # Nothing here uses TLS, and loading the system's CAs takes time.
+            transport=_RetryingTransport(verify=False),  # Nothing here uses TLS, and loading the CAs takes time.
         ) as client:
             if client.get(f"http://{region.address}/v2/").status_code == httpx.codes.UNAUTHORIZED:
                 client.auth = (ADMIN, password)

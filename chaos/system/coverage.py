@@ -4,21 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from typing import get_args
 
 from chaos.system import scenario
-from chaos.system.history import Call, SystemHistory
+from chaos.system.history import Call, SystemHistory, WriteKind
 
-_WRITES = (
-    "push",
-    "sign",
-    "promote",
-    "rollback",
-    "rename",
-    "delete-tag",
-    "delete-image",
-    "delete-repository",
-    "set-rule",
-)
+_WRITES = get_args(WriteKind)
 _READS = ("pull", "pull-blob", "list")
 _REFUSALS = {
     ("push", scenario.APP, 412): "refusal by a precondition",

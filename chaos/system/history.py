@@ -10,7 +10,7 @@ import msgspec
 _FIRST_ADDRESS = IPv6Address("2001:db8::")
 _UNKNOWN_STATUSES = (0, 429, 503, 507)
 
-CallKind = Literal[
+WriteKind = Literal[
     "push",
     "sign",
     "promote",
@@ -20,6 +20,9 @@ CallKind = Literal[
     "delete-image",
     "delete-repository",
     "set-rule",
+]
+CallKind = Literal[
+    WriteKind,
     "pull",
     "pull-blob",
     "list",

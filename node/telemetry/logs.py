@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import lru_cache
+from traceback import walk_tb
 from typing import Any
 
 import msgspec
@@ -110,13 +111,19 @@ def configure_logging(process: str, telemetry: TelemetryConfig) -> None:
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Return false if TLS had bytes to send on a connection that was already closed, as happens after a partition.
+    """Return false for the two cases in which uvloop reports the loss of a TLS connection as an error of the program.
 
-    uvloop does not log the OSError of a lost connection, but in this case it gets a RuntimeError from its transport.
+    TLS can have bytes to send on a connection that is already closed. A handshake can also fail just as the task that
+    connects is cancelled, so that nothing retrieves its error.
     """
     error = record.exc_info[1] if record.exc_info else None
-    is_closed = isinstance(error, RuntimeError) and str(error).endswith("the handler is closed")
-    return not (is_closed and record.getMessage().startswith("Fatal error on SSL protocol"))
+    message = record.getMessage()
+    if isinstance(error, RuntimeError) and message.startswith("Fatal error on SSL protocol"):
+        return not str(error).endswith("the handler is closed")
+    if isinstance(error, ConnectionError) and message.startswith("Future exception was never retrieved"):
+        files = {frame.f_code.co_filename for frame, _ in walk_tb(error.__traceback__)}
+        return files != {"uvloop/sslproto.pyx"}
+    return True
 
 
 def divert_native_output(descriptor: int) -> None:

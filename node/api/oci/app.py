@@ -38,7 +38,7 @@ from node.registry.service import Registry
 from node.telemetry import logs
 from node.telemetry.records import RequestRecord
 from replication.fetch.sources import TransferError
-from replication.stores import BlobDenied
+from replication.stores import BlobDenied, StoreFailed
 
 Matcher = Callable[[bytes], RouteMatch]
 CLIENT_CLOSED_REQUEST = 499
@@ -147,7 +147,7 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
         await send_response(request, response)
     except ClientClosedRequest:
         request.status = CLIENT_CLOSED_REQUEST
-    except (TransferError, BlobDenied, StateUnconfirmed) as error:
+    except (TransferError, BlobDenied, StoreFailed, StateUnconfirmed) as error:
         # The body is partly sent, so the server aborts the connection.
         log.warning("response_aborted", extra={"bytes": request.bytes_out, "reason": str(error)})
     finally:

@@ -10,20 +10,30 @@ from node.telemetry.logs import configure_logging
 CLOSED = "unable to perform operation on <TCPTransport closed=True reading=False 0x1>; the handler is closed"
 
 
+def reset_in(filename: str) -> ConnectionResetError:
+    """Return an error whose traceback has one frame, in the given file."""
+    with pytest.raises(ConnectionResetError) as raised:
+        exec(compile("raise ConnectionResetError", filename, "exec"))  # noqa: S102
+    return raised.value.with_traceback(raised.tb.tb_next)
+
+
 @pytest.mark.parametrize(
     ("message", "error", "is_logged"),
     [
-        ("Fatal error on SSL protocol", CLOSED, False),
-        ("Fatal error on SSL protocol", "another cause", True),
-        ("Exception in callback", CLOSED, True),
+        ("Fatal error on SSL protocol", RuntimeError(CLOSED), False),
+        ("Fatal error on SSL protocol", RuntimeError("another cause"), True),
+        ("Exception in callback", RuntimeError(CLOSED), True),
+        ("Future exception was never retrieved", reset_in("uvloop/sslproto.pyx"), False),
+        ("Future exception was never retrieved", reset_in("node/outbound.py"), True),
+        ("Task exception was never retrieved", reset_in("uvloop/sslproto.pyx"), True),
     ],
 )
 def test_closed_connection_is_not_an_error(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, message: str, error: str, is_logged: bool
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, message: str, error: Exception, is_logged: bool
 ) -> None:
     monkeypatch.setattr(logging.root, "handlers", [])
     monkeypatch.setattr(logging.root, "level", logging.root.level)
     monkeypatch.setattr(logging, "captureWarnings", lambda _: None)
     configure_logging("maintenance", TelemetryConfig(log_level="warning"))
-    logging.getLogger("asyncio").error(message, exc_info=RuntimeError(error))
+    logging.getLogger("asyncio").error(message, exc_info=error)
     assert (message in capsys.readouterr().err) == is_logged

@@ -21,6 +21,8 @@ from chaos.harness.images import digest_of
 from node.api.oci.ranges import MAX_RANGES
 from node.http.server import HttpServer
 from node.pki.tls import tls_context
+from node.storage.reader import FileReader
+from replication.stores import StoreUnavailable
 from tests.support.certificates import make_certificate
 from tests.support.content import MIB, noise
 from tests.support.gateway.byte_ranges import check_parts, range_header, range_sets
@@ -246,3 +248,17 @@ async def test_disconnect_midway_closes_the_file(node: InProcessNode, caplog: py
     assert node.recorder.finished[-1].status == 499
     assert digest.removeprefix("sha256:") not in open_files()
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
+
+
+async def test_store_outage_during_a_response_aborts_it_without_a_traceback(
+    node: InProcessNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    digest = await node.push_blob("a", noise(4 * MIB))
+    with (
+        patch.object(FileReader, "is_cached", return_value=False),
+        patch.object(FileReader, "read", side_effect=StoreUnavailable("no response")),
+    ):
+        async with serving(node) as port, httpx.AsyncClient(verify=NO_TLS) as client:
+            with pytest.raises(httpx.TransportError):
+                await client.get(f"http://127.0.0.1:{port}/v2/a/blobs/{digest}")
+    assert caplog.messages == ["response_aborted"]

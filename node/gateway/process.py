@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-import uvloop
 
 from consensus.db import files
 from consensus.db.damage import damage_of
@@ -50,7 +49,7 @@ from node.metadata.watch import REQUEST_INTERVAL_SECONDS, StateWatch
 from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
-from node.runtime import malloc
+from node.runtime import event_loop, malloc
 from node.runtime.alarm import client_refusal
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ACTIVITY_FILE, ProcessSpec
@@ -313,7 +312,7 @@ def main(launch: ProcessSpec) -> None:
     configure_logging(launch.name, launch.config.telemetry)
     network.configure(launch.config.outbound)
     try:
-        uvloop.run(serve(launch))
+        event_loop.run(serve(launch))
     except (TlsConfigError, StoreError, StateRejected, IdentityError, OSError, sqlite3.Error) as error:
         log.critical("gateway_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
         raise SystemExit(1) from error

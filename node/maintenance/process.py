@@ -17,8 +17,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import uvloop
-
 from consensus.system.tasks import task_group
 from node import network
 from node.cluster.client import ClusterClient
@@ -38,6 +36,7 @@ from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
+from node.runtime import event_loop
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
@@ -187,7 +186,7 @@ def main(launch: ProcessSpec) -> None:
     configure_logging(launch.name, launch.config.telemetry)
     network.configure(launch.config.outbound)
     try:
-        uvloop.run(serve(launch))
+        event_loop.run(serve(launch))
     except (StoreError, IdentityError, OSError) as error:
         log.critical("maintenance_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
         raise SystemExit(1) from error

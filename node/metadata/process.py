@@ -24,8 +24,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import uvloop
-
 from consensus.db import files
 from consensus.db.damage import Damage, damage_of, read_damage, report_damage
 from consensus.db.integrity import check_integrity
@@ -43,6 +41,7 @@ from node.metadata.repair import StateRepair
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.stored_state import LAST_CONFIRMED_FILE
+from node.runtime import event_loop
 from node.runtime.alarm import Alarm, raise_alarm, read_alarm, set_damage_alarm
 from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -349,7 +348,7 @@ def main(spec: ProcessSpec) -> None:
     """Run the metadata server process. Exits with status 1 if the log or the state fails."""
     configure_logging(spec.name, spec.config.telemetry)
     try:
-        uvloop.run(serve(spec))
+        event_loop.run(serve(spec))
     except (ConsensusError, IdentityError, OSError, sqlite3.Error) as error:
         log.critical("metadata_failed", extra={"error": type(error).__name__, "reason": str(error)})
         if isinstance(error, VersionUnsupported):  # A restart cannot help, so the readiness check reports the reason.

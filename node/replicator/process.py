@@ -20,7 +20,6 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
-import uvloop
 
 from consensus.model.names import Digest, StoreId
 from consensus.system import clock
@@ -41,6 +40,7 @@ from node.replicator.placement import PlacementController
 from node.replicator.prefetch import Prefetcher
 from node.replicator.repair import Repairer
 from node.replicator.rpc import BlobRead, serve_replicator
+from node.runtime import event_loop
 from node.runtime.disk_space import SpaceLimit
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import ProcessSpec
@@ -319,7 +319,7 @@ def main(spec: ProcessSpec) -> None:
     configure_logging(spec.name, spec.config.telemetry)
     network.configure(spec.config.outbound)
     try:
-        uvloop.run(serve(spec))
+        event_loop.run(serve(spec))
     except (StoreError, IdentityError, OSError) as error:
         log.critical("replicator_start_failed", extra={"error": type(error).__name__, "reason": str(error)})
         raise SystemExit(1) from error

@@ -21,6 +21,7 @@ from node.http.forwarded import TrustedProxies
 from node.http.request import SEND_FILE, Receive, Request, Scope, Send
 from node.http.response import json_response, send_response
 from node.http.server import HttpServer
+from node.runtime import event_loop
 
 T = TypeVar("T")
 
@@ -37,12 +38,12 @@ def on_uvloop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., N
 
     @wraps(test)
     def run(*args: Any, **kwargs: Any) -> None:
-        uvloop.run(test(*args, **kwargs))
+        event_loop.run(test(*args, **kwargs))
 
     return run
 
 
-class _ManualClockLoop(uvloop.Loop):
+class _ManualClockLoop(event_loop.EventLoop):
     """A uvloop whose `time()` only changes when a test sets `now`. Its timers still run in real time."""
 
     now = 1000.0

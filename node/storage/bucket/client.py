@@ -101,9 +101,9 @@ class BucketClient(ABC):
         self.settings = settings
         self.injected_outage: Callable[[], str] = lambda: ""
         self.is_for_backups = False  # Unlike the keys of data objects, those of a backup may have several writers.
-        import uvloop  # The CLI imports this module on systems that lack it.
+        from node.runtime.event_loop import EventLoop  # The CLI imports this module on systems that lack uvloop.
 
-        self._loop = uvloop.new_event_loop()
+        self._loop = EventLoop()
         self._thread = Thread(target=self._loop.run_forever, name="bucket", daemon=True)
         self._close_lock = Lock()
         self._closing = False

@@ -26,7 +26,6 @@ from node.http.head import (
     CONNECT_UNSUPPORTED,
     HEADER_TIMEOUT,
     HEADERS_TOO_LARGE,
-    INTERNAL_ERROR,
     MALFORMED,
     TOO_MANY_CONNECTIONS,
     Rejection,
@@ -226,8 +225,8 @@ class HttpConnection(asyncio.BufferedProtocol):
         """Close the connection immediately and drop any unsent data."""
         self.transport.abort()
 
-    def on_application_error(self, cycle: RequestCycle) -> None:
-        """Send a 500, or abort the connection if the response has started so that the client sees the failure."""
+    def on_application_error(self, cycle: RequestCycle, rejection: Rejection) -> None:
+        """Send an error, or abort the connection if the response has started so that the client sees the failure."""
         if cycle.aborted or cycle.response_complete:
             return
         if cycle.response_started:
@@ -236,7 +235,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         cycle.fail()
         self._cycles.clear()
         self._discarding_input = True
-        self._write_rejection(INTERNAL_ERROR)
+        self._write_rejection(rejection)
 
     def on_response_complete(self, cycle: RequestCycle) -> None:
         """Move on after the response to the first queued request has been written."""

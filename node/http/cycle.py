@@ -12,6 +12,7 @@ import logging
 from collections.abc import Sequence
 from typing import Protocol
 
+from node.http.head import BODY_UNAVAILABLE, INTERNAL_ERROR
 from node.http.request import SEND_FILE, AsgiApp, Message, Scope
 from node.http.writer import SocketWriter, read_file
 
@@ -378,7 +379,8 @@ class RequestCycle:
             await connection.writer.wait_drained()
             await connection.app(self.scope, self.receive, self.send)
             if not (self.response_complete or self.aborted):
-                connection.on_application_error(self)
+                # The application gives up after the head if the source of the body fails.
+                connection.on_application_error(self, BODY_UNAVAILABLE if self._head else INTERNAL_ERROR)
         except ClientDisconnected:
             connection.abort()
         except asyncio.CancelledError:
@@ -386,6 +388,6 @@ class RequestCycle:
             raise
         except Exception:
             log.exception("application_failed", extra={"path": self.scope["path"]})
-            connection.on_application_error(self)
+            connection.on_application_error(self, INTERNAL_ERROR)
         finally:
             connection.server.cycles.discard(self)

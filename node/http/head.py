@@ -50,6 +50,9 @@ HEADERS_TOO_LARGE = Rejection(
 INTERNAL_ERROR = Rejection(
     500, b"Internal Server Error", "UNKNOWN", "internal server error. See the node's log for details."
 )
+BODY_UNAVAILABLE = Rejection(
+    503, b"Service Unavailable", "UNAVAILABLE", "the content cannot be read now. Retry, or use another region."
+)
 CLIENT_LIMIT_EXCEEDED = Rejection(
     429, b"Too Many Requests", "TOOMANYREQUESTS", "this client has too many open connections. Close some and retry."
 )

@@ -148,7 +148,9 @@ async def _serve(context: Context, observer: Observer, match: Matcher, request: 
     except ClientClosedRequest:
         request.status = CLIENT_CLOSED_REQUEST
     except (TransferError, BlobDenied, StoreFailed, StateUnconfirmed) as error:
-        # The body is partly sent, so the server aborts the connection.
+        # The server aborts the connection, or responds with 503 if none of the body has been sent.
+        if not request.bytes_out:
+            request.status = 503
         log.warning("response_aborted", extra={"bytes": request.bytes_out, "reason": str(error)})
     finally:
         request.status = request.status or CLIENT_CLOSED_REQUEST

@@ -250,7 +250,7 @@ async def test_disconnect_midway_closes_the_file(node: InProcessNode, caplog: py
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-async def test_store_outage_during_a_response_aborts_it_without_a_traceback(
+async def test_store_outage_at_the_first_read_is_a_503_without_a_traceback(
     node: InProcessNode, caplog: pytest.LogCaptureFixture
 ) -> None:
     digest = await node.push_blob("a", noise(4 * MIB))
@@ -259,6 +259,8 @@ async def test_store_outage_during_a_response_aborts_it_without_a_traceback(
         patch.object(FileReader, "read", side_effect=StoreUnavailable("no response")),
     ):
         async with serving(node) as port, httpx.AsyncClient(verify=NO_TLS) as client:
-            with pytest.raises(httpx.TransportError):
-                await client.get(f"http://127.0.0.1:{port}/v2/a/blobs/{digest}")
+            response = await client.get(f"http://127.0.0.1:{port}/v2/a/blobs/{digest}")
+
+    assert (response.status_code, error_code(response)) == (503, "UNAVAILABLE")
+    assert node.recorder.finished[-1].status == 503
     assert caplog.messages == ["response_aborted"]

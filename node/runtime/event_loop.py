@@ -7,12 +7,15 @@ closes the number again, which by then can belong to another connection or to a 
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import uvloop
+
+from node.runtime import malloc
 
 
 class EventLoop(uvloop.Loop):
@@ -30,8 +33,10 @@ class EventLoop(uvloop.Loop):
 
 
 def run(main: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine on a new loop, like `asyncio.run`."""
-    uvloop.run(main, loop_factory=EventLoop)
+    """Run a coroutine on a new loop, like `asyncio.run`, and free unused memory meanwhile."""
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
+        malloc.collect_periodically(runner.get_loop())
+        runner.run(main)
 
 
 @contextmanager

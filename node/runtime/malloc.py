@@ -9,9 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import gc
 import os
 from typing import BinaryIO
 
+from consensus.system import clock
+
+COLLECT_INTERVAL_SECONDS = 30.0
+COLLECT_PAUSE_FACTOR = 1000  # The pause after a collection is at least this multiple of its CPU time.
 CHECK_INTERVAL_SECONDS = 0.5
 TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024  # Growth since the last trim that justifies the milliseconds that a trim takes.
 # From malloc.h. Setting either one disables the dynamic adjustment of both.
@@ -42,6 +47,25 @@ async def trim_periodically() -> None:
                 baseline_bytes = _resident_bytes(statm)
             else:
                 baseline_bytes = min(baseline_bytes, resident_bytes)
+
+
+def collect_periodically(loop: asyncio.AbstractEventLoop) -> None:
+    """Free reference cycles and trim the heap at intervals, for as long as the loop runs.
+
+    Python starts a full collection after a number of objects, whatever their size. The traceback of a failed TLS
+    connection is a few objects that hold a buffer of 256 KiB, so a quiet process would keep many megabytes of them.
+    """
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+
+    def collect() -> None:
+        started_at = clock.thread_cpu_seconds()
+        gc.collect()
+        if trim:
+            trim(0)
+        used_seconds = clock.thread_cpu_seconds() - started_at
+        loop.call_later(max(COLLECT_INTERVAL_SECONDS, COLLECT_PAUSE_FACTOR * used_seconds), collect)
+
+    loop.call_later(COLLECT_INTERVAL_SECONDS, collect)
 
 
 def _resident_bytes(statm: BinaryIO) -> int:

@@ -1,16 +1,19 @@
-"""A socket that is passed to the event loop is closed exactly once."""
+"""A socket that is passed to the event loop is closed exactly once, and a quiet process frees its garbage."""
 
 import asyncio
+import gc
 import os
 import re
 import socket
 import ssl
 import struct
+import weakref
 from pathlib import Path
 
 import pytest
 
 import node
+from node.runtime import event_loop, malloc
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
@@ -45,6 +48,26 @@ async def test_failed_handshake_leaves_no_descriptor_to_close_again(
 
     await until(lambda: os.path.realpath(descriptor) != target)
     assert connection.detach() == -1
+
+
+def test_reference_cycles_are_freed_without_further_allocations(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Cycle:
+        def __init__(self) -> None:
+            self.itself = self
+
+    async def main() -> None:
+        alive = weakref.WeakSet[Cycle]()
+        for _ in range(2):
+            alive.add(Cycle())
+            await until(lambda: not alive)
+
+    monkeypatch.setattr(malloc, "COLLECT_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(malloc, "COLLECT_PAUSE_FACTOR", 0)
+    gc.disable()
+    try:
+        event_loop.run(main())
+    finally:
+        gc.enable()
 
 
 def test_no_other_module_creates_a_uvloop() -> None:

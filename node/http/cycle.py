@@ -12,7 +12,7 @@ import logging
 from collections.abc import Sequence
 from typing import Protocol
 
-from node.http.head import BODY_UNAVAILABLE, INTERNAL_ERROR
+from node.http.head import BODY_UNAVAILABLE, INTERNAL_ERROR, Rejection
 from node.http.request import SEND_FILE, AsgiApp, Message, Scope
 from node.http.writer import SocketWriter, read_file
 
@@ -65,8 +65,8 @@ class CycleConnection(Protocol):
     def abort(self) -> None:
         """Close the connection immediately and drop any unsent data."""
 
-    def on_application_error(self, cycle: RequestCycle) -> None:
-        """Send a 500, or abort the connection if the response has started so that the client sees the failure."""
+    def on_application_error(self, cycle: RequestCycle, rejection: Rejection) -> None:
+        """Send an error, or abort the connection if the response has started."""
 
     def on_response_complete(self, cycle: RequestCycle) -> None:
         """Move on after the response to the first queued request has been written."""

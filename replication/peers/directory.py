@@ -15,13 +15,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from dataclasses import dataclass
 
 from consensus.model.names import StoreId
 from consensus.system import clock
 
 MIN_REFRESH_SECONDS = 1.0
+SLOW_SECONDS = 20.0  # A member whose identity requests have timed out for this long counts as gone, and not as slow.
 DISTANT_SECONDS = 0.025  # From this round-trip time on, slow start costs more than the extra requests for stripes.
 
 log = logging.getLogger(__name__)
@@ -85,11 +85,19 @@ class PeerDirectory:
         self.last_known: dict[str, PeerIdentity] = {}  # Each member's last identity, kept even after invalidation.
         self._cache: dict[str, PeerIdentity] = {}
         self._requested_at: dict[str, float] = {}
+        self._timing_out_since: dict[str, float] = {}
         self._pending: dict[str, asyncio.Task[None]] = {}
 
     async def find_by_node(self, node_id: str) -> str | None:
         """Return the member with this node ID, or None if no reachable member has it."""
         return await self._find(lambda identity: identity.node_id == node_id)
+
+    def may_be_slow(self, node_id: str) -> bool:
+        """Return whether this node is known, and its identity requests began to time out within SLOW_SECONDS."""
+        for member, since in self._timing_out_since.items():
+            if self.last_known[member].node_id == node_id:
+                return clock.monotonic() - since < SLOW_SECONDS
+        return False
 
     async def find_by_store(self, store_id: StoreId) -> str | None:
         """Return a member that uses this store, or None if no reachable member does."""
@@ -128,6 +136,7 @@ class PeerDirectory:
             self.invalidate(identity.member)
             return
         self._cache[identity.member] = self.last_known[identity.member] = identity
+        self._timing_out_since.pop(identity.member, None)
 
     def invalidate(self, member: str) -> None:
         """Drop the member's cached identity after a failure, since a different node may respond next time."""
@@ -139,6 +148,7 @@ class PeerDirectory:
         for member in self.last_known.keys() - set(self.members):
             self.invalidate(member)
             del self.last_known[member]
+            self._timing_out_since.pop(member, None)
 
     async def close(self) -> None:
         """Cancel the pending identity requests."""
@@ -174,7 +184,11 @@ class PeerDirectory:
 
     async def _refresh(self, member: str) -> None:
         try:
-            with suppress(PeerError):
-                self.update(await self._fetch_identity(member))
+            self.update(await self._fetch_identity(member))
+        except PeerError as error:
+            if isinstance(error.__cause__, TimeoutError) and member in self.last_known:
+                self._timing_out_since.setdefault(member, clock.monotonic())
+            else:
+                self._timing_out_since.pop(member, None)
         finally:
             del self._pending[member]

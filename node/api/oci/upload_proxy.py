@@ -72,7 +72,7 @@ class UploadProxy:
 
         Raises:
             UploadUnknown: the node cannot be found, and no other node has the upload's data.
-            PeerError: the node disconnected or stalled during the request.
+            PeerError: the node is slow to respond, or it disconnected or stalled during the request.
             Overloaded: too many requests are already being forwarded.
             ClientClosedRequest: the client disconnected.
         """
@@ -100,6 +100,8 @@ class UploadProxy:
 
     async def _send_once(self, request: Request, node_id: str, body: _Body) -> PeerResponse:
         member = await self._peers.directory.find_by_node(node_id)
+        if member is None and self._peers.directory.may_be_slow(node_id):
+            raise PeerUnreachable("the member that has the upload did not respond in time")
         if member is None:
             raise UploadUnknown
         try:

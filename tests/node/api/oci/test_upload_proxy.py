@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import httpx
 import msgspec
@@ -233,6 +234,26 @@ async def test_upload_of_unreachable_or_unknown_node_returns_404(cluster: InProc
         for invalid in (unknown_owner, f"{UPLOADS}a.b.c", f"{UPLOADS}a..c", f"{UPLOADS}a.%00.c", f"{UPLOADS}..."):
             response = await us.client.get(invalid)
             assert (response.status_code, error_code(response)) == (404, "BLOB_UPLOAD_UNKNOWN"), invalid
+
+
+@on_uvloop
+async def test_upload_survives_a_brief_timeout_of_its_node(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.peers.directory.MIN_REFRESH_SECONDS", 0.0)
+    async with two_regions(cluster) as (eu, us):
+        location = await start_upload(eu)
+        assert (await us.client.get(location)).status_code == 204
+
+        with monkeypatch.context() as overload:
+            overload.setattr("replication.peers.pool.PeerConnector.connect", AsyncMock(side_effect=TimeoutError))
+            assert (await us.client.patch(location, content=b"x")).status_code == 503
+            assert (await us.client.get(f"{UPLOADS}{new_uuid()}.{'9' * 32}.{'0' * 32}")).status_code == 404
+
+            overload.setattr("replication.peers.directory.SLOW_SECONDS", 0.0)
+            assert (await us.client.get(location)).status_code == 404
+
+        assert (await us.client.patch(location, content=b"x")).status_code == 202
 
 
 @on_uvloop

@@ -34,7 +34,10 @@ from replication.stores import StoreError
 
 _BUCKET = "blobs"
 _CERTIFICATE_DAYS = 30
-_WAN_LINK = LinkSettings(delay_ms=12, jitter_ms=2)
+# A replicator keeps 32 connections instead of 4 to a member that is at least 25 ms away. No round trip may be close to
+# that, or the number of descriptors would change at random. The large pools are between the members that are measured.
+_WAN_LINK = LinkSettings(delay_ms=7, jitter_ms=2)
+_DISTANT_LINK = LinkSettings(delay_ms=16, jitter_ms=2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +109,8 @@ def _topology() -> Topology:
     links = {}
     for source, sink in permutations(MEMBERS, 2):
         links[source, sink] = LinkSettings() if region_of(source) == region_of(sink) else _WAN_LINK
+    for source, sink in permutations(scenario.LONG_LIVED_MEMBERS, 2):
+        links[source, sink] = _DISTANT_LINK
     return Topology(MEMBERS, links, dict.fromkeys(MEMBERS, "cubic"))
 
 

@@ -17,7 +17,7 @@ from typing import Protocol
 import grpc
 import grpc.aio
 
-from consensus.errors import InvalidMessage, LogError, MemberHalted
+from consensus.errors import InvalidMessage, LogError, LogUnavailable, MemberHalted
 from consensus.leases.grantor import MemberLeaseStatus
 from consensus.leases.last_confirmed import LastConfirmedFile
 from consensus.leases.messages import LeaseGrant, LeaseRequest, StableIndex, decode, encode
@@ -241,7 +241,7 @@ class LeaseService:
                 await self._tick_loop.run()
         except* Exception as group:
             error = first_error(group)
-            if not isinstance(error, MemberHalted):  # The node reports a halt with its reason.
+            if not isinstance(error, MemberHalted | LogUnavailable):  # The node reports these with their reason.
                 log.error("leases_failed", exc_info=error)  # noqa: TRY400
             self._failed.set_result(error)
 

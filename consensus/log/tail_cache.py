@@ -5,6 +5,8 @@ An apply loop that keeps up reads them here instead of from disk.
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 from consensus.log.port import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, Entry
 
 OVERHEAD_BYTES = 256  # Memory charged per entry on top of its payload, so that empty entries are bounded too.
@@ -13,10 +15,10 @@ _MAX_CACHE_BYTES = 16 * 1024 * 1024
 
 
 class TailCache:
-    """A cache of the newest log entries, limited to _MAX_CACHE_BYTES."""
+    """A cache of the newest log entries that have not been applied, limited to _MAX_CACHE_BYTES."""
 
     def __init__(self) -> None:
-        self._entries: dict[int, Entry] = {}  # Ordered by index.
+        self._entries = OrderedDict[int, Entry]()
         self._size = 0
 
     def add(self, entry: Entry) -> None:
@@ -24,11 +26,16 @@ class TailCache:
         self._entries[entry.index] = entry
         self._size += len(entry.payload) + OVERHEAD_BYTES
         while self._size > _MAX_CACHE_BYTES:
-            oldest = self._entries.pop(next(iter(self._entries)))
-            self._size -= len(oldest.payload) + OVERHEAD_BYTES
+            self._evict_oldest()
 
     def batch(self, after: int) -> tuple[Entry, ...]:
-        """Return up to one batch of the entries after `after`, or none if the next entry is not cached."""
+        """Return up to one batch of the entries after `after`, or none if the next entry is not cached.
+
+        The entries up to `after` are evicted, because the apply loop reads each entry once.
+        """
+        while self._entries and next(iter(self._entries)) <= after:
+            self._evict_oldest()
+
         entries: list[Entry] = []
         size = 0
         while len(entries) < MAX_BATCH_ENTRIES and size < MAX_BATCH_BYTES:
@@ -38,3 +45,7 @@ class TailCache:
             entries.append(entry)
             size += len(entry.payload)
         return tuple(entries)
+
+    def _evict_oldest(self) -> None:
+        _, oldest = self._entries.popitem(last=False)
+        self._size -= len(oldest.payload) + OVERHEAD_BYTES

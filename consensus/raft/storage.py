@@ -336,11 +336,11 @@ class RaftStorage:
             start = entries[-1][1] + 1
 
     def _shrink_cache(self) -> None:
-        """Halve the cache when it exceeds its limit, so that the list is not shifted for every entry."""
-        if self._recent_bytes <= _CACHE_BYTES:
-            return
+        """Drop compacted entries. A cache above its limit is halved, so that it is not shifted for every entry."""
+        max_bytes = _CACHE_BYTES // 2 if self._recent_bytes > _CACHE_BYTES else _CACHE_BYTES
+        compacted = self.first_index - self._oldest_cached_index()
         dropped = 0
-        while self._recent_bytes > _CACHE_BYTES // 2 and dropped < len(self._recent) - 1:
+        while (dropped < compacted or self._recent_bytes > max_bytes) and dropped < len(self._recent) - 1:
             self._recent_bytes -= len(self._recent[dropped][0]) + _OVERHEAD_BYTES
             dropped += 1
         del self._recent[:dropped]

@@ -53,6 +53,15 @@ async def test_old_entries_can_be_read_from_disk_repeatedly(tmp_path: Path) -> N
     await log.close()
 
 
+def test_tail_cache_drops_the_entries_that_have_been_applied() -> None:
+    tail = TailCache()
+    for index in (1, 2, 3):
+        tail.add(Entry(index, b"command"))
+    for _ in range(2):
+        assert [entry.index for entry in tail.batch(2)] == [3]
+    assert not tail.batch(1)
+
+
 def test_tail_cache_is_bounded() -> None:
     tail = TailCache()
     entries = [Entry(index, bytes(2 * MIB)) for index in range(1, 21)]

@@ -330,3 +330,15 @@ def test_failed_open_releases_the_directory_lock(tmp_path: Path) -> None:
     with pytest.raises(Exception, match="is corrupt"), open_storage(tmp_path):
         pass
     Wal.open(tmp_path, lock_seconds=0).close()
+
+
+def test_compacted_entries_leave_the_cache(tmp_path: Path) -> None:
+    storage = RaftStorage.open(tmp_path, 0, segment_bytes=4096)
+    with closing(storage.wal):
+        for index in range(1, 21):
+            storage.wal.compact(max(0, index - 5))
+            storage.add(REGULAR + bytes(2000), index, 1)
+            storage.flush()
+
+        assert storage.first_index > 10
+        assert [entry.index for entry in storage.recent(0, 21)] == list(range(storage.first_index, 21))

@@ -44,3 +44,14 @@ async def test_follower_changes_the_membership_and_a_member_gives_up_its_lease(t
         assert not cluster[second].has_lease
         await update(cluster[first], second, lambda member: replace(member, lease=True))
         await cluster.wait_for_leases(second)  # A learner may hold a lease.
+
+
+async def test_leases_stop_without_a_traceback_when_the_log_stops(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with nodes(tmp_path) as cluster:
+        await cluster.wait_for_leases()
+        await cluster["a"].log.close()
+        await until(cluster["a"].leases.failed.done)
+        assert isinstance(cluster["a"].leases.failed.result(), LogUnavailable)
+    assert "leases_failed" not in caplog.messages

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 from collections import defaultdict
 from collections.abc import Collection
 from pathlib import Path
@@ -28,6 +29,8 @@ _ALARMS = ("member_halted", "hashes_disagree", "state_damaged", "controller_miss
 _LOGGED_EFFECTS = {"backup_completed": "backup", "snapshot_installed": "snapshot"}
 # A gateway logs the cause of a 503 with its traceback if a store or a peer has failed.
 _OUTAGE_ERRORS = ("replication.stores.", "replication.peers.")
+# S3 refuses a request whose time is wrong by more than 15 minutes. A response to HEAD has only the status.
+_WRONG_CLOCK_ERROR = re.compile(r"[\w.]+BucketErrorResponse: (\w+: RequestTimeTooSkewed|head_object: 403)")
 _NO_SPACE = ("No space left", "disk is full")
 _UNKNOWN_BLOB = b"The log has no record of this blob."
 _MAX_DETAIL_CHARACTERS = 500
@@ -53,7 +56,9 @@ def check_log_line(member: str, line: str, faults: Collection[FaultPeriod]) -> F
 
     is_disk_full = "disk-full" in own_faults and any(message in line for message in _NO_SPACE)
     error = record.get("exception", "").rpartition("\n")[2]
-    is_outage = bool(faults) and event == "request_failed" and error.startswith(_OUTAGE_ERRORS)
+    bucket_refuses_clock = "clock-jump" in own_faults and bool(_WRONG_CLOCK_ERROR.match(error))
+    has_outside_cause = error.startswith(_OUTAGE_ERRORS) or bucket_refuses_clock
+    is_outage = bool(faults) and event == "request_failed" and has_outside_cause
     if "Traceback" not in line or is_disk_full or is_outage:
         return None
     return Finding("traceback", f"{subject} ({error.partition(':')[0]})", detail)

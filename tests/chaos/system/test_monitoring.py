@@ -17,6 +17,7 @@ pytestmark = pytest.mark.fast
 
 MIB = 1 << 20
 STEPS = range(300)
+BUCKET_ERROR = "Traceback\nnode.storage.bucket.client.BucketErrorResponse: get_object:"
 
 
 @pytest.mark.parametrize(
@@ -48,6 +49,9 @@ def test_growth(resource: Resource, samples: list[int], is_level: bool) -> None:
         ({"event": "request_failed", "exception": "Traceback\nreplication.stores.StoreFailed"}, "store-outage", None),
         ({"event": "request_failed", "exception": "Traceback\nreplication.stores.StoreFailed"}, "", "traceback"),
         ({"event": "request_failed", "exception": "Traceback\nKeyError"}, "store-outage", "traceback"),
+        ({"event": "request_failed", "exception": f"{BUCKET_ERROR} RequestTimeTooSkewed"}, "clock-jump", None),
+        ({"event": "request_failed", "exception": f"{BUCKET_ERROR} RequestTimeTooSkewed"}, "kill", "traceback"),
+        ({"event": "request_failed", "exception": f"{BUCKET_ERROR} InvalidRange"}, "clock-jump", "traceback"),
         ({"event": "member_halted"}, "kill", "alarm"),
         ({"event": "job_failed", "exception": "Traceback: No space left"}, "disk-full", None),
         ({"event": "job_failed", "exception": "Traceback: KeyError"}, "disk-full", "traceback"),

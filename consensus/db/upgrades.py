@@ -113,10 +113,17 @@ _WRITE_INTENTS = (
 # The account that has pushed a Helm chart by digest, until the chart is pushed under a tag.
 _CHART_PUSHER = "ALTER TABLE manifests ADD COLUMN chart_pusher TEXT"
 
-_PUSH_FROM_EVENTS = (
-    "UPDATE {table} AS m SET first_ms = e.time_ms, actor = e.actor FROM"
-    " (SELECT repository, digest, time_ms, actor, max(cursor) FROM events WHERE type = 'manifest.pushed' GROUP BY 1, 2)"
-    " e CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
+# The last push that created each manifest, among the events that meet a condition. Repeated pushes do not count.
+PUSHES_FROM_EVENTS = (
+    "SELECT repository, digest, time_ms, actor, max(cursor) FROM"
+    " (SELECT repository, digest, time_ms, actor, cursor, type,"
+    " lag(type, 1, 'manifest.deleted') OVER (PARTITION BY repository, digest ORDER BY cursor) AS previous_type"
+    " FROM events WHERE {condition} AND type IN ('manifest.pushed', 'manifest.deleted', 'manifest.restored'))"
+    " WHERE type = 'manifest.pushed' AND previous_type = 'manifest.deleted' GROUP BY 1, 2"
+)
+_SET_PUSHES = (
+    "UPDATE {table} AS m SET first_ms = e.time_ms, actor = e.actor FROM ({pushes}) e"
+    " CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
     " WHERE m.content = c.id AND m.repository = r.id AND m.first_ms = 0"
 )
 # A restored manifest keeps its pusher and the time of its push, by which admission policies can judge it. Its `time_ms`
@@ -130,9 +137,10 @@ _ORIGINAL_PUSHES = (
     "UPDATE deleted_manifests SET first_ms = 0",
     "UPDATE manifests AS m SET first_ms = 0, actor = '' FROM events e"
     " CROSS JOIN repositories r ON r.name = e.repository CROSS JOIN contents c ON c.digest = e.digest"
-    " WHERE e.type = 'manifest.restored' AND m.content = c.id AND m.repository = r.id AND m.mod_index = e.entry",
-    _PUSH_FROM_EVENTS.format(table="deleted_manifests"),
-    _PUSH_FROM_EVENTS.format(table="manifests"),
+    " WHERE e.type = 'manifest.restored' AND m.content = c.id AND m.repository = r.id"
+    " AND m.time_ms = e.time_ms AND m.actor = e.actor",
+    _SET_PUSHES.format(table="deleted_manifests", pushes=PUSHES_FROM_EVENTS.format(condition="true")),
+    _SET_PUSHES.format(table="manifests", pushes=PUSHES_FROM_EVENTS.format(condition="true")),
 )
 
 # See `consensus.state.repositories`.

@@ -8,7 +8,7 @@ last event that was trimmed, or a row of zeros.
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import cache, lru_cache
@@ -322,17 +322,15 @@ def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, lim
     return [_event(row) for row in rows]
 
 
-def entry_cursors(txn: ReadTxn, index: int) -> range:
-    """Return the cursors of the remaining events of the log entry at `index`, in logarithmic time."""
+def cursor_after_entry(txn: ReadTxn, index: int) -> int:
+    """Return the cursor that follows the events of the log entries up to `index`, in logarithmic time."""
 
     def entry_at(cursor: int) -> int:
         ((entry,),) = txn.rows("SELECT entry FROM events WHERE cursor >= ? ORDER BY cursor LIMIT 1", cursor)
         return int(entry)
 
     cursors = range(anchor(txn).cursor, latest_cursor(txn) + 1)
-    start = bisect_left(cursors, index, key=entry_at)
-    end = bisect_right(cursors, index, key=entry_at)
-    return cursors[start:end]
+    return cursors.start + bisect_right(cursors, index, key=entry_at)
 
 
 def cursor_at(txn: ReadTxn, time_ms: int, now_ms: int) -> int:

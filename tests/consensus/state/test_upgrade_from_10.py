@@ -27,6 +27,7 @@ from node.features.security.admission.queries import Push, original_push
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put
 
 PUSH = put(b"image", "v1")
+REWRITE = replace(PUSH, facts=replace(PUSH.facts, media_type="application/x.other"))
 DELETE = DeleteManifest(REPOSITORY, PUSH.digest)
 RESTORE = MoveTags((TagMove(REPOSITORY, V1, None, PUSH.digest),), "rollback")
 
@@ -106,3 +107,14 @@ def test_live_manifest_has_the_same_push_before_and_after_the_upgrade(
 
     apply(node, 8000, "system", RaiseClusterVersion(11))
     assert visible_push(node) == expected
+
+
+@pytest.mark.parametrize("commands", [(DELETE, RESTORE, REWRITE), (REWRITE, DELETE, RESTORE)])
+def test_repeated_push_neither_hides_a_restore_nor_replaces_the_push(node: StateNode, commands: list[Command]) -> None:
+    apply(node, 1000, "alice", PUSH)
+    for second, command in enumerate(commands, 2):
+        apply(node, 1000 * second, "bob", command)
+    assert visible_push(node) == (1000, "alice")
+
+    apply(node, 8000, "system", RaiseClusterVersion(11))
+    assert visible_push(node) == (1000, "alice")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from consensus.db.upgrades import PUSHES_FROM_EVENTS
 from consensus.model.names import Digest, RepositoryName
 from consensus.state import events
 from consensus.state.manifests import ORIGINAL_PUSH_VERSION
@@ -55,17 +56,20 @@ def _push_in_version_10(txn: ReadTxn, repository: RepositoryName, digest: Digest
     )
     ((time_ms, actor, mod_index),) = txn.query(query, txn.repository_id(repository), digest.packed)
 
-    last_event = (
-        "SELECT time_ms, actor FROM events WHERE repository = ? AND digest = ? AND type = ?"
-        " AND cursor >= ? AND cursor < ? ORDER BY cursor DESC LIMIT 1"
+    creation = (
+        "SELECT type FROM events WHERE repository = ? AND digest = ? AND time_ms = ? AND actor = ? AND cursor < ?"
+        " AND type IN ('manifest.pushed', 'manifest.restored') ORDER BY cursor DESC LIMIT 1"
     )
     manifest = (repository.value, digest.packed)
-    written = events.entry_cursors(txn, mod_index)
-    if not txn.query(last_event, *manifest, "manifest.restored", written.start, written.stop):
+    end = events.cursor_after_entry(txn, mod_index)  # The event is usually among the last few before this cursor.
+    if txn.query(creation, *manifest, time_ms, actor, end) != [("manifest.restored",)]:
         return Push(time_ms, actor)
 
-    pushes = txn.query(last_event, *manifest, "manifest.pushed", 0, written.start)
-    return Push(*pushes[0]) if pushes else None
+    pushes = txn.query(PUSHES_FROM_EVENTS.format(condition="digest = ?2 AND repository = ?1"), *manifest)
+    if not pushes:
+        return None
+    ((_, _, pushed_ms, pusher, _),) = pushes
+    return Push(pushed_ms, pusher)
 
 
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:

@@ -28,7 +28,7 @@ MIB = 1024**2
 
 
 def config_of(directory: Path, max_bytes: int = MIB, min_free_bytes: int = 0) -> Config:
-    node = NodeConfig(name="eu-1", region="eu", data_dir=str(directory))
+    node = NodeConfig(name="eu-1", region="eu", data_dir=str(directory), gateways=2)
     return Config(
         node=node, audit=AuditConfig(max_bytes=max_bytes), storage=StorageConfig(min_free_bytes=min_free_bytes)
     )

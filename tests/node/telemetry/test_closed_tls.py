@@ -12,8 +12,13 @@ CLOSED = "unable to perform operation on <TCPTransport closed=True reading=False
 
 def reset_in(filename: str) -> ConnectionResetError:
     """Return an error whose traceback has one frame, in the given file."""
+
+    def reset() -> None:
+        raise ConnectionResetError
+
+    reset.__code__ = reset.__code__.replace(co_filename=filename)
     with pytest.raises(ConnectionResetError) as raised:
-        exec(compile("raise ConnectionResetError", filename, "exec"))  # noqa: S102
+        reset()
     return raised.value.with_traceback(raised.tb.tb_next)
 
 

@@ -37,6 +37,10 @@ _Code = Annotated[str, Meta(pattern=r"^[ -~]{1,4096}\Z")]
 log = logging.getLogger(__name__)
 
 
+class _ScopeRefused(InvalidCredentials):
+    """The provider refused the scopes of a refresh. Dex reports that as `invalid_request`."""
+
+
 class _Tokens(msgspec.Struct):
     access_token: str
     id_token: str | None = None
@@ -139,9 +143,9 @@ class OidcClient:
         assert tokens.refresh_token
         try:
             tokens = await self._send_refresh(provider, tokens.refresh_token, scope=f"{scope} {_NEVER_GRANTED_SCOPE}")
-        except InvalidCredentials:
+        except _ScopeRefused:
             tokens.scope = scope
-        except ProviderUnavailable:  # The first refresh has the current groups, and may have replaced the token.
+        except (InvalidCredentials, ProviderUnavailable):  # This proves nothing, but the first refresh is valid.
             tokens.may_ignore_scopes = True
         else:
             tokens.may_ignore_scopes = True
@@ -192,9 +196,10 @@ class OidcClient:
             raise AuthorizationPending(error)
 
         code = f" ({error})" if error in (*_REFUSALS, *_PROVIDER_ERRORS) else ""  # Other text might contain a secret.
-        exceeds_login = error == "invalid_scope" and "refresh_token" in form and "scope" in form
+        exceeds_login = error in ("invalid_scope", "invalid_request") and "refresh_token" in form and "scope" in form
         if error and (exceeds_login or error not in _PROVIDER_ERRORS) and status in (200, 400, 401, 403):
-            raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
+            refusal = _ScopeRefused if exceeds_login else InvalidCredentials
+            raise refusal(f"the identity provider refused the login{code}. Log in again.")
         raise unavailable(issuer.url, f"its {endpoint} responded with status {status}{code}")
 
     async def _verify_id_token(self, provider: OidcProvider, tokens: _Tokens) -> Claims:

@@ -254,13 +254,19 @@ async def test_a_refresh_tests_the_scopes_of_a_provider_that_never_names_them(
     ("scopes", "groups", "is_unknown"),
     [("groups", None, True), ("groups teams", ["devs"], True), ("groups", ["devs"], False)],
 )
-@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("response", [None, (500, b""), (400, {"error": "invalid_grant"})])
 async def test_a_refresh_proves_nothing_at_a_provider_that_does_not_refuse_an_unknown_scope(
-    client: OidcClient, issuer: FakeIssuer, *, scopes: str, groups: object, is_unknown: bool, fails: bool
+    client: OidcClient,
+    issuer: FakeIssuer,
+    *,
+    scopes: str,
+    groups: object,
+    is_unknown: bool,
+    response: tuple[int, object] | None,
 ) -> None:
     provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=(*scopes.split(), "offline_access"))
     issuer.claims["groups"] = groups
-    issuer.unknown_scope_response = (500, b"") if fails else None
+    issuer.unknown_scope_response = response
 
     identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
     assert identity.has_unknown_groups == is_unknown

@@ -109,11 +109,14 @@ def test_live_manifest_has_the_same_push_before_and_after_the_upgrade(
     assert visible_push(node) == expected
 
 
+@pytest.mark.parametrize("pause_ms", [0, 1000])
 @pytest.mark.parametrize("commands", [(DELETE, RESTORE, REWRITE), (REWRITE, DELETE, RESTORE)])
-def test_repeated_push_neither_hides_a_restore_nor_replaces_the_push(node: StateNode, commands: list[Command]) -> None:
+def test_repeated_push_neither_hides_a_restore_nor_replaces_the_push(
+    node: StateNode, commands: list[Command], pause_ms: int
+) -> None:
     apply(node, 1000, "alice", PUSH)
-    for second, command in enumerate(commands, 2):
-        apply(node, 1000 * second, "bob", command)
+    for number, command in enumerate(commands):
+        apply(node, 2000 + number * pause_ms, "bob", command)
     assert visible_push(node) == (1000, "alice")
 
     apply(node, 8000, "system", RaiseClusterVersion(11))

@@ -56,13 +56,16 @@ def _push_in_version_10(txn: ReadTxn, repository: RepositoryName, digest: Digest
     )
     ((time_ms, actor, mod_index),) = txn.query(query, txn.repository_id(repository), digest.packed)
 
-    creation = (
-        "SELECT type FROM events WHERE repository = ? AND digest = ? AND time_ms = ? AND actor = ? AND cursor < ?"
-        " AND type IN ('manifest.pushed', 'manifest.restored') ORDER BY cursor DESC LIMIT 1"
+    # No index has the digest, so this searches only the last run of events that have the time of the row.
+    restore = (
+        "WITH run(last) AS (SELECT max(cursor) FROM events WHERE cursor < ?5 AND time_ms = ?3)"
+        " SELECT 1 FROM run CROSS JOIN events WHERE cursor <= last"
+        " AND cursor > coalesce((SELECT max(cursor) FROM events WHERE cursor < last AND time_ms <> ?3), 0)"
+        " AND repository = ?1 AND digest = ?2 AND actor = ?4 AND type = 'manifest.restored'"
     )
     manifest = (repository.value, digest.packed)
-    end = events.cursor_after_entry(txn, mod_index)  # The event is usually among the last few before this cursor.
-    if txn.query(creation, *manifest, time_ms, actor, end) != [("manifest.restored",)]:
+    end = events.cursor_after_entry(txn, mod_index)
+    if not txn.query(restore, *manifest, time_ms, actor, end):
         return Push(time_ms, actor)
 
     pushes = txn.query(PUSHES_FROM_EVENTS.format(condition="digest = ?2 AND repository = ?1"), *manifest)

@@ -54,8 +54,13 @@ _FORMER_CONTENT = (
 _SET_NAME = "UPDATE repositories SET name = ?1, mod_index = ?2, tags_mod_index = ?2, changed_index = ?2 WHERE id = ?3"
 # These copy the uploads and the restorable content of the repository ?2, which has no manifests, to ?1.
 _TAKE_OVER = (
-    "INSERT OR IGNORE INTO links SELECT ?1, blob, mod_index FROM links WHERE repository = ?2",
     "DELETE FROM gc_marks WHERE repository = ?1 AND blob IN (SELECT blob FROM links WHERE repository = ?2)",
+    # A blob that only ?2 has keeps its mark. Otherwise, repeated renames would keep it from ever being collected.
+    "INSERT OR IGNORE INTO gc_marks SELECT ?1, blob, time_ms FROM gc_marks c WHERE repository = ?2"
+    " AND NOT EXISTS (SELECT 1 FROM links l WHERE l.repository = ?1 AND l.blob = c.blob)"
+    " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = c.blob)"
+    " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = c.blob)",
+    "INSERT OR IGNORE INTO links SELECT ?1, blob, mod_index FROM links WHERE repository = ?2",
     "DELETE FROM pending_links WHERE repository = ?1"
     " AND blob IN (SELECT blob FROM deleted_manifest_blobs WHERE repository = ?2)",
     "INSERT INTO deleted_manifests SELECT content, ?1, time_ms, media_type, artifact_type, subject, annotations,"

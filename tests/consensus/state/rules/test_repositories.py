@@ -239,3 +239,18 @@ def test_readme_counts_as_metadata(node: ImageNode) -> None:
     limit = project_usage(node.connection, "r").metadata_bytes + 100
     node.run(resource("Quota", repositories=["r"], max_metadata_bytes=limit), DescribeRepository(OLD, readme="x" * 100))
     assert node.refuse(DescribeRepository(OLD, readme="é" * 100)).violation
+
+
+def test_rename_does_not_delay_the_collection_of_the_garbage_at_the_new_name(node: ImageNode) -> None:
+    def upload(repository: RepositoryName, *names: str) -> c.RecordBlobs:
+        return c.RecordBlobs(repository, STORES[0], tuple(c.BlobDescriptor(digest(name), BLOB_BYTES) for name in names))
+
+    names = ["garbage", "layer", "uploaded to the old name", "uploaded again"]
+    blobs = tuple(map(digest, names))
+    node.run(upload(NEW, *names))
+    node.run(c.MarkBlobs(NEW, blobs, node.state.applied))
+    node.run(upload(OLD, "uploaded to the old name"), upload(NEW, "uploaded again"))
+    node.run(checked_rename(node), c.SweepBlobs(NEW, blobs, before_ms=node.now_ms))
+
+    with node.views.snapshot() as txn:
+        assert [name for name in names if not txn.blob(NEW, digest(name))] == ["garbage"]

@@ -135,7 +135,7 @@ test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, 
 	@mkdir -p build
 	$(SERIAL_PYTEST) --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
 
-# Each run is a target named system-ENGINE-SEED-DURATION, so `make -j2 -k whole-system` runs two at a time.
+# Each run is a target named system-ENGINE-SEED-DURATION. It needs two idle cores.
 SYSTEM_RUNS ?= raft-4-1h raft-1-20m etcd-1-20m raft-2-20m etcd-2-20m raft-3-20m etcd-3-20m
 whole-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
 

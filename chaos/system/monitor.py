@@ -86,12 +86,16 @@ class Monitor:
         self._unknown_blob.write_bytes(_UNKNOWN_BLOB)
 
     async def run(self) -> None:
-        """Take samples until cancelled."""
-        while True:
-            self.check_logs()
-            self._sample_processes()
-            await self.check_disks()
-            await asyncio.sleep(SAMPLE_SECONDS)
+        """Take samples until cancelled, and then save them, so that a run which stalls has them too."""
+        try:
+            while True:
+                self.check_logs()
+                self._sample_processes()
+                await self.check_disks()
+                await asyncio.sleep(SAMPLE_SECONDS)
+        finally:
+            named = {" ".join(key): samples for key, samples in self.samples.items()}
+            (self._cluster.directory / "samples.json").write_text(json.dumps(named))
 
     def check_logs(self) -> None:
         """Check the lines that the members have logged since the last call."""

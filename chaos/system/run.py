@@ -234,8 +234,6 @@ class _Run:
             recorder.report(*(Finding("vacuous", name, "this was never observed") for name in missing()))
 
     def _check_growth(self, monitor: Monitor) -> None:
-        named = {" ".join(key): samples for key, samples in monitor.samples.items()}
-        (self._cluster.directory / "samples.json").write_text(json.dumps(named))
         self._is_growth_checked = self._plan.seconds >= growth.MIN_SECONDS
         for (kind, owner), samples in sorted(monitor.samples.items()):
             usage = growth.measure_growth(kind, owner, samples)

@@ -99,6 +99,7 @@ class RaftLog:
         self._leadership_watchers: set[asyncio.Future[None]] = set()
         self._failure: LogError | None = None
         self._closing = threading.Event()
+        self._closing_reason = "the log is closed"
         self._closed = False
         self._thread = threading.Thread(target=self._run, name="raft", daemon=True)
 
@@ -370,7 +371,7 @@ class RaftLog:
 
     def _check_usable(self) -> None:
         if self._closing.is_set():
-            raise LogUnavailable("the log is closed")
+            raise LogUnavailable(self._closing_reason)
         if self._failure is not None:
             raise LogUnavailable(str(self._failure)) from self._failure
 
@@ -465,13 +466,14 @@ class RaftLog:
     def _shut_down(self, failure: LogError) -> None:
         """Fail all pending and future calls after the Raft thread has stopped."""
         if not self._closing.is_set():
-            _logger.error("raft_stopped", extra={"reason": str(failure)})
+            self._closing_reason = str(failure)
+            _logger.error("raft_stopped", extra={"reason": self._closing_reason})
             self._publish_commit(self._commit, failure)
         self._closing.set()
-        self._node.close()
+        self._node.close(self._closing_reason)
         for operation in self._take_operations():
             operation()
-        self._node.close()
+        self._node.close(self._closing_reason)
 
     def _publish_commit(self, commit: int, failure: LogError | None = None) -> None:
         """Pass the newly committed entries, or a fatal error, to the event loop."""

@@ -213,9 +213,9 @@ class RaftNode:
         self._commit = max(self._commit, base)
         self._on_commit(self._commit)
 
-    def close(self) -> None:
+    def close(self, reason: str = "the log is closed") -> None:
         """Fail all pending proposals and forwarded reads with LogUnavailable."""
-        self._fail_matching(lambda _: True, "the log is closed")
+        self._fail_matching(lambda _: True, reason)
 
     # Proposals
 

@@ -268,6 +268,25 @@ async def test_raft_thread_failure_fails_appends_and_readers(tmp_path: Path) -> 
     (tmp_path / "a").chmod(0o700)
 
 
+async def test_pending_and_later_calls_report_why_the_raft_thread_stopped(tmp_path: Path) -> None:
+    network = InMemoryNetwork()
+    async with raft_cluster(tmp_path, network) as logs:
+        (leader,) = (log for log in logs.values() if log.status.is_leader)
+        network.cut_links = {(sender, receiver) for sender in NAMES for receiver in NAMES}
+
+        def fail_to_save_the_term() -> None:
+            raise LogUnavailable("No space left on device")
+
+        pending = [asyncio.create_task(call) for call in (leader.append(b"x"), leader.wait_snapshot_needed())]
+        await asyncio.sleep(0)  # Both calls start before the failure.
+        with leader._operations_lock:
+            leader._operations.append(fail_to_save_the_term)
+
+        errors = await asyncio.gather(*pending, return_exceptions=True)
+        later_errors = await asyncio.gather(leader.append(b"y"), leader.read_index(), return_exceptions=True)
+        assert {str(error) for error in (*errors, *later_errors)} == {"No space left on device"}
+
+
 class GatedExecutor(ThreadPoolExecutor):
     """An executor that runs each job but withholds its result until the test releases it."""
 

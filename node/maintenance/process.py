@@ -36,7 +36,7 @@ from node.metadata.jobs import run_with_restarts
 from node.metadata.rpc import MetadataClient
 from node.metadata.watch import StateWatch
 from node.replicator.rpc import ReplicatorClient
-from node.runtime import event_loop
+from node.runtime import event_loop, malloc
 from node.runtime.identity import IdentityError, NodeIdentity
 from node.runtime.launch import SCRATCH_DIRECTORY, ProcessSpec
 from node.runtime.majority_time import MajorityTimeFile
@@ -183,6 +183,7 @@ async def _run_while_owned(controllers: Sequence[Controller], context: Controlle
 def main(launch: ProcessSpec) -> None:
     """Run the maintenance process."""
     os.nice(NICENESS)
+    malloc.use_one_arena()
     configure_logging(launch.name, launch.config.telemetry)
     network.configure(launch.config.outbound)
     try:

@@ -41,7 +41,7 @@ from node.metadata.repair import StateRepair
 from node.metadata.rpc import serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.stored_state import LAST_CONFIRMED_FILE
-from node.runtime import event_loop
+from node.runtime import event_loop, malloc
 from node.runtime.alarm import Alarm, raise_alarm, read_alarm, set_damage_alarm
 from node.runtime.faults import FaultFile
 from node.runtime.identity import IdentityError, NodeIdentity
@@ -346,6 +346,7 @@ async def _wait_or_fail(wait: Coroutine[Any, Any, object], *failed: asyncio.Futu
 
 def main(spec: ProcessSpec) -> None:
     """Run the metadata server process. Exits with status 1 if the log or the state fails."""
+    malloc.use_one_arena()
     configure_logging(spec.name, spec.config.telemetry)
     try:
         event_loop.run(serve(spec))

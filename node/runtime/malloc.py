@@ -23,7 +23,19 @@ TRIM_THRESHOLD_BYTES = 8 * 1024 * 1024  # Growth since the last trim that justif
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _MMAP_THRESHOLD_BYTES = 2 * 1024 * 1024
+_M_ARENA_MAX = -8
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+
+
+def use_one_arena() -> None:
+    """Make the threads that start after this call allocate from the main heap (M_ARENA_MAX in mallopt(3)).
+
+    By default, each thread has its own arena, whose free top `malloc_trim` does not release. Every thread of a pool
+    would then keep the largest buffer that it has ever used. This does nothing if the C library has no `mallopt`.
+    """
+    set_option = getattr(ctypes.CDLL(None), "mallopt", None)
+    if set_option:
+        set_option(_M_ARENA_MAX, 1)
 
 
 async def trim_periodically() -> None:

@@ -14,6 +14,7 @@ import pytest
 from tests.runner.results import Result, Selection, append_result, describe_checkout, read_results
 
 CHECKOUT_POLL_SECONDS = 10
+FAILURES_FILE = "failures.txt"
 
 
 def register_plugins(config: pytest.Config, configuration: str) -> None:
@@ -48,6 +49,8 @@ class RecordPlugin:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._reports[report.nodeid].append(report)
+        if not report.passed:
+            self._save_failure(report)
         if report.when in ("setup", "call"):
             return
 
@@ -55,6 +58,13 @@ class RecordPlugin:
         passed = [phase.when for phase in phases if phase.passed] == ["setup", "call", "teardown"]
         seconds = round(sum(phase.duration for phase in phases), 2)
         append_result(self._state, Result(report.nodeid, self._configuration, passed, self._commit(), seconds))
+
+    def _save_failure(self, report: pytest.TestReport) -> None:
+        """Keep the report now, because pytest prints it only at the end of a tier, and not at all after a kill."""
+        sections = [f"--- {title}\n{content}" for title, content in report.sections]
+        lines = [f"=== {report.nodeid} on {self._commit()}", report.longreprtext, *sections]
+        with (self._state / FAILURES_FILE).open("a", errors="replace") as failures:
+            print(*lines, sep="\n", file=failures)
 
     def _commit(self) -> str:
         """Name the code under test. If the checkout changes during a run, the tests use a mixture of commits."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.runner.__main__ import TIERS
+from tests.runner.recording import FAILURES_FILE
 from tests.runner.results import RESULTS_FILE, describe_checkout
 from tests.support.cli import clean_environment
 
@@ -83,6 +84,7 @@ def test_a_resumed_run_repeats_only_what_has_not_passed(project: Path) -> None:
     summary, _ = make(project, "test-all", "TIERS=fast chaos", "JOBS=0", succeeds=False)
     assert "fast: FAILED: 1 passed, 3 failed, 0 not run" in summary
     assert "chaos: FAILED: 1 passed, 0 failed, 1 not run" in summary
+    assert "ZeroDivisionError" in (project / "build/state" / FAILURES_FILE).read_text()
 
     with (project / "build/state" / RESULTS_FILE).open("a") as results:
         results.write('\n{"test":"an unfinished li')

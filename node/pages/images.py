@@ -16,9 +16,10 @@ from node.features.identity.access.pages import has_permission
 from node.features.lifecycle.promotion.api import ImagePair, PromotionRequest, promote_images
 from node.features.lifecycle.retention.pins import PinQuery, list_pins
 from node.features.lifecycle.rules.api import RulesQuery, get_repository_rules
-from node.features.operations.images.verdicts import DigestsQuery, list_verdicts
+from node.features.operations.images.verdicts import list_verdicts
 from node.features.placement.replication import api as replication
 from node.pages.repositories import copies_by_region
+from node.schemas.api import DigestsQuery
 from node.schemas.images import ImageQuery
 from node.units import format_count
 

@@ -15,10 +15,11 @@ from node.features.content.catalog import images, search
 from node.features.identity.projects.pages import find_project
 from node.features.lifecycle.repositories.pages import repository_heading
 from node.features.operations.images.pulls import PullCounts, count_pulls
-from node.features.operations.images.verdicts import DigestsQuery, ImageVerdict, list_verdicts
-from node.features.placement.replication.api import LocationsQuery, locate_images
+from node.features.operations.images.verdicts import ImageVerdict, list_verdicts
+from node.features.placement.replication.api import locate_images
 from node.features.placement.replication.placement import completeness
 from node.features.placement.replication.schemas import ImageStatus, MemberImageStatus
+from node.schemas.api import DigestsQuery
 
 PAGES = PageGroup(__file__, Tab("Repositories", "/repositories", position=10))
 
@@ -134,7 +135,7 @@ async def _image_columns(view: View, repository: str, digests: list[str]) -> Ima
     query = DigestsQuery(repository, ",".join(digests))
     verdicts, located, pulls = await asyncio.gather(
         view.soon(view.api.call(list_verdicts, query)),
-        view.soon(view.api.call(locate_images, LocationsQuery(repository, query.digests))),
+        view.soon(view.api.call(locate_images, query)),
         view.soon(view.api.call(count_pulls, query)),
     )
     return ImageColumns(

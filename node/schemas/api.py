@@ -8,6 +8,7 @@ from typing import Annotated, Generic, TypeVar
 from msgspec import Meta
 
 from consensus.model.globs import END
+from consensus.model.names import Digest, RepositoryName
 from node.schemas.base import Schema
 
 MAX_PAGE_SIZE = 1000
@@ -24,6 +25,20 @@ Time = Annotated[str, Meta(description="An RFC 3339 time in UTC.", extra_json_sc
 
 class ApiRequest(Schema, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """A request. An unknown field is an error, so that a misspelled option is never ignored."""
+
+
+class DigestsQuery(ApiRequest, frozen=True):
+    """A request about several images of one repository."""
+
+    repository: Repository
+    digests: Annotated[
+        str, Meta(max_length=7200, description="Up to 100 SHA-256 or 50 SHA-512 manifest digests, separated by commas.")
+    ]
+
+    def parse(self) -> tuple[RepositoryName, list[Digest]]:
+        """Return the repository and the distinct digests. Raises InvalidName."""
+        digests = [Digest.parse(text) for text in dict.fromkeys(self.digests.split(","))]
+        return RepositoryName.parse(self.repository), digests
 
 
 class Page(Schema, Generic[T], frozen=True):

@@ -22,6 +22,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from node.api.management.openapi import openapi_document
+from node.config.schema import LimitsConfig
 from node.features.identity.access.feature import FEATURE as ACCESS
 from node.features.loaded import KINDS, OPERATIONS
 from node.http import head
@@ -82,6 +83,17 @@ def test_every_operation_documents_the_responses_of_the_http_server() -> None:
     for methods in strict_document()["paths"].values():
         for operation in methods.values():
             assert statuses <= set(operation["responses"]), operation["operationId"]
+
+
+@pytest.mark.fast
+def test_the_longest_documented_parameters_fit_in_a_url() -> None:
+    for path, methods in strict_document()["paths"].items():
+        for operation in methods.values():
+            longest_values = {
+                parameter["name"]: "x" * parameter["schema"].get("maxLength", 0)
+                for parameter in operation["parameters"]
+            }
+            assert len(httpx.URL(path, params=longest_values).raw_path) <= LimitsConfig().url_bytes, path
 
 
 def write_schemathesis_config(directory: Path, known_values: dict[str, list[str]]) -> None:

@@ -23,14 +23,13 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
-from node.errors import TooLarge
 from node.features.lifecycle.retention.pulls import with_pulls_file
 from node.features.lifecycle.usage.usage_file import UnsentPulls, UsageFile
 from node.features.operations.images import queries
-from node.features.operations.images.verdicts import MAX_IMAGES, DigestsQuery
+from node.features.operations.images.verdicts import MAX_IMAGES
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import Repository, Time
+from node.schemas.api import DigestsQuery, Repository, Time
 from node.schemas.base import Schema
 from node.schemas.replication import DigestText
 from node.telemetry.logs import timestamp
@@ -98,7 +97,7 @@ def _recent_names(repository: str, txn: ReadTxn) -> list[NameTimes]:
     return list(islice(name_times(txn, repository), MAX_FORMER_NAMES + 1))
 
 
-@operation("GET", "/pull-counts/{repository}", Action.PULL, TooLarge)
+@operation("GET", "/pull-counts/{repository}", Action.PULL)
 async def count_pulls(services: Services, query: DigestsQuery) -> PullCounts:
     """Get the number of pulls in the last 30 days, and the last pull, of several images."""
     return await collect_pull_counts(services, *query.parse())

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Annotated, Literal, NamedTuple
+from typing import Literal, NamedTuple
 from weakref import WeakKeyDictionary
-
-from msgspec import Meta
 
 from consensus.model.caches import make_room
 from consensus.model.names import Digest, RepositoryName
@@ -31,7 +29,7 @@ from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
 from node.registry.images.graph import ManifestReader
-from node.schemas.api import ApiRequest, Page, Repository, Time
+from node.schemas.api import DigestsQuery, Page, Time
 from node.schemas.base import Schema
 
 MAX_IMAGES = 100
@@ -42,22 +40,6 @@ CACHE_MS = 30_000  # Advisories become stale, and signatures expire, without any
 VerdictState = Literal["no_policy", "admitted", "warned", "pending", "blocked"]
 ScanState = Literal["complete", "incomplete", "not_scanned", "failed"]
 SignatureState = Literal["verified", "attested", "pending", "unverified", "none", "unknown"]
-
-
-class DigestsQuery(ApiRequest, frozen=True):
-    """A request about several images of one repository."""
-
-    repository: Repository
-    digests: Annotated[
-        str, Meta(max_length=13_600, description="The digests of up to 100 manifests, separated by commas.")
-    ]
-
-    def parse(self) -> tuple[RepositoryName, list[Digest]]:
-        """Return the repository and the distinct digests. Raises InvalidName or TooLarge."""
-        digests = [Digest.parse(text) for text in dict.fromkeys(self.digests.split(","))]
-        if len(digests) > MAX_IMAGES:
-            raise TooLarge(f"a request can name at most {MAX_IMAGES} digests")
-        return RepositoryName.parse(self.repository), digests
 
 
 class ImageVerdict(Schema, frozen=True):
@@ -97,7 +79,7 @@ class _Cached(NamedTuple):
 _CACHES = WeakKeyDictionary[ThisMember, dict[tuple[RepositoryName, Digest], _Cached]]()
 
 
-@operation("GET", "/verdicts/{repository}", Action.PULL, TooLarge)
+@operation("GET", "/verdicts/{repository}", Action.PULL)
 async def list_verdicts(services: Services, query: DigestsQuery) -> Page[ImageVerdict]:
     """Get the verdicts, findings and signatures of several images. This requests no scans.
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from consensus.model.names import Digest, RepositoryName
+from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy
 from node.access import Action
 from node.errors import NotFound, TooLarge
@@ -22,7 +22,7 @@ from node.features.placement.replication.schemas import (
 from node.features.placement.replication.status import ReplicationStatus
 from node.management.operation import operation
 from node.management.services import Services
-from node.schemas.api import ApiRequest, Page, Repository
+from node.schemas.api import ApiRequest, DigestsQuery, Page
 from node.schemas.images import ImageQuery
 from node.schemas.replication import MAX_MEMBERS, DigestText, MemberStatus
 
@@ -50,15 +50,6 @@ class FetchImageRequest(ImageQuery, frozen=True):
 
     members: Annotated[tuple[Annotated[str, Meta(max_length=63)], ...], Meta(max_length=MAX_MEMBERS)] | None = None
     all_platforms: AllPlatforms = False
-
-
-class LocationsQuery(ApiRequest, frozen=True):
-    """A request about several images of one repository."""
-
-    repository: Repository
-    digests: Annotated[
-        str, Meta(max_length=7200, description="The digests of up to 100 manifests, separated by commas.")
-    ]
 
 
 class PlanRequest(ApiRequest, frozen=True):
@@ -92,14 +83,14 @@ async def get_image(services: Services, query: ImageProgressQuery) -> ImageStatu
 
 
 @operation("GET", "/repositories/{repository}/locations", Action.PULL)
-async def locate_images(services: Services, query: LocationsQuery) -> Page[ImageStatus]:
+async def locate_images(services: Services, query: DigestsQuery) -> Page[ImageStatus]:
     """Get the replication progress of several images at once. This fetches nothing.
 
     An image is left out if it does not exist, or once the images have more than 5,000 blobs in total, or once one
     has more than 5,000 manifests, or once listing their blobs has taken a second.
     """
-    digests = [Digest.parse(text) for text in dict.fromkeys(query.digests.split(","))]
-    images = await ReplicationStatus(services).images(RepositoryName.parse(query.repository), digests)
+    repository, digests = query.parse()
+    images = await ReplicationStatus(services).images(repository, digests)
     return Page(items=tuple(images), next=None)
 
 

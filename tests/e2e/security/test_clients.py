@@ -104,22 +104,28 @@ def test_oras_pushes(node: NodeProcess, workspace: Workspace) -> None:
 
 
 @pytest.mark.parametrize("node", [RBAC], indirect=True, ids=["rbac"])
-def test_clients_that_read_back_need_pull_unverified(node: NodeProcess, workspace: Workspace, tmp_path: Path) -> None:
-    """`helm push` and `oras cp` pull the manifest that they have just pushed."""
+def test_helm_pushes_and_cannot_pull(node: NodeProcess, workspace: Workspace) -> None:
+    workspace.run("helm", "create", "chart")
+    workspace.run("helm", "package", "chart")
+    workspace.run("helm", "push", "--plain-http", "chart-0.1.0.tgz", f"oci://{node.address}/prod")
+
+    digest = node.api("/admissions/prod/chart?reference=0.1.0").raise_for_status().json()["digest"]
+    for reference in ("chart:0.1.0", f"chart@{digest}"):
+        with pytest.raises(AssertionError, match=REASON):
+            workspace.run("helm", "pull", "--plain-http", f"oci://{node.address}/prod/{reference}")
+
+
+@pytest.mark.parametrize("node", [RBAC], indirect=True, ids=["rbac"])
+def test_oras_cp_needs_pull_unverified(node: NodeProcess, workspace: Workspace, tmp_path: Path) -> None:
+    """`oras cp` pulls the manifest that it has just pushed."""
 
     def copy(layout: Layout, target: str) -> None:
         workspace.run("oras", "cp", "--to-plain-http", "--from-oci-layout", f"{layout.directory}:image", target)
 
-    workspace.run("helm", "create", "chart")
-    workspace.run("helm", "package", "chart")
-    push_chart = ("helm", "push", "--plain-http", "chart-0.1.0.tgz", f"oci://{node.address}/prod")
-    with pytest.raises(AssertionError, match=REASON):
-        workspace.run(*push_chart)
     with pytest.raises(AssertionError, match=REASON):
         copy(build(tmp_path / "refused"), f"{node.address}/prod/copied:v0")
     apply_resource(node, "Role", "signer", actions=["pull", "push", "pull-unverified"])
     workspace.store_credentials(create_robot(node, "signer", "signer"))
-    workspace.run(*push_chart)
     check_pushes(node, "prod/copied", tmp_path, copy)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import secrets
 import signal
 import tarfile
 from functools import partial
@@ -14,7 +15,6 @@ import pytest
 from chaos.harness import procfs
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
-from node.health.effects import NEEDED_FOR_JOBS
 from tests.support.nodes import blobs_at, set_policy
 from tests.support.oci_client import push_blob, retry_on_503
 from tests.support.regions import AP, EU, MEMBERS, US, IsolatedRegions
@@ -53,9 +53,14 @@ def layer_readers(node: NodeProcess) -> list[int]:
     return [pid for pid in node.pids() if b"catalog_layer" in procfs.command_line(pid)]
 
 
-def is_fit_for_jobs(node: NodeProcess) -> bool:
-    checks = node.admin("/readyz").json()
-    return all(checks[check] == "ok" for check in NEEDED_FOR_JOBS)
+def is_given_jobs(node: NodeProcess) -> bool:
+    """Return whether a member scans an image that only it stores. The leader notices a restart with a delay."""
+    scanned_before = scanned_layers(node)
+    tag = secrets.token_hex(8)
+    with node.client() as client:
+        push(client, "pushed/probe", python_image(probe=tag), tag)
+    final_report(node, "pushed/probe", tag)
+    return scanned_layers(node) > scanned_before
 
 
 @pytest.mark.parametrize(
@@ -70,7 +75,7 @@ def test_killed_member_loses_no_scan(regions: IsolatedRegions, version: str, is_
     victim = (regions.leader() + (not is_leader)) % 3
     node, other, content = regions.nodes[victim], (victim + 1) % 3, slow_layer(version)
     image = image_of(content, config=json.dumps({"os": "linux", "variant": version}).encode())
-    eventually(lambda: is_fit_for_jobs(node))  # The previous case may have just restarted it.
+    eventually(lambda: is_given_jobs(node))  # The previous case may have just restarted it.
     if has_copy:  # The victim gets the job because it also has the configuration.
         push_blob(regions.clients[other], content, "pushed/killed")
     push(regions.clients[victim], "pushed/killed", image, version)

@@ -16,6 +16,7 @@ from chaos.harness.cluster import ProcessCluster
 from chaos.harness.node import NodeProcess
 from consensus.leases import LEASE_SECONDS
 from consensus.system import clock
+from tests.support.consensus.etcd import ENGINE
 from tests.support.nodes import blobs_at, running_cluster, wait_until_ready
 from tests.support.oci_client import push_blob_to, push_image, retry_on_503, stream_blob
 from tests.support.waiting import eventually
@@ -256,12 +257,16 @@ def transitions_after_killing(cluster: ProcessCluster, name: str) -> list[list[A
 
 @pytest.mark.slow
 def test_loss_of_the_leader_is_split_into_detection_election_and_lease_expiry(cluster: ProcessCluster) -> None:
+    last_round_not_before_ms = clock.wall_ms()
+    push(cluster["eu"], "with-eu")  # A quorum acknowledges the leader, which can then grant a whole lease.
     survivors = transitions_after_killing(cluster, "eu")
     assert [(each[0]["type"], each[0]["member"]) for each in survivors] == [("leader_lost", "eu")] * 2
     ((*_, elected, expired),) = [each for each in survivors if each[-1]["type"] == "lease_expired"]
     assert (elected["type"], expired["member"]) == ("leader_elected", "")
     assert elected["member"] == leases(cluster["us"])["leader"]
-    assert expired["time_ms"] - elected["time_ms"] >= 1000 * LEASE_SECONDS
+    # On the embedded Raft, the wait for old leases overlaps the election.
+    waiting_since_ms = last_round_not_before_ms if ENGINE == "raft" else elected["time_ms"]
+    assert expired["time_ms"] - waiting_since_ms >= 1000 * LEASE_SECONDS
 
 
 @pytest.mark.slow

@@ -8,21 +8,33 @@ from functools import cache
 from typing import TypeVar
 
 from consensus.state.view import ReadTxn
+from node.errors import RegistryError
 from node.management.services import Services
 
 T = TypeVar("T")
 
 
 async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) -> T:
-    """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls."""
+    """Run a slow query as a linearizable read. A gateway runs one at a time, so that they cannot crowd out pulls.
+
+    As in `Services.read`, a region without a quorum may return a stale result, but not None or a RegistryError.
+    """
     # After any linearizable read, this member's state has every acknowledged change.
     await services.read(lambda txn: txn.cluster_version)
 
-    result = await services.this_member.read(query, _executor())
+    outcome: T | RegistryError
+    try:
+        outcome = await services.this_member.read(query, _executor())
+    except RegistryError as error:
+        outcome = error
 
-    # Wait until every region has applied the changes that the query may have seen.
-    await services.read(lambda txn: txn.observe(txn.applied))
-    return result
+    def confirm(txn: ReadTxn) -> T:
+        txn.observe(txn.applied)  # Wait until every region has applied the changes that the query may have seen.
+        if isinstance(outcome, RegistryError):
+            raise outcome
+        return outcome
+
+    return await services.read(confirm)
 
 
 @cache

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -215,16 +215,20 @@ async def _read_page(services: Services, query: EventQuery) -> EventPage:
         if not query.repositories:
             read = partial(read, is_own_resource=partial(_is_own_resource, services))
 
+    batch = await services.read(partial(_with_api_errors, read))
+    cursor = str(batch.cursor)
+    items = [_to_record(services.caller, event) async for event in services.paced(batch.events)]
+    return EventPage(items=tuple(items), next=cursor if batch.more else None, cursor=cursor)
+
+
+def _with_api_errors(read: Callable[[ReadTxn], events.EventBatch], txn: ReadTxn) -> events.EventBatch:
+    """Translate errors inside the query, so that they are confirmed like results. A stale state may lack a cursor."""
     try:
-        batch = await services.read(read)
+        return read(txn)
     except CursorExpired as error:
         raise Gone(Problem(f"{error}. Start again without a cursor to get the remaining ones.", "after")) from error
     except CursorUnknown as error:
         raise InvalidRequest(Problem(str(error), "after")) from error
-
-    cursor = str(batch.cursor)
-    items = [_to_record(services.caller, event) async for event in services.paced(batch.events)]
-    return EventPage(items=tuple(items), next=cursor if batch.more else None, cursor=cursor)
 
 
 def _is_wanted(caller: Caller, query: EventQuery, repository: str) -> bool:

@@ -40,6 +40,7 @@ def check(client: ApiClient, image: str, as_json: bool) -> None:
       meridian admission check prod/app:v1.2.0
     """
     repository, reference = parse_image(client, image)
+    client.linearizable = True  # A pipeline relies on the exit code, and does not see the warning about stale data.
     status = client.call(api.get_admission, ImageSelector(str(repository), str(reference)))
     if as_json:
         show_json(status)

@@ -123,6 +123,7 @@ def _poll(
     client: ApiClient, image: api.ImageSelector, deadline: float, *, rescan: bool, needs_matching: bool
 ) -> tuple[ScanReport, bool]:
     """Return the last report, and whether the scan has finished. The tag is resolved only once, because it may move."""
+    client.linearizable = True  # A stale report could lack the finding on which a pipeline must fail.
     report = None
     is_requested = False
     while True:

@@ -42,6 +42,7 @@ def search(client: ApiClient, *, vulnerability: str, package: str, severity: Sev
     except InvalidRequest as error:
         raise click.BadParameter(str(error), param_hint="--package") from error
 
+    client.linearizable = True  # Stale data cannot show that no image is affected.
     pages = list(client.pages(api.search_contents, api.ContentQuery(vulnerability, package, severity or "")))
     images = tuple(chain.from_iterable(page.items for page in pages))
     results = replace(pages[0], items=images, next=None)

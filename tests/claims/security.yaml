@@ -249,7 +249,7 @@
 
 - text: A layer's paths and links cannot reach the host's files.
   tests:
-    - e2e/security/test_hostile_layers.py::test_scan_fails_with_a_reason
+    - e2e/security/test_hostile_layers.py::test_bombs_fail_with_a_reason_and_paths_stay_in_the_root
     - node/features/security/inspection/packages/test_hostile_layers.py::test_sandbox_needs_little_memory_and_leaves_no_files
 
 - text: >-

@@ -1,4 +1,4 @@
-"""Hostile layers end as failed scans on a real node, which neither grows nor writes outside its scratch directory."""
+"""A real node that scans hostile layers neither grows nor writes outside its scratch directory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.runtime.launch import SCRATCH_DIRECTORY
 from tests.support.content import MIB
 from tests.support.nodes import running_node
 from tests.support.security.images import image_of, python_image
-from tests.support.security.layers import layer, link
+from tests.support.security.layers import jar, layer, link
 from tests.support.security.remote import apply_resource, enforce, final_report, push, refusal
 
 pytestmark = pytest.mark.slow
@@ -30,18 +30,29 @@ def bomb(compress: Callable[[bytes], bytes], name: str) -> bytes:
     return compress(entry.tobuf()) + compress(bytes(MIB)) * 8193
 
 
-def hostile_layers(outside: Path) -> dict[str, tuple[bytes, str]]:
-    """Return each layer and the expected reason. The scanner copies jar files to disk, so the escapes use that name."""
+def unreadable_layers() -> dict[str, tuple[bytes, str]]:
+    """Return each layer and the expected reason."""
     return {
         "gzip": (bomb(gzip.compress, "zeros"), "decompression bomb"),
         "zstd": (bomb(zstandard.compress, "zeros"), "decompression bomb"),
         "jar": (bomb(zstandard.compress, "escaped.jar"), "decompression bomb"),
         "database": (bomb(zstandard.compress, "var/lib/dpkg/status"), "decompression bomb|dpkg database"),
-        "traversal": (layer({f"{'../' * 20}{outside}/escaped.jar": "x"}), "outside its root"),
-        "relative-link": (layer({"a": link(f"{'../' * 20}{outside}"), "a/escaped.jar": "x"}), "outside its root"),
-        "absolute-link": (layer({"a": link(str(outside)), "a/escaped.jar": "x"}), "symbolic links"),
-        "hard-link": (layer({"escaped.jar": link("../../../identity", tarfile.LNKTYPE)}), "outside its root"),
         "dpkg": (layer({"var/lib/dpkg/status": "Package: a\nnonsense"}), "dpkg database .* is malformed"),
+    }
+
+
+def escaping_layers(outside: Path) -> dict[str, tuple[bytes, int]]:
+    """Return each layer and the number of packages that a container would have, since paths stop at its root.
+
+    The scanner copies jar files to disk, so the escapes use that name.
+    """
+    package = jar({"META-INF/maven/org/escaped/pom.properties": "groupId=org\nartifactId=escaped\nversion=1.0\n"})
+    relative_path = f"{'../' * 20}{outside}"
+    return {
+        "traversal": (layer({f"{relative_path}/escaped.jar": package}), 1),
+        "relative-link": (layer({"a": link(relative_path), "a/escaped.jar": package}), 1),
+        "absolute-link": (layer({"a": link(str(outside)), "a/escaped.jar": package}), 1),
+        "hard-link": (layer({"escaped.jar": link("../../../identity", tarfile.LNKTYPE)}), 0),
     }
 
 
@@ -51,7 +62,7 @@ def files_outside(node: NodeProcess) -> set[Path]:
     return {path for path in node.directory.parent.rglob("*") if not any(map(path.is_relative_to, own))}
 
 
-def test_scan_fails_with_a_reason(tmp_path: Path) -> None:
+def test_bombs_fail_with_a_reason_and_paths_stay_in_the_root(tmp_path: Path) -> None:
     with running_node(tmp_path / "node", gateways=1) as node, node.client() as client:
         apply_resource(node, "ScanPolicy", "default", repositories=["**"], use_syft=False)
         enforce(node, "prod", vulnerabilities={"unscanned": "allow", "not_covered": "allow"})
@@ -63,11 +74,16 @@ def test_scan_fails_with_a_reason(tmp_path: Path) -> None:
         before = procfs.memory_bytes(node.process.pid)
 
         with procfs.MemorySampler(node.process.pid) as memory:
-            for tag, (content, reason) in hostile_layers(tmp_path).items():
+            for tag, (content, reason) in unreadable_layers().items():
                 push(client, "prod/app", image_of(content), tag)
                 report = final_report(node, "prod/app", tag)
                 assert (report["status"], bool(re.search(reason, report["reason"]))) == ("failed", True), report
                 assert f"its scan failed: {report['reason']}" in refusal(client, "prod/app", tag)
+
+            for tag, (content, packages) in escaping_layers(tmp_path).items():
+                push(client, "prod/app", image_of(content), tag)
+                report = final_report(node, "prod/app", tag)
+                assert (report["status"], report["packages"]) == ("completed", packages), tag
 
         assert node.pids() == [*peaks]
         assert all(procfs.peak_bytes(pid) - peak < 32 * MIB for pid, peak in peaks.items())

@@ -23,18 +23,23 @@ MAX_SEEDS = 2000  # If its recorded seed no longer detects a removed guard, one 
 
 
 def test_invariants_hold_under_faults() -> None:
+    """A rare event may be absent from SEEDS random seeds, so further ones run until each has occurred."""
+    rare_events = ("crashes", "membership_changes", "leader_changes")
     totals = Counter[str]()
-    for seed in range(1 + SEED * SEEDS, 1 + (SEED + 1) * SEEDS):
+    for runs in range(1, 10 * SEEDS + 1):
+        seed = SEED * SEEDS + runs
         outcome = run(seed)
         assert outcome.invariant is None, (
             f"{outcome.invariant}: {outcome.detail}\n"
             f"To reproduce: meridian chaos simulate --intents --trace --from {seed}"
         )
         totals += outcome.counts
+        if runs >= SEEDS and all(totals[name] for name in rare_events):
+            break
 
     for name in ("pending_blobs", "peer_calls", "manifests", "deletions", "faults"):
-        assert totals[name] > SEEDS / 2, name
-    for name in ("crashes", "membership_changes", "leader_changes"):
+        assert totals[name] > runs / 2, name
+    for name in rare_events:
         assert totals[name], name
 
 

@@ -429,10 +429,18 @@ class ClusterLog:
 
     def _on_link_change(self, peer: str, up: bool) -> None:
         # This comes first, so that `_connected` is up to date when Raft reports the change.
-        self._call_soon(lambda: (self._connected.add if up else self._connected.discard)(peer))
-        self._call_soon(self._changed.notify)
+        self._call_soon(lambda: self._record_link(peer, up))
         if callbacks := self._raft_transport.callbacks:
             callbacks.on_link_change(peer, up)
+
+    def _record_link(self, peer: str, up: bool) -> None:
+        if up:
+            self._connected.add(peer)
+            if isinstance(self._engine, EtcdLog):
+                self._engine.links.send(peer, "alive")
+        else:
+            self._connected.discard(peer)
+        self._changed.notify()
 
     def _receive(self, peer: str, message: Message) -> None:
         kind = str(message.get("type"))
@@ -446,6 +454,8 @@ class ClusterLog:
         self._message_slots.release()
         if isinstance(self._engine, EtcdLog):
             self._engine.links.receive(peer, message)
+        elif message["type"] == "alive":
+            self._engine.record_existing_cluster()
         elif message["type"] == "use_etcd" and self._cut_over is None:
             with suppress(InvalidCommand, KeyError, TypeError):
                 membership = Membership.decode(message["membership"])

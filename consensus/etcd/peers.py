@@ -5,7 +5,8 @@ The links carry no log entries. They show which members can reach each other, an
 - `hello` and `join` come from a node that runs Raft: it is empty, or it has missed the cut-over. An empty node is
   added by the leader as on Raft, so it needs a valid certificate and not only access to etcd.
 - `use_etcd` is the reply to such a node, once it is a member.
-- `alive` tells the leader which node is running under a member's name.
+- `alive` tells the leader which node is running under a member's name. It is also the first message on a new link,
+  which shows an empty node that the cluster exists.
 - `take_over` asks a voter to become the leader.
 """
 

@@ -58,12 +58,18 @@ class Discovery(RaftBase):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._hellos: dict[tuple[str, str], ReceivedHello] = {}  # By name and id.
         self._next_hello_at = 0.0
+        self.has_seen_a_cluster = False  # Whether a node with a log has connected since the start.
         super().__init__(*args, **kwargs)
 
     @property
     def is_empty(self) -> bool:
         """Whether this node has never been part of a cluster."""
         return not self.has_fixed_voters and self.term == 0 and self.storage.last_index <= 1
+
+    @property
+    def would_bootstrap_alone(self) -> bool:
+        """Whether this node is meant to create a cluster, and has no peer that it could ask whether one exists."""
+        return self.is_empty and self.identity.bootstrap == self.local_name and not self.configured_peers
 
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
@@ -76,6 +82,10 @@ class Discovery(RaftBase):
         Learners need none to each other. Any node that describes itself as a voter may be the leader, even if an
         uncommitted entry in this log has removed it. A record without an address stands for the configured address.
         """
+        if self.would_bootstrap_alone:
+            # A request to join would remove its old member, so no hello would reach this node after a restart.
+            return {}
+
         links = {name: member for name, member in self.peers.items() if self.is_voter or member.voter}
         if self.local_member is None:
             links = {name: Member(name, "") for name in self.configured_peers} | links
@@ -119,6 +129,8 @@ class Discovery(RaftBase):
             raise ValueError("the hello describes another node")
 
         self._store_hello(hello)
+        if not hello.is_empty:
+            self.has_seen_a_cluster = True
         if hello.is_empty and self.leader not in {None, self.local_name}:
             self.send(str(self.leader), {"type": "join", "term": self.term, "hello": message["hello"]})
         member_id, term, index = message["position"]

@@ -171,6 +171,10 @@ class RaftLog:
             log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
         return log
 
+    def record_existing_cluster(self) -> None:
+        """Record that a member on etcd has connected. It sends no hello that would prevent a second bootstrap."""
+        self._node.core.has_seen_a_cluster = True
+
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
         """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""
         self._node.core.cluster_version = cluster_version

@@ -35,6 +35,8 @@ REPLACE_AFTER_SECONDS = 4.0  # How long a member must be unresponsive before an 
 # a read lease with its drift margins.
 NAME_REUSE_SECONDS = 3.6
 MAX_PROMOTION_LAG = 1000  # Entries.
+# How long a node without configured peers waits for a hello before it creates a cluster.
+BOOTSTRAP_WAIT_SECONDS = 6.0  # Members try to reconnect every second.
 
 _MAX_HELLO_AGE_SECONDS = 6 * JOINING_HELLO_SECONDS
 
@@ -53,6 +55,7 @@ class MembershipChanges(Leader, Discovery):
     """The part of a member that changes the membership."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
+        self._bootstrap_alone_at = now() + BOOTSTRAP_WAIT_SECONDS
         self._committed_version = -1
         self._committed_at = 0.0  # When this member first saw that version as the leader.
         self._throttled_log = ThrottledLogger(_logger)
@@ -157,8 +160,11 @@ class MembershipChanges(Leader, Discovery):
     def _bootstrap(self) -> bool:
         """Create the cluster if this node is meant to, and every other configured node is empty and agrees.
 
-        A replacement of this node never gets here, because its peers are either unreachable or not empty.
+        A replacement of this node never gets here, because its peers are either unreachable or not empty. Without
+        configured peers, it relies on the hellos of the members that joined later.
         """
+        if self.would_bootstrap_alone and (self.has_seen_a_cluster or now() < self._bootstrap_alone_at):
+            return False
         if self.identity.bootstrap != self.local_name or not all(hello.is_empty for hello in self.recent_hellos()):
             return False
 

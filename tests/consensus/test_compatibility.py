@@ -120,6 +120,7 @@ def test_new_member_of_an_old_cluster_waits_for_a_snapshot(tmp_path: Path, monke
 
 async def test_checkpoints_compact_the_start_of_an_old_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(membership, "FIRST_MEMBERSHIP", MEMBERSHIP)
+    monkeypatch.setattr(membership, "BOOTSTRAP_WAIT_SECONDS", 0)
     identity = RaftIdentity(Member("a", "1234"), bootstrap="a")
     transport = Mock(send=lambda peer, message: False)
     log = RaftLog.open(tmp_path, local_name="a", peers=(), transport=transport, applied=0, identity=identity)

@@ -295,3 +295,15 @@ def test_snapshot_carries_the_membership(tmp_path: Path) -> None:
 
 def test_name_is_reused_only_after_its_lease_has_ended() -> None:
     assert LEASE_SECONDS + 2 * drift_margin(LEASE_SECONDS) < NAME_REUSE_SECONDS
+
+
+def test_wiped_bootstrap_node_without_configured_peers_creates_no_second_cluster(tmp_path: Path) -> None:
+    with simulated_cluster(tmp_path, bootstrap="a") as cluster:
+        cluster.wait_for_roles()
+        wiped = cluster.restore("a", None).core
+        wiped.configured_peers = ()
+        assert cluster.run(3, lambda: wiped.has_seen_a_cluster)
+        assert not wiped.links()
+
+        cluster.isolate("a")
+        assert not cluster.run(30, lambda: not wiped.is_empty)

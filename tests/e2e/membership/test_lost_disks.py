@@ -98,6 +98,26 @@ def test_wiped_bootstrap_node_waits_for_its_peers_and_replaces_its_member(cluste
     assert eu.count_events("cluster_created") == 1
 
 
+def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, "eu", gateways=1, relayed=()) as cluster:
+        eu = cluster["eu"]
+        for name in ("us", "ap"):
+            cluster.add(name).start_and_wait()
+        wait_for_voters(cluster, *MEMBERS)
+        push_tag(eu, "v1")
+
+        eu.wipe()
+        eu.start()
+        eventually(lambda: "add the other members to cluster.members" in readiness(eu))
+        assert_no_quorum(eu)
+
+        eu.kill()
+        eu.configure({"cluster.members": cluster["ap"].setting("cluster.members")})
+        eu.start()
+        assert_all_have_the_tag(cluster)
+        assert eu.count_events("cluster_created") == 1
+
+
 @pytest.mark.slow
 @pytest.mark.raft_only
 def test_member_of_a_destroyed_cluster_does_not_mix_with_its_successor(cluster: ProcessCluster) -> None:

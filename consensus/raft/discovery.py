@@ -10,6 +10,7 @@ Every node sends a hello when a link comes up, and periodically after that. It s
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -58,7 +59,8 @@ class Discovery(RaftBase):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._hellos: dict[tuple[str, str], ReceivedHello] = {}  # By name and id.
         self._next_hello_at = 0.0
-        self.has_seen_a_cluster = False  # Whether a node with a log has connected since the start.
+        self.has_seen_a_cluster = False  # Whether a node with a log has connected while `would_bootstrap_alone`.
+        self.save_cluster_seen: Callable[[], None] = lambda: None
         super().__init__(*args, **kwargs)
 
     @property
@@ -70,6 +72,12 @@ class Discovery(RaftBase):
     def would_bootstrap_alone(self) -> bool:
         """Whether this node is meant to create a cluster, and has no peer that it could ask whether one exists."""
         return self.is_empty and self.identity.bootstrap == self.local_name and not self.configured_peers
+
+    def record_existing_cluster(self) -> None:
+        """Record that a node with a log has connected, so that this one never creates a cluster alone."""
+        if self.would_bootstrap_alone and not self.has_seen_a_cluster:
+            self.save_cluster_seen()
+            self.has_seen_a_cluster = True
 
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
@@ -83,7 +91,7 @@ class Discovery(RaftBase):
         uncommitted entry in this log has removed it. A record without an address stands for the configured address.
         """
         if self.would_bootstrap_alone:
-            # A request to join would remove its old member, so no hello would reach this node after a restart.
+            # A request to join would remove its old member, and after a restart neither side would have an address.
             return {}
 
         links = {name: member for name, member in self.peers.items() if self.is_voter or member.voter}
@@ -130,7 +138,7 @@ class Discovery(RaftBase):
 
         self._store_hello(hello)
         if not hello.is_empty:
-            self.has_seen_a_cluster = True
+            self.record_existing_cluster()
         if hello.is_empty and self.leader not in {None, self.local_name}:
             self.send(str(self.leader), {"type": "join", "term": self.term, "hello": message["hello"]})
         member_id, term, index = message["position"]

@@ -109,11 +109,15 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         eu.wipe()
         eu.start()
         eventually(lambda: "add the other members to cluster.members" in readiness(eu))
+
+        cluster.kill(MEMBERS)
+        eu.start()
         assert_no_quorum(eu)
+        assert "its cluster exists" in readiness(eu)
 
         eu.kill()
         eu.configure({"cluster.members": cluster["ap"].setting("cluster.members")})
-        eu.start()
+        start(cluster, *MEMBERS)
         assert_all_have_the_tag(cluster)
         assert eu.count_events("cluster_created") == 1
 

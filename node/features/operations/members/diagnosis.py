@@ -132,8 +132,9 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
         yield Finding("hint", "members", problem, f"Ignore this if this node needs other addresses. Otherwise: {fix}")
 
     other_voters = {member.name for member in membership.voters} - {name}
-    if config.cluster.bootstrap == name and other_voters and not other_voters & listed.keys():
-        problem = "cluster.members names no other voter, so if this node loses its disk, cluster.bootstrap lets it "
+    peers_to_ask = other_voters or {member.name for member in membership.members} - {name}
+    if config.cluster.bootstrap == name and peers_to_ask and not peers_to_ask & listed.keys():
+        problem = "cluster.members names no other voter, so if this node loses its disk, cluster.bootstrap may let it "
         problem += "create a second, empty cluster"
         yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
 

@@ -80,6 +80,12 @@ def test_member_list_is_compared_with_the_membership(cluster: dict[str, Any], ex
     expect(diagnosis.check_member_list(config(cluster=cluster), MEMBERSHIP), *expected)
 
 
+def test_only_voter_must_list_a_learner_if_it_may_bootstrap() -> None:
+    membership = MEMBERSHIP.with_member(Member("us", "us", voter=False))
+    alone = config(cluster={"members": [EU], "bootstrap": "node-1"})
+    expect(diagnosis.check_member_list(alone, membership), "error: *second, empty cluster")
+
+
 @pytest.mark.parametrize(
     ("skew", "expected"), [(2, []), (-9, ["warning: *us is 9 s behind that of eu"]), (400, ["error: *400 s ahead of"])]
 )

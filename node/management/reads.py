@@ -8,8 +8,9 @@ from functools import cache
 from typing import TypeVar
 
 from consensus.state.view import ReadTxn
-from node.errors import RegistryError
+from node.errors import RegistryError, StateUnconfirmed
 from node.management.services import Services
+from node.metadata.lease_reads import is_stale_request
 
 T = TypeVar("T")
 
@@ -27,6 +28,10 @@ async def read_in_background(services: Services, query: Callable[[ReadTxn], T]) 
         outcome = await services.this_member.read(query, _executor())
     except RegistryError as error:
         outcome = error
+
+    is_missing = outcome is None or isinstance(outcome, RegistryError)
+    if is_missing and is_stale_request():  # The quorum may be back by now, but the query ran on the old state.
+        raise StateUnconfirmed("the requested item is not in this region but may exist in another")
 
     def confirm(txn: ReadTxn) -> T:
         txn.observe(txn.applied)  # Wait until every region has applied the changes that the query may have seen.

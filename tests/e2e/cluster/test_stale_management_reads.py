@@ -40,8 +40,17 @@ def test_slow_queries_return_stale_results(survivor: NodeProcess, path: str) -> 
     assert response.json()["items"]
 
 
-@pytest.mark.parametrize("path", ["/events?after=1000000", "/images/team/app/manifests/v2", "/scans/new?reference=v1"])
-def test_items_that_other_regions_may_have_are_not_reported_as_missing(survivor: NodeProcess, path: str) -> None:
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/events?after=1000000",
+        "/images/team/app/manifests/v2",
+        "/scans/new?reference=v1",
+        "/pull-checks/team/app?reference=v2",
+        "/pull-checks/team/app?reference=v1&region=eu",
+    ],
+)
+def test_answers_that_depend_on_other_regions_are_refused(survivor: NodeProcess, path: str) -> None:
     response = survivor.api(path)
     assert response.status_code == 503
     assert "may exist in another" in response.text

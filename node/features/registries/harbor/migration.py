@@ -55,6 +55,7 @@ class HarborReport(msgspec.Struct, frozen=True):
 
 def existing_resources(client: ApiClient) -> list[ResourceDocument]:
     """Return all of Meridian's resources. Raises ClickException if the user would see only some of them."""
+    client.linearizable = True  # A stale list could lack the binding that makes a project public.
     if not client.call(check_permission, PermissionQuery(action="inspect")).allowed:
         raise click.ClickException(
             "an import from Harbor needs the permission inspect, to check that private images do not go to a project "

@@ -13,7 +13,7 @@ from node.access import Action, Caller
 from node.auth.kinds import Subject
 from node.auth.principal import Principal
 from node.config.addresses import parse_ip
-from node.errors import Conflict, InvalidRequest, NotFound, Problem
+from node.errors import Conflict, InvalidRequest, NotFound, Problem, StateUnconfirmed
 from node.features.operations.images.check.account import check_subject
 from node.features.operations.images.check.content import PulledContent, check_admission, check_residency, find_content
 from node.features.operations.images.check.region import MemberCheckRequest, check_region, members_in, regions_by_member
@@ -22,6 +22,7 @@ from node.features.operations.images.platforms import PlatformName
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
+from node.metadata.lease_reads import is_stale_request
 from node.schemas.images import ImageQuery
 
 _NEVER_CHECKED = "the client's own network and cache, the capacity of links, and damage inside stored blobs"
@@ -62,6 +63,10 @@ async def check_pull(services: Services, query: PullCheckQuery) -> PullCheck:
     members = members_in(services, regions, region)
     find = partial(find_content, services.registry.upstreams, repository, reference, query.platform)
     content = await read_in_background(services, find)
+    is_served_here = region == services.this_member.region and bool(content.manifests)
+    if is_stale_request() and not is_served_here:
+        raise StateUnconfirmed("this region has no quorum, so newer tags and rules may exist in another")
+
     residency = await check_residency(services, repository, region)
     steps = [*subject.steps, content.step, residency]
     if content.manifests:

@@ -6,6 +6,7 @@ A fault must fail requests in its own region, at most delay requests in other re
 from __future__ import annotations
 
 import contextlib
+import secrets
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -52,10 +53,12 @@ async def environment(tmp_path: Path) -> AsyncIterator[FaultEnvironment]:
 
 
 async def _push(environment: FaultEnvironment, region: str, content: str) -> int:
+    """Push the first blob of a new repository. A write intent would let later ones succeed without the log."""
+    repository = f"app-{secrets.token_hex(8)}"
     addresses = {name: node.address for name, node in environment.lab.nodes.items()}
     async with HistoryClient("c1", addresses, HistoryRecorder()) as client:
         try:
-            return (await client.push(region, "app", content.encode())).status
+            return (await client.push(region, repository, content.encode())).status
         except RequestNotSent:
             return REFUSED
 

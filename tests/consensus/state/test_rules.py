@@ -28,6 +28,7 @@ from consensus.model.rules import (
 from consensus.state import commands as c
 from consensus.state.codec import decode, encode_command
 from consensus.state.machine import StateMachine
+from consensus.state.repositories.commands import RenameRepository
 from consensus.state.rules import quotas
 from tests.support.consensus import invariants
 from tests.support.consensus.commands import staged_put
@@ -139,14 +140,19 @@ def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
     return {name: json.loads(spec) for name, spec in rows}
 
 
-def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, change: str) -> None:
-    """Assert that the rules allow a tag to be created, moved or deleted."""
+def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, change: str, former_name: str) -> None:
+    """Assert that the rules allow a tag to be created, moved or deleted.
+
+    `former_name` is the repository from which a rename took the tag, or "". A tag that is older than a naming rule
+    survives a rename within that rule's repositories.
+    """
     for kind in (IMMUTABILITY_KIND, NAMING_KIND):
         for spec in specs(connection, kind).values():
             if tag.startswith("sha256-") or not globs.matches(tuple(spec["repositories"]), repository):
                 continue
             if kind == NAMING_KIND:
-                assert change == "delete" or tag not in spec["deny"]
+                was_covered = former_name and globs.matches(tuple(spec["repositories"]), former_name)
+                assert change == "delete" or was_covered or tag not in spec["deny"]
             elif change != "create" and globs.matches(tuple(spec.get("tags", "*")), tag):
                 assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
 
@@ -169,9 +175,13 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
             for position, limit in ((0, "max_bytes"), (2, "max_tags")):
                 assert usage[position] <= max(usages[name][position], spec.get(limit, usage[position]))
     after = invariants.tags(connection)
+    renamed = command.repository.value if isinstance(command, RenameRepository) else ""
     for key in {key for key, _ in tags.items() ^ after.items()}:
         if not (isinstance(command, c.PurgeImages) and command.force):
-            check_tag_change(connection, *key, "create" if key not in tags else "move" if key in after else "delete")
+            repository, tag = key
+            change = "create" if key not in tags else "move" if key in after else "delete"
+            former_name = renamed if (renamed, tag) in tags else ""
+            check_tag_change(connection, repository, tag, change, former_name)
     return result
 
 

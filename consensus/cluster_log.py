@@ -44,8 +44,8 @@ LEADER_WAIT_SECONDS = 3.0  # How long an append waits for an election. It is sho
 
 _DRAIN_SECONDS = 0.5  # The time that the replica gets to read the last Raft entries from memory.
 _MAX_QUEUED_MESSAGES = 1024
-_ETCD_MESSAGES = frozenset({"use_etcd", "alive", "take_over"})
-_DISCOVERY_MESSAGES = frozenset({"hello", "join"})  # Both engines handle them.
+_ETCD_MESSAGES = frozenset({"use_etcd", "take_over"})
+_DISCOVERY_MESSAGES = frozenset({"hello", "join", "alive"})  # Both engines handle them.
 
 _T = TypeVar("_T")
 _logger = logging.getLogger(__name__)
@@ -454,8 +454,6 @@ class ClusterLog:
         self._message_slots.release()
         if isinstance(self._engine, EtcdLog):
             self._engine.links.receive(peer, message)
-        elif message["type"] == "alive":
-            self._engine.record_existing_cluster()
         elif message["type"] == "use_etcd" and self._cut_over is None:
             with suppress(InvalidCommand, KeyError, TypeError):
                 membership = Membership.decode(message["membership"])

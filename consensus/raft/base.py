@@ -23,7 +23,7 @@ Send = Callable[[str, Message], bool]
 # These messages are addressed to the id that the sender's membership has for the name. The others are addressed to the
 # node with that name that last sent a request.
 _ADDRESSED_BY_MEMBERSHIP = frozenset({"append_entries", "pre_vote", "request_vote", "timeout_now"})
-_UNADDRESSED = frozenset({"hello", "join"})
+_UNADDRESSED = frozenset({"hello", "join", "alive"})
 
 
 @dataclass(frozen=True, slots=True)

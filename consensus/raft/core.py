@@ -81,4 +81,5 @@ _HANDLERS: dict[str, Callable[[RaftCore, Node, Message], None]] = {
     "stale": RaftCore.on_stale,
     "hello": RaftCore.on_hello,
     "join": RaftCore.on_join,
+    "alive": RaftCore.on_alive,
 }

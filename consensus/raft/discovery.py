@@ -10,7 +10,6 @@ Every node sends a hello when a link comes up, and periodically after that. It s
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
@@ -59,8 +58,6 @@ class Discovery(RaftBase):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self._hellos: dict[tuple[str, str], ReceivedHello] = {}  # By name and id.
         self._next_hello_at = 0.0
-        self.has_seen_a_cluster = False  # Whether a node with a log has connected while `would_bootstrap_alone`.
-        self.save_cluster_seen: Callable[[], None] = lambda: None
         super().__init__(*args, **kwargs)
 
     @property
@@ -72,12 +69,6 @@ class Discovery(RaftBase):
     def would_bootstrap_alone(self) -> bool:
         """Whether this node is meant to create a cluster, and has no peer that it could ask whether one exists."""
         return self.is_empty and self.identity.bootstrap == self.local_name and not self.configured_peers
-
-    def record_existing_cluster(self) -> None:
-        """Record that a node with a log has connected, so that this one never creates a cluster alone."""
-        if self.would_bootstrap_alone and not self.has_seen_a_cluster:
-            self.save_cluster_seen()
-            self.has_seen_a_cluster = True
 
     def recent_hellos(self, max_age_seconds: float = EXPIRY_SECONDS) -> list[Hello]:
         """Return the last hello of each node that has sent one recently, sorted by name and id."""
@@ -137,8 +128,8 @@ class Discovery(RaftBase):
             raise ValueError("the hello describes another node")
 
         self._store_hello(hello)
-        if not hello.is_empty:
-            self.record_existing_cluster()
+        if self.would_bootstrap_alone and not hello.is_empty:
+            self.storage.record_cluster_seen()
         if hello.is_empty and self.leader not in {None, self.local_name}:
             self.send(str(self.leader), {"type": "join", "term": self.term, "hello": message["hello"]})
         member_id, term, index = message["position"]
@@ -161,6 +152,11 @@ class Discovery(RaftBase):
         hello = msgspec.convert(message["hello"], Hello)
         if hello.is_empty and node.id in self.peers:
             self._store_hello(hello)
+
+    def on_alive(self, _node: Node, _message: Message) -> None:
+        """Handle the first message of a member whose log is in etcd. Such a member sends no hello."""
+        if self.would_bootstrap_alone:
+            self.storage.record_cluster_seen()
 
     def _store_hello(self, hello: Hello) -> None:
         key = hello.member.name, hello.member.id

@@ -31,12 +31,11 @@ from consensus.raft.node import POLL_SECONDS, RaftNode
 from consensus.raft.pysyncobj_pin import now
 from consensus.raft.status import LeadershipState, MemberCounts, count_members, describe_joining, leadership_state
 from consensus.raft.storage import RaftStorage, to_entry
-from consensus.system import atomic_file, clock, entropy, heartbeats, overload
+from consensus.system import clock, entropy, heartbeats, overload
 from consensus.transport.port import Transport
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 MAX_TRANSITIONS = 32
-CLUSTER_SEEN_FILE = "cluster-seen"  # An empty file that keeps `Discovery.has_seen_a_cluster` across restarts.
 
 _MAX_SLEEP_SECONDS = 0.25  # A pause of the machine goes unnoticed for as long as the Raft thread planned to sleep.
 _MOVE_LEADER_RETRY_SECONDS = 0.1  # The interval between repeated requests for a leadership transfer.
@@ -146,8 +145,6 @@ class RaftLog:
                 identity=identity,
             )
             core.positions = positions
-            core.has_seen_a_cluster = (directory / CLUSTER_SEEN_FILE).exists()
-            core.save_cluster_seen = partial(atomic_file.put, directory / CLUSTER_SEEN_FILE, b"")
             if fingerprint:
                 fingerprint.renew(positions)
             return cls._start(core, transport, fingerprint, on_members)
@@ -173,11 +170,6 @@ class RaftLog:
         if fingerprint:
             log._fingerprint_task = asyncio.create_task(log._renew_fingerprint_loop(), name="fingerprint")
         return log
-
-    def record_existing_cluster(self) -> None:
-        """Record that a member on etcd has connected. It sends no hello that would prevent a second bootstrap."""
-        with self._operations_lock:
-            self._operations.append(self._node.core.record_existing_cluster)
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
         """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""

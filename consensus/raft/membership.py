@@ -163,7 +163,7 @@ class MembershipChanges(Leader, Discovery):
         A replacement of this node never gets here, because its peers are either unreachable or not empty. Without
         configured peers, it relies on the hellos of the members that joined later.
         """
-        if self.would_bootstrap_alone and (self.has_seen_a_cluster or now() < self._bootstrap_alone_at):
+        if self.would_bootstrap_alone and (self.storage.has_seen_a_cluster or now() < self._bootstrap_alone_at):
             return False
         if self.identity.bootstrap != self.local_name or not all(hello.is_empty for hello in self.recent_hellos()):
             return False

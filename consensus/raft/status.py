@@ -56,7 +56,7 @@ def describe_joining(core: RaftCore, committed: Membership | None) -> str:
         return "this learner is catching up before it becomes a voter" if member.promote else ""
     if not core.is_empty:
         return "this node is receiving the log as a new member"
-    if core.would_bootstrap_alone and core.has_seen_a_cluster:
+    if core.would_bootstrap_alone and core.storage.has_seen_a_cluster:
         return "this node has no log, but its cluster exists: add the other members to cluster.members, and restart it"
     if core.would_bootstrap_alone:
         return "this node has no log, and creates a cluster in a few seconds unless an existing one connects to it"

@@ -302,7 +302,7 @@ def test_wiped_bootstrap_node_without_configured_peers_creates_no_second_cluster
         cluster.wait_for_roles()
         wiped = cluster.restore("a", None).core
         wiped.configured_peers = ()
-        assert cluster.run(3, lambda: wiped.has_seen_a_cluster)
+        assert cluster.run(3, lambda: wiped.storage.has_seen_a_cluster)
         assert not wiped.links()
 
         cluster.isolate("a")

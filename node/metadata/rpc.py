@@ -245,11 +245,14 @@ class MetadataClient:
     async def next_progress(self, seen: Progress | None) -> Progress:
         """Return the progress as soon as it differs from `seen`, or after HEARTBEAT_SECONDS.
 
+        Only a call without `seen` waits for a server to start. Otherwise, the caller would keep relying on the
+        leadership that a stopped server has reported.
+
         Raises:
             LogUnavailable: the server is stopping, or did not respond.
         """
         seconds = HEARTBEAT_SECONDS + STATUS_TIMEOUT_SECONDS
-        return await self._send(_Service.next_progress.request(seen), seconds=seconds)
+        return await self._send(_Service.next_progress.request(seen), seconds=seconds, wait_for_server=seen is None)
 
     async def wait_stable(self, index: int) -> None:
         """Wait until reads on every member reflect the log up to `index`.
@@ -288,10 +291,10 @@ class MetadataClient:
         """Close the connection. Calls that are in flight fail with LogUnavailable."""
         await self._ipc.close()
 
-    async def _send(self, request: CallRequest[R], *, seconds: float | None = None) -> R:
+    async def _send(self, request: CallRequest[R], *, seconds: float | None = None, wait_for_server: bool = True) -> R:
         timeout = seconds or self._call_seconds
         try:
-            return await request.send(self._ipc, timeout)
+            return await request.send(self._ipc, timeout, wait_for_server=wait_for_server)
         except TimeoutError as error:
             raise LogUnavailable(f"no response from the metadata server within {timeout:g} s") from error
         except OSError as error:

@@ -25,6 +25,7 @@ from node.management.controllers import Controller, ControllerContext, create_co
 from node.metadata import rpc, service, watch
 from node.metadata.background_reads import background_reader
 from node.metadata.process import open_replica
+from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.rpc import MetadataClient, serve_metadata
 from node.metadata.service import MetadataService
 from node.metadata.watch import StateWatch
@@ -222,3 +223,23 @@ async def test_changes_during_and_after_a_restart_of_the_server_wake(members: li
         await restarted.until_watch_is_waiting()
         await leader.write("later")
         await until(lambda: restarted.toys == ["during", "later"])
+
+
+async def test_leadership_ends_when_the_server_stops_between_two_calls(
+    members: list[Member], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = members[0]
+    next_progress = leader.context.metadata.next_progress
+    has_stopped = asyncio.Event()
+
+    async def delay_second_call(seen: Progress | None) -> Progress:
+        if seen:
+            await has_stopped.wait()
+        return await next_progress(seen)
+
+    monkeypatch.setattr(leader.context.metadata, "next_progress", delay_second_call)
+    async with in_background(leader.follow_toys()):
+        await until(lambda: leader.context.state_watch.leadership.caught_up)
+        await leader.stop()
+        has_stopped.set()
+        await until(lambda: leader.context.state_watch.leadership == LeaderStatus())

@@ -15,6 +15,8 @@ ENCRYPTION_ENV = {"WEED_S3_SSE_KEY": "any words make a key"}
 PORTS = ("master", "volume", "filer", "s3")
 # Without these limits, SeaweedFS uses all available memory and takes CPU time from the processes being measured.
 RESOURCE_LIMIT_ENV = {"GOMEMLIMIT": "1GiB", "GOGC": "50"}
+# Each bucket takes seven volumes, which start empty. The automatic limit would need 7 GiB of free space per bucket.
+MAX_VOLUMES = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +58,7 @@ def configure_seaweed(directory: Path, *, host: str = "127.0.0.1", port: int = 0
         f"-ip={host}",
         "-master.telemetry=false",
         "-master.volumeSizeLimitMB=1024",
-        "-volume.max=0",
+        f"-volume.max={MAX_VOLUMES}",
         "-volume.preStopSeconds=0",
         "-s3",
         f"-s3.config={directory / 'identities.json'}",

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import stat
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from chaos.harness.access import binding
+from node.client.api import ApiClient
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.harbor import client, model
 from node.features.registries.harbor.draft import owner_for
+from node.features.registries.harbor.migration import existing_resources
 from tests.support.distribution import servers
 from tests.support.distribution.imitation import imitation
 from tests.support.distribution.profiles import Profile
@@ -21,6 +24,8 @@ from tests.support.harbor.commands import harbor as harbor
 from tests.support.harbor.server import FakeHarbor, fake_harbor, member, robot, rule, webhook
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import document
+from tests.support.scripted_server import ScriptedServer
+from tests.support.scripted_server import server as server
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 
@@ -243,6 +248,14 @@ async def test_without_inspect_nothing_is_copied(terminal: Terminal, harbor: Fak
 
     assert "needs the permission inspect" in await terminal.run(command(harbor), code=1)
     assert not harbor.requests
+
+
+def test_existing_access_is_read_linearizably(server: ScriptedServer) -> None:
+    server.add({"principal": "user:admin", "allowed": True, "reason": ""})
+    server.add({"items": [], "next": None})
+    with closing(ApiClient(f"http://{server.address}")) as api:
+        assert existing_resources(api) == []
+    assert [request.headers["meridian-consistency"] for request in server.requests] == ["linearizable"] * 2
 
 
 async def test_blocked_images_are_imported_with_pull_unverified(terminal: Terminal, harbor: FakeHarbor) -> None:

@@ -55,6 +55,7 @@ def test_audit_trail_of_two_regions(tmp_path: Path, collector: tuple[str, list[s
             ("manifest.pushed", "eu", digest),
             ("manifest.pulled", "us", digest),
         ]
+        eventually(lambda: "image.replicated" in exported)  # An event after the checkpoint would cause a warning.
         cursor = json.loads(succeeds(us.directory, "audit", "checkpoint"))["cursor"]
         eventually(lambda: {"manifest.pulled", "blob.pushed", "tag.set", "checkpoint.signed"} <= {*exported})
 

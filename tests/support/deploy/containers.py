@@ -27,11 +27,14 @@ tmp_dir = "{directory}/tmp"
 [network]
 network_config_dir = "{directory}/networks"
 """
+# Without `skip_mount_home`, any Podman process can leave a mount behind, even one that cleans up in the background.
 _STORAGE_CONF = """
 [storage]
 driver = "{driver}"
 graphroot = "{directory}/storage"
 runroot = "{directory}/run"
+[storage.options.overlay]
+skip_mount_home = "true"
 """
 
 
@@ -63,10 +66,7 @@ def empty_podman(driver: str = "overlay") -> Iterator[Podman]:
         podman = Podman(Path(directory))
         (podman.directory / "containers.conf").write_text(_CONTAINERS_CONF.format(directory=directory))
         (podman.directory / "storage.conf").write_text(_STORAGE_CONF.format(directory=directory, driver=driver))
-        try:
-            yield podman
-        finally:
-            run_unchecked("umount", "--lazy", podman.directory / "storage/overlay")
+        yield podman
 
 
 @contextmanager

@@ -6,11 +6,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from consensus.model.names import RepositoryName, Tag
 from node.errors import ManifestUnknown, StateUnconfirmed
 from node.management import reads
 
 
-@pytest.mark.parametrize("outcome", [None, ManifestUnknown("team/app", "v2")], ids=["none", "error"])
+@pytest.mark.parametrize("outcome", [None, ManifestUnknown(RepositoryName("app"), Tag("v2"))], ids=["none", "error"])
 async def test_absence_in_stale_state_is_not_confirmed_later(monkeypatch: pytest.MonkeyPatch, outcome: object) -> None:
     monkeypatch.setattr(reads, "is_stale_request", lambda: True)
     services = Mock()

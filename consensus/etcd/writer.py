@@ -4,7 +4,8 @@ A batch is acknowledged when this node's watch delivers it, because its index is
 retried here. The proposer retries its command, and the state machine applies it only once.
 
 Several batches of commands can be in flight, and etcd may handle them in any order. Each one is therefore written on
-the condition that the previous one is in the log. If it has overtaken that one, it is sent again after it.
+the condition that the previous one is in the log. If it has overtaken that one, it is sent again after it. No
+new batch starts until then. It would fail its condition too, as would every later one for as long as commands arrive.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ class LogWriter:
         self._pending_bytes = 0
         self._sent: dict[str, asyncio.Future[LogBatch]] = {}
         self._last_commands: _SentBatch | None = None
+        self._is_out_of_order = False  # Whether a batch of commands has to be sent again.
         self._overload = overload.OverloadDetector(clock.monotonic())
         self._full: tuple[str, float] | None = None  # The error and its time, if the last write found etcd full.
         self._log = ThrottledLogger(_logger)
@@ -182,6 +184,7 @@ class LogWriter:
                 follows_previous = exists(self._keys(f"log/{previous.name}"))
                 if await self._try_commit(name, value, [*conditions, follows_previous], operations):
                     return
+                self._is_out_of_order = True
                 await previous.ended.wait()
             await self._commit(name, value, conditions, operations)
         finally:
@@ -216,9 +219,7 @@ class LogWriter:
         slots = asyncio.Semaphore(CONCURRENT_BATCHES)
         while True:
             await slots.acquire()
-            while not (appends := self._take()):
-                self._has_work.clear()
-                await self._has_work.wait()
+            appends = await self._next_batch()
 
             sending = tasks.create_task(self._send_batch(appends))
             sending.add_done_callback(partial(_end_batch, appends, slots))
@@ -226,6 +227,17 @@ class LogWriter:
                 # Every member receives every batch, so the work would grow with the square of their number.
                 await asyncio.sleep(overload.batch_seconds(len(self._view.membership.members) - 1))
                 await asyncio.wait([sending], timeout=overload.SLOW_SECONDS)
+
+    async def _next_batch(self) -> list[_Append]:
+        while True:
+            if self._is_out_of_order and self._last_commands:
+                await self._last_commands.ended.wait()
+                self._is_out_of_order = False
+
+            if appends := self._take():
+                return appends
+            self._has_work.clear()
+            await self._has_work.wait()
 
     async def _send_batch(self, appends: Sequence[_Append]) -> None:
         try:

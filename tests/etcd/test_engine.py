@@ -14,6 +14,7 @@ from consensus.etcd import api_pb2 as api
 from consensus.etcd.client import EtcdAccess, EtcdConnection
 from consensus.log.port import Entry
 from consensus.model.members import Member
+from consensus.system.overload import OverloadDetector
 from consensus.transport.faults import CUT
 from tests.support.consensus.etcd import CreateMembers, EtcdMembers
 from tests.support.consensus.leadership_suite import LeadershipSuite, OpenLeader, wait_for_proof
@@ -82,6 +83,45 @@ async def test_append_cannot_overtake_an_earlier_one_of_its_member(
     second_index = await members["b"].append(b"second entry")
     assert await first < second_index
     assert await members["b"].read_index() == second_index
+
+
+async def test_appends_share_one_write_after_a_batch_arrives_out_of_order(
+    members: EtcdMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = EtcdConnection.write
+    first_is_sent = asyncio.Event()
+    first_may_arrive = asyncio.Event()
+    answered: list[bytes] = []
+
+    async def delay_first(
+        connection: EtcdConnection,
+        conditions: Sequence[api.Compare],
+        operations: Sequence[api.RequestOp],
+        seconds: float = 5.0,
+    ) -> bool:
+        request = b"".join(operation.SerializeToString() for operation in operations)
+        if b"first entry" in request:
+            first_is_sent.set()
+            await first_may_arrive.wait()
+        succeeded = await write(connection, conditions, operations, seconds)
+        answered.append(request)
+        return succeeded
+
+    monkeypatch.setattr(EtcdConnection, "write", delay_first)
+    monkeypatch.setattr(OverloadDetector, "is_overloaded", lambda *_: False)
+    appends = [asyncio.create_task(members["b"].append(b"first entry"))]
+    await first_is_sent.wait()
+    appends.append(asyncio.create_task(members["b"].append(b"second entry")))
+    await until(lambda: any(b"second entry" in request for request in answered))
+
+    for _ in range(5):
+        appends.append(asyncio.create_task(members["b"].append(b"later entry")))
+        await members["b"].read_index()  # The writer has time to start a batch for each entry.
+    first_may_arrive.set()
+
+    indexes = await asyncio.gather(*appends)
+    assert indexes == sorted(indexes)
+    assert [request.count(b"later entry") for request in answered if b"later entry" in request] == [5]
 
 
 async def test_read_index_covers_appends_acknowledged_by_other_members(members: EtcdMembers) -> None:

@@ -64,6 +64,7 @@ class EtcdConnection:
         self.endpoint = endpoint
         self._access = access
         self._channel: grpc.aio.Channel | None = None
+        self._previous_channel: grpc.aio.Channel | None = None
         self._metadata: tuple[tuple[str, str], ...] = (("hasleader", "true"),)  # A member without a leader refuses.
 
     async def open(self, seconds: float = CALL_SECONDS) -> None:
@@ -93,11 +94,23 @@ class EtcdConnection:
                 if "authentication is not enabled" not in str(error):
                     raise
 
+    def take_channel(self, other: EtcdConnection) -> None:
+        """Make later calls through the channel of `other`, which then counts as closed. Call this at most once.
+
+        Calls in progress continue on the previous channel.
+        """
+        self._previous_channel = self._channel
+        self._channel = other._channel
+        self._metadata = other._metadata
+        self.endpoint = other.endpoint
+        other._channel = None
+
     async def close(self) -> None:
-        """Close the channel. Calls in progress fail."""
-        channel = self._channel
+        """Close the channels. Calls in progress fail."""
+        channels = [channel for channel in (self._channel, self._previous_channel) if channel]
         self._channel = None
-        if channel:
+        self._previous_channel = None
+        for channel in channels:
             await channel.close(None)
 
     async def write(

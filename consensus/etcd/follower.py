@@ -24,6 +24,7 @@ from consensus.log.port import MAX_BATCH_BYTES, MAX_BATCH_ENTRIES, Entry
 from consensus.model.members import Membership
 from consensus.system import clock
 from consensus.system.broadcast import Broadcast
+from consensus.system.tasks import first_result
 from consensus.transport.log_throttle import ThrottledLogger
 
 PROBE_SECONDS = 0.5  # The longest time between two barriers.
@@ -75,6 +76,7 @@ class LogFollower:
         self._connection: EtcdConnection | None = None
         self._answered_at = clock.monotonic()
         self._round_trip = 0.1
+        self._view_revision = 0  # The view has all changes up to this revision of etcd.
         self._log = ThrottledLogger(_logger)
 
     @property
@@ -100,16 +102,19 @@ class LogFollower:
         while True:
             failed_last = sorted(self._endpoints, key=failed.__eq__)
             connection, revision, state = await self._connect(failed_last)
-            failed = connection.endpoint
+            was_compacted = False
             try:
                 with self._reporting_failure(connection):
-                    with suppress(LogCompacted):
+                    try:
                         await self._follow(connection, revision, state)
-                    failed = ""
+                    except LogCompacted:
+                        was_compacted = True
             finally:
                 self._connection = None
                 self._notify()
                 await connection.close()
+
+            failed = "" if was_compacted else connection.endpoint
             await asyncio.sleep(_RETRY_SECONDS / len(self._endpoints))
 
     async def barrier(self) -> None:
@@ -254,10 +259,11 @@ class LogFollower:
         return found.result()
 
     async def _follow(self, connection: EtcdConnection, revision: int, state: dict[str, api.KeyValue]) -> None:
-        """Follow the log on one connection. Return if the first endpoint should be used again."""
-        # The watch never resumes at an old revision. etcd would send the backlog in one reply of unbounded size, and
+        """Follow the log on one connection, until that fails."""
+        # The watch does not resume after a failure. etcd would send the backlog in one reply of unbounded size, and
         # etcd 3.4 can omit a deletion at the revision that was compacted.
         self.view.load(state, await self._list_batches(connection, revision))
+        self._view_revision = revision
         if self.view.commit < self.applied:
             await self._stop_log(connection, self.applied)
         self._connection = connection
@@ -265,19 +271,16 @@ class LogFollower:
         self._answered_at = clock.monotonic()
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
         self._notify()
-        # Not a TaskGroup: it drops a cancellation that coincides with a failure, and `run` would then never end.
-        works = self._watch(connection, revision + 1), self._probe(), self._wait_for_first_endpoint(connection)
-        tasks = [asyncio.create_task(work) for work in works]
-        try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            await _cancel(tasks)
-        next(task for task in tasks if task in done).result()
 
-    async def _watch(self, connection: EtcdConnection, revision: int) -> None:
-        async with aclosing(connection.watch(self.keys("floor"), self.keys("u"), revision)) as changes:
+        if connection.endpoint != self._endpoints[0]:
+            await first_result(self._watch(connection), self._probe(), self._return_to_first_endpoint(connection))
+        await first_result(self._watch(connection), self._probe())
+
+    async def _watch(self, connection: EtcdConnection) -> None:
+        async with aclosing(connection.watch(self.keys("floor"), self.keys("u"), self._view_revision + 1)) as changes:
             async for events in changes:
                 self.view.apply(events)
+                self._view_revision = events[-1].kv.mod_revision
                 self._notify()
 
     async def _probe(self) -> None:
@@ -286,22 +289,19 @@ class LogFollower:
                 await self.barrier()
             await asyncio.sleep(self._answered_at + PROBE_SECONDS - clock.monotonic())
 
-    async def _wait_for_first_endpoint(self, connection: EtcdConnection) -> None:
-        while True:
+    async def _return_to_first_endpoint(self, connection: EtcdConnection) -> None:
+        """Move the connection to the first endpoint once that passes the check. No request fails because of this."""
+        while connection.endpoint != self._endpoints[0]:
             await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
-            if connection.endpoint != self._endpoints[0] and await self._is_first_endpoint_back():
-                self.problem = "this node is returning to its first etcd endpoint"
-                return
-
-    async def _is_first_endpoint_back(self) -> bool:
-        connection = EtcdConnection(self._access, self._endpoints[0])
-        try:
-            await connection.open()
-            return bool((await connection.get(api.RangeRequest(key=self.keys("head")), self.timeout_seconds)).kvs)
-        except LogError:
-            return False
-        finally:
-            await connection.close()
+            candidate = EtcdConnection(self._access, self._endpoints[0])
+            try:
+                with suppress(LogError):
+                    await candidate.open()
+                    await self._read_checked_state(candidate)
+                    connection.take_channel(candidate)
+            finally:
+                await candidate.close()
+        _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})
 
     async def _read_checked_state(self, connection: EtcdConnection) -> tuple[int, dict[str, api.KeyValue]]:
         """Return the current revision and the keys in _STATE_KEYS, if the log continues the one that this node saw."""

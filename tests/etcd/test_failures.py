@@ -16,9 +16,10 @@ import pytest
 from chaos.harness.etcd import EtcdCluster
 from consensus.errors import LogFull, LogUnavailable
 from consensus.etcd import election, follower
-from consensus.etcd.client import EtcdAccess
+from consensus.etcd.client import EtcdAccess, EtcdConnection
 from consensus.etcd.engine import EtcdLog
 from consensus.log.port import Entry
+from consensus.system.tasks import run_all
 from consensus.transport.faults import CUT
 from tests.support.certificates import make_certificate
 from tests.support.consensus.etcd import CreateMembers, running_etcd
@@ -139,6 +140,36 @@ async def test_member_returns_to_its_first_endpoint(
     shared_etcd.start(0)
     await until(lambda: endpoints_used()[-1] == shared_etcd.endpoints[0])
     await append_when_possible(log, b"entry")
+
+
+async def test_return_to_the_first_endpoint_fails_no_request(
+    shared_etcd: EtcdCluster, create: CreateMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_connection = EtcdConnection.open
+    first_endpoint = shared_etcd.endpoints[0]
+    is_back = False
+
+    async def refuse_first_endpoint(connection: EtcdConnection, seconds: float = 5.0) -> None:
+        if connection.endpoint == first_endpoint and not is_back:
+            raise LogUnavailable("the endpoint is down")
+        await open_connection(connection, seconds)
+
+    members = await create(shared_etcd, "a")
+    monkeypatch.setattr(follower, "FIRST_ENDPOINT_SECONDS", 0.2)
+    monkeypatch.setattr(EtcdConnection, "open", refuse_first_endpoint)
+    log = await members.open("a")
+    indexes = [await log.append(b"entry")]
+
+    async def write_and_read() -> None:
+        while log._follower.connection.endpoint != first_endpoint:
+            index = await log.append(b"entry")
+            assert await log.read_index() >= index
+            indexes.append(index)
+        indexes.append(await log.append(b"entry"))
+
+    is_back = True
+    await run_all(write_and_read() for _ in range(8))
+    assert await read(log, indexes[0] - 1, len(indexes)) == [Entry(index, b"entry") for index in sorted(indexes)]
 
 
 async def test_log_can_be_closed_while_its_connection_fails(tmp_path: Path, create: CreateMembers) -> None:

@@ -109,6 +109,7 @@ class LogFollower:
                         await self._follow(connection, revision, state)
                     except LogCompacted:
                         was_compacted = True
+                        self.problem = "this node is reconnecting to etcd after a compaction"
             finally:
                 self._connection = None
                 self._notify()
@@ -290,15 +291,20 @@ class LogFollower:
             await asyncio.sleep(self._answered_at + PROBE_SECONDS - clock.monotonic())
 
     async def _return_to_first_endpoint(self, connection: EtcdConnection) -> None:
-        """Move the connection to the first endpoint once that passes the check. No request fails because of this."""
+        """Move the connection to the first endpoint once that passes the check. Requests in progress continue.
+
+        If etcd has compacted the view's revision while the log was idle, the next watch fails and `run` reconnects.
+        """
         while connection.endpoint != self._endpoints[0]:
             await asyncio.sleep(FIRST_ENDPOINT_SECONDS)
             candidate = EtcdConnection(self._access, self._endpoints[0])
             try:
                 with suppress(LogError):
                     await candidate.open()
-                    await self._read_checked_state(candidate)
-                    connection.take_channel(candidate)
+                    seen_revision = self._view_revision
+                    revision, _ = await self._read_checked_state(candidate)
+                    if revision >= seen_revision and self._connection is connection:
+                        connection.take_channel(candidate)
             finally:
                 await candidate.close()
         _logger.info("etcd_connected", extra={"endpoint": connection.endpoint, "commit": self.view.commit})

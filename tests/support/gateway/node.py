@@ -194,7 +194,7 @@ async def in_process_node(
 class _AbsentMetadataServer(MetadataClient):
     """A client whose calls fail at once. The real one would wait a second for the server to start."""
 
-    async def _send(self, request: object, *, **options: object) -> NoReturn:
+    async def _send(self, request: object, *, seconds: float | None = None, wait_for_server: bool = True) -> NoReturn:
         raise LogUnavailable("no response from the metadata server")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import TypeVar
 
@@ -40,3 +40,12 @@ async def acquire(executor: Executor, job: Callable[[], T], release: Callable[[T
     except asyncio.CancelledError:
         future.add_done_callback(lambda done: None if done.exception() else release(done.result()))
         raise
+
+
+async def acquire_in_new_thread(job: Callable[[], T], release: Callable[[T], None]) -> T:
+    """Like `acquire`, for a caller that has no executor. `asyncio.to_thread` would leak the resource if cancelled."""
+    executor = ThreadPoolExecutor(1, thread_name_prefix="acquire")
+    try:
+        return await acquire(executor, job, release)
+    finally:
+        executor.shutdown(wait=False)

@@ -150,10 +150,10 @@ async def _open_bucket(
         )
 
     from node.storage.bucket.identity import resolve_store_id
-    from node.storage.bucket.services import connect
+    from node.storage.bucket.services import connect_in_thread
     from node.storage.bucket.store import BucketStore
 
-    client = await asyncio.to_thread(connect, settings)
+    client = await connect_in_thread(settings)
     try:
         record_file = config.data / BUCKET_RECORD_FILE
         store_id = await asyncio.to_thread(

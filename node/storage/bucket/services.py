@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from node.config.buckets import AzureConfig, BucketConfig, GcsConfig
+from node.runtime import threads
 from node.storage.bucket.client import BucketClient
 
 
@@ -20,3 +23,8 @@ def connect(settings: BucketConfig) -> BucketClient:
     from node.storage.bucket.s3 import S3Client
 
     return S3Client(settings).open()
+
+
+async def connect_in_thread(settings: BucketConfig) -> BucketClient:
+    """Like `connect`, without blocking. If the caller is cancelled, the client is closed once it has opened."""
+    return await threads.acquire_in_new_thread(partial(connect, settings), lambda client: client.close())

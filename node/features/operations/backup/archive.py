@@ -261,9 +261,9 @@ async def open_archive(location: str, passphrase: str, *, create: bool = False) 
         destination: Destination = DirectoryDestination(Path(location))
         if bucket_type(location):
             from node.features.operations.backup.bucket import BucketDestination, bucket_settings
-            from node.storage.bucket.services import connect
+            from node.storage.bucket.services import connect_in_thread
 
-            client = await asyncio.to_thread(connect, bucket_settings(location))
+            client = await connect_in_thread(bucket_settings(location))
             stack.callback(client.close)
             destination = BucketDestination(client)
         elif "://" in location:

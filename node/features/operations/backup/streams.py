@@ -7,12 +7,14 @@ import hashlib
 import os
 import stat
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from consensus.model.names import Digest
 from consensus.system import disk
 from consensus.system.tasks import task_group
+from node.runtime import threads
 
 CHUNK_BYTES = 1024 * 1024
 CONCURRENCY = 6
@@ -41,10 +43,9 @@ async def stream_of(content: bytes) -> Chunks:
 async def read_file(path: Path) -> Chunks:
     """Yield the content of a file. Raises DamagedContent if it cannot be read."""
     try:
-        # Without O_NONBLOCK, a named pipe in place of the file would block forever.
-        descriptor = await asyncio.to_thread(os.open, path, os.O_RDONLY | os.O_NONBLOCK)
-        with open(descriptor, "rb") as file:  # noqa: ASYNC230
-            if not stat.S_ISREG(os.fstat(descriptor).st_mode):  # A device may have no end.
+        file = await threads.acquire_in_new_thread(partial(_open_for_reading, path), lambda file: file.close())
+        with file:
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # A device may have no end.
                 raise DamagedContent("not a regular file")
             while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
                 yield chunk
@@ -52,6 +53,11 @@ async def read_file(path: Path) -> Chunks:
         raise DamagedContent("missing") from error
     except OSError as error:
         raise DamagedContent(str(error.strerror)) from error
+
+
+def _open_for_reading(path: Path) -> BinaryIO:
+    # Without O_NONBLOCK, a named pipe in place of the file would block forever.
+    return open(path, "rb", opener=lambda name, flags: os.open(name, flags | os.O_NONBLOCK))
 
 
 async def write_file(path: Path, chunks: Chunks) -> None:

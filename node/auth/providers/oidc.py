@@ -20,7 +20,6 @@ from node.auth.providers.identity import AuthorizationPending, DeviceAuthorizati
 from node.auth.providers.issuers import Issuer
 from node.auth.providers.kinds import OFFLINE_SCOPE, OidcProvider, WorkloadIdentity
 from node.config.schema import Config
-from node.errors import ProviderUnavailable
 from node.outbound import Outbound
 
 _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
@@ -28,7 +27,6 @@ _DEVICE_GRANT = "urn:ietf:params:oauth:grant-type:device_code"
 _PROVIDER_ERRORS = ("invalid_client", "unauthorized_client", "invalid_scope", "server_error", "temporarily_unavailable")
 _REFUSALS = ("invalid_grant", "invalid_request", "access_denied", "expired_token")
 _STANDARD_SCOPES = ("profile", "email", "address", "phone")  # OpenID Connect Core 1.0, section 5.4.
-_NEVER_GRANTED_SCOPE = "meridian-scope-check"
 _GOOGLE_SCOPE_PREFIX = "https://www.googleapis.com/auth/userinfo."  # Google reports `profile` and `email` with this.
 
 T = TypeVar("T")
@@ -37,16 +35,12 @@ _Code = Annotated[str, Meta(pattern=r"^[ -~]{1,4096}\Z")]
 log = logging.getLogger(__name__)
 
 
-class _ScopeRefused(InvalidCredentials):
-    """The provider refused the scopes of a refresh. Dex reports that as `invalid_request`."""
-
-
 class _Tokens(msgspec.Struct):
     access_token: str
     id_token: str | None = None
     refresh_token: str | None = None
     scope: object = None
-    may_ignore_scopes: bool = False  # The provider did not refuse a scope that the login lacked.
+    has_accepted_scopes: bool = False  # The tokens are from a refresh that requested all scopes.
 
 
 class _Device(msgspec.Struct):
@@ -127,28 +121,12 @@ class OidcClient:
         return await self._identify(provider, tokens, claims)
 
     async def _refresh_tokens(self, provider: OidcProvider, refresh_token: str) -> _Tokens:
-        """Refresh the tokens, and find out which scopes they have.
-
-        A provider must refuse scopes that the login lacked, and name those that it grants unless they are the requested
-        ones (RFC 6749, sections 6 and 5.1). If it names none, a second refresh tests whether it follows that rule.
-        """
-        scope = _scope(provider)
+        """Refresh the tokens with all scopes. A provider must refuse those that the login lacked (RFC 6749, 6)."""
         try:
-            tokens = await self._send_refresh(provider, refresh_token, scope=scope)
+            tokens = await self._send_refresh(provider, refresh_token, scope=_scope(provider))
         except InvalidCredentials:
             return await self._send_refresh(provider, refresh_token)
-        if tokens.scope is not None:
-            return tokens
-
-        assert tokens.refresh_token
-        try:
-            tokens = await self._send_refresh(provider, tokens.refresh_token, scope=f"{scope} {_NEVER_GRANTED_SCOPE}")
-        except _ScopeRefused:
-            tokens.scope = scope
-        except (InvalidCredentials, ProviderUnavailable):  # This proves nothing, but the first refresh is valid.
-            tokens.may_ignore_scopes = True
-        else:
-            tokens.may_ignore_scopes = True
+        tokens.has_accepted_scopes = True
         return tokens
 
     async def _send_refresh(self, provider: OidcProvider, refresh_token: str, **parameters: str) -> _Tokens:
@@ -198,8 +176,7 @@ class OidcClient:
         code = f" ({error})" if error in (*_REFUSALS, *_PROVIDER_ERRORS) else ""  # Other text might contain a secret.
         exceeds_login = error in ("invalid_scope", "invalid_request") and "refresh_token" in form and "scope" in form
         if error and (exceeds_login or error not in _PROVIDER_ERRORS) and status in (200, 400, 401, 403):
-            refusal = _ScopeRefused if exceeds_login else InvalidCredentials
-            raise refusal(f"the identity provider refused the login{code}. Log in again.")
+            raise InvalidCredentials(f"the identity provider refused the login{code}. Log in again.")
         raise unavailable(issuer.url, f"its {endpoint} responded with status {status}{code}")
 
     async def _verify_id_token(self, provider: OidcProvider, tokens: _Tokens) -> Claims:
@@ -257,12 +234,14 @@ def _unconfirmed_scopes(provider: OidcProvider, tokens: _Tokens, claims: Claims)
     if isinstance(tokens.scope, str):
         return needed - _scope_names(tokens.scope)
 
-    # If no refresh can confirm the scopes at this provider, the claim is evidence of its only source.
     can_refresh = bool(tokens.refresh_token) or OFFLINE_SCOPE in provider.scopes
-    can_confirm = can_refresh and not tokens.may_ignore_scopes
+    if can_refresh and not tokens.has_accepted_scopes:
+        return needed
+
+    # A provider may accept scopes and silently grant fewer. Only the claim itself is evidence, and only of one scope.
     has_one_source = len(needed.difference(_STANDARD_SCOPES)) <= 1
-    has_groups = find_claim(claims, provider.groups_claim) is not None
-    return set() if has_groups and has_one_source and not can_confirm else needed
+    has_groups = bool(find_claim(claims, provider.groups_claim))
+    return set() if has_groups and has_one_source else needed
 
 
 def _scope_names(scope: str) -> set[str]:

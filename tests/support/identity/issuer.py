@@ -49,7 +49,6 @@ class FakeIssuer(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.key = new_key("first")
         self.claims: dict[str, Any] = {"preferred_username": "alice", "groups": ["devs"]}
-        self.unknown_scope_response: tuple[int, object] | None = (400, {"error": "invalid_scope"})
         self.responses: dict[str, tuple[int, object]] = {}
         self.requests: list[Received] = []
         self.responding = threading.Event()
@@ -96,8 +95,6 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.requests.append(Received(self.path, self.headers["Authorization"], form))
         self.server.responding.wait()
         status, document = self.server.respond(self.path)
-        if "meridian-scope-check" in form.get("scope", "") and self.server.unknown_scope_response:
-            status, document = self.server.unknown_scope_response
         body = document if isinstance(document, bytes) else json.dumps(document).encode()
         with suppress(ConnectionError):
             self.send_response(status)

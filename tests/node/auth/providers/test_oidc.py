@@ -37,7 +37,7 @@ async def test_code_flow(client: OidcClient, issuer: FakeIssuer, provider: OidcP
     assert dict(parse_qsl(urlsplit(url).query)).items() >= expected.items()
     code = issuer.sign_in(url)
     assert await client.redeem_code(provider, code=code, code_verifier=VERIFIER, redirect_uri=CALLBACK) == ALICE
-    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys", "/token", "/token"]
+    assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", "/keys", "/token"]
     assert issuer.requests[1].authorization == f"Basic {base64.b64encode(b'meridian:top%3Asecret').decode()}"
     assert issuer.requests[1].form["code_verifier"] == VERIFIER
     with pytest.raises(InvalidCredentials, match="another login"):
@@ -137,8 +137,7 @@ async def test_token_endpoint_errors(
         await client.refresh(provider, "old")
     assert "secret" not in str(error.value)
     is_retried_without_scopes = expected is InvalidCredentials
-    tests_scopes = isinstance(body, dict) and isinstance(body.get("access_token"), str)
-    second_request = ["/token"] if is_retried_without_scopes or tests_scopes else []
+    second_request = ["/token"] if is_retried_without_scopes else []
     assert [request.path for request in issuer.requests] == [DISCOVERY, "/token", *second_request]
 
 
@@ -246,27 +245,35 @@ async def test_a_refresh_tests_the_scopes_of_a_provider_that_never_names_them(
     issuer.claims["groups"] = groups
     provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=("groups", "offline_access"))
     identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
-    assert identity.has_unknown_groups == bool(refusal)
+    assert identity.has_unknown_groups == (bool(refusal) or not groups)
     assert await client.refresh(provider, identity.refresh_token) == identity
 
 
 @pytest.mark.parametrize(
     ("scopes", "groups", "is_unknown"),
-    [("groups", None, True), ("groups teams", ["devs"], True), ("groups", ["devs"], False)],
+    [("groups", None, True), ("groups", [], True), ("groups teams", ["devs"], True), ("groups", ["devs"], False)],
 )
-@pytest.mark.parametrize("response", [None, (500, b""), (400, {"error": "invalid_grant"})])
-async def test_a_refresh_proves_nothing_at_a_provider_that_does_not_refuse_an_unknown_scope(
+@pytest.mark.parametrize("refuses_unknown_scopes", [False, True])
+async def test_a_provider_that_silently_grants_fewer_scopes_hides_no_groups(
     client: OidcClient,
     issuer: FakeIssuer,
+    monkeypatch: pytest.MonkeyPatch,
     *,
     scopes: str,
     groups: object,
     is_unknown: bool,
-    response: tuple[int, object] | None,
+    refuses_unknown_scopes: bool,
 ) -> None:
     provider = OidcProvider(issuer=issuer.url, client_id=CLIENT_ID, scopes=(*scopes.split(), "offline_access"))
+
+    def respond(path: str) -> tuple[int, object]:
+        requested = set(issuer.requests[-1].form.get("scope", "").split())
+        if refuses_unknown_scopes and requested - {"openid", *provider.scopes}:
+            return 400, {"error": "invalid_scope"}
+        return FakeIssuer.respond(issuer, path)
+
+    monkeypatch.setattr(issuer, "respond", respond)
     issuer.claims["groups"] = groups
-    issuer.unknown_scope_response = response
 
     identity = await client.redeem_device(provider, device_code="device", code_verifier=VERIFIER)
     assert identity.has_unknown_groups == is_unknown

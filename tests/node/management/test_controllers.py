@@ -12,10 +12,11 @@ from typing import Any, cast
 import pytest
 
 from consensus.errors import LogUnavailable
-from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
-from consensus.state.events import controller_cursor
+from consensus.state.commands import RaiseClusterVersion, ResourceWrite, SaveCursor, TrimEvents, WriteResources
+from consensus.state.events import anchor, controller_cursor
 from consensus.state.resources import StoredResource
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from node.features.content.history import trimming
 from node.features.operations.members import upgrade
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
@@ -234,6 +235,21 @@ async def test_controller_waits_for_its_cluster_version(api: ManagedNode, monkey
         assert job.calls == []
         await raise_to_next_version(api.services.proposer, monkeypatch)
         await until(lambda: job.calls)
+
+
+async def test_events_that_identify_restores_are_kept_until_cluster_version_11(tmp_path: Path) -> None:
+    async with managed_node(tmp_path, kinds=[TOY], cluster_version=10) as api:
+        await create(api, "abc")
+        await api.apply(document("HistoryPolicy", "default", {"max_events": 1, "rollback_window_seconds": 0}))
+
+        def trimmed_events() -> int:
+            return api.services.state.read(anchor).cursor
+
+        async with running(api, trimming.CONTROLLER) as metadata:
+            await metadata.wait_for_polls()
+            assert trimmed_events() == 0
+            await api.services.proposer.propose(RaiseClusterVersion(11))
+            await until(trimmed_events)
 
 
 async def test_controller_is_the_actor_of_its_commands(api: ManagedNode) -> None:

@@ -92,8 +92,14 @@ class _Run:
     async def _grow_to_three(self) -> None:
         us = self._cluster.add("us")
         ap = self._cluster.add("ap")
-        # A replacement of eu needs the address of another member.
-        self._cluster["eu"].configure({"cluster.members": ap.setting("cluster.members")})
+
+        # A bootstrap node admits members only once it lists another one.
+        eu = self._cluster["eu"]
+        await asyncio.to_thread(eu.stop)
+        eu.configure({"cluster.members": ap.setting("cluster.members")})
+        eu.start()
+        await eu.wait_ready()
+
         async with self._load():
             await self._wait_for_writes()
             async with self._change("add us"):

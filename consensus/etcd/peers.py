@@ -40,6 +40,7 @@ class MemberLinks:
     Attributes:
         connected: The names of the nodes to which the link is up.
         cluster_version: Returns the cluster version of this node's state.
+        join_refusal: See `RaftIdentity`.
         on_take_over: Called with the term whose leader this member is asked to replace.
     """
 
@@ -47,6 +48,7 @@ class MemberLinks:
         self.local_name = local.name
         self.connected: set[str] = set()
         self.cluster_version: Callable[[], int] = lambda: 0
+        self.join_refusal = ""
         self.on_take_over: Callable[[int], None] = lambda _: None
         self._view = view
         self._local_id = local.id
@@ -156,7 +158,9 @@ class MemberLinks:
             existing = membership.get(name)
             if membership.is_removed(hello.member.id) or (existing and existing.id == hello.member.id):
                 continue
-            if hello.max_cluster_version < version:
+            if self.join_refusal:
+                yield WantedChange(name, reason=self.join_refusal)
+            elif hello.max_cluster_version < version:
                 yield WantedChange(name, reason=f"its release does not support cluster version {version}")
             elif existing is None:
                 if not membership.last_removed(name) or now - self._changed_at >= NAME_REUSE_SECONDS:

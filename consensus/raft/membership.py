@@ -142,7 +142,9 @@ class MembershipChanges(Leader, Discovery):
             existing = membership.get(name)
             if membership.is_removed(member_id) or (existing and existing.id == member_id):
                 continue
-            if hello.max_cluster_version < self.cluster_version():
+            if self.identity.join_refusal:
+                yield WantedChange(name, reason=self.identity.join_refusal)
+            elif hello.max_cluster_version < self.cluster_version():
                 yield WantedChange(
                     name, reason=f"its release does not support cluster version {self.cluster_version()}"
                 )

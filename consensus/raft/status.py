@@ -62,4 +62,7 @@ def describe_joining(core: RaftCore, committed: Membership | None) -> str:
         return "this node has no log, and creates a cluster in a few seconds unless an existing one connects to it"
 
     peers = ", ".join(core.configured_peers) or "any member"
-    return f"this node has no log, and is waiting to join the cluster through {peers}, which needs a quorum"
+    waiting = f"this node has no log, and is waiting to join the cluster through {peers}"
+    if list(core.configured_peers) == [core.identity.bootstrap]:
+        return f"{waiting}, which must be running, and must either list this node or have no cluster.bootstrap"
+    return f"{waiting}, which needs a quorum. If it has one, look for membership_change_waiting in the leader's log"

@@ -17,13 +17,13 @@ from pathlib import Path
 
 from consensus.compatibility import check_data, upgrade_empty_state
 from consensus.db import files
-from consensus.errors import StateRejected, VersionUnsupported
+from consensus.errors import InvalidCommand, StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
 from consensus.system import clock, disk, linux
 from consensus.system.directories import make_directory
 from consensus.system.locks import flock
 from node.config.addresses import split_address
-from node.config.loader import check_exposure
+from node.config.loader import ConfigError, check_exposure, why_only_member
 from node.config.schema import Config
 from node.health.table import TABLE_BYTES
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
@@ -86,7 +86,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
         HandleUnavailable: a directory or address is in use or unsuitable.
         IdentityError: the data directory's identity is unusable or belongs to another node.
         VersionUnsupported: the state needs another release.
-        ConfigError: the configuration would expose an unauthenticated node to the network.
+        ConfigError: the configuration would expose an unauthenticated node to the network, or split its cluster.
         OSError: a file or socket operation failed.
     """
     check_exposure(config)
@@ -100,6 +100,7 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_data_directory(config.data))
+        _check_bootstrap(config)
         identity = NodeIdentity.from_config(config)
         upgrade_empty_state(config.data / "state", config.data / "wal", identity.cluster_id)
         has_data = _state_has_data(config.data / "state")
@@ -143,6 +144,24 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
     with _locked(data_dir / "lock", WAIT_SECONDS if wait_seconds is None else wait_seconds):
         finish_swap(data_dir)
         yield
+
+
+def _check_bootstrap(config: Config) -> None:
+    """Raise ConfigError if the node must be the only member, but has peers. Damage is reported when the state opens."""
+    reason = why_only_member(config)
+    if not reason:
+        return
+
+    from consensus.state.cluster import stored_membership  # Most supervisors do not need to load the state machine.
+
+    with contextlib.suppress(StateRejected, sqlite3.Error, InvalidCommand):
+        path = files.current(config.data / "state")
+        if path is None:
+            return
+        with contextlib.closing(files.open_reader(path)) as connection:
+            membership = stored_membership(connection)
+        if membership and len(membership.members) > 1:
+            raise ConfigError(f"the cluster has {len(membership.members)} members, but {reason}")
 
 
 def _state_has_data(directory: Path) -> bool:

@@ -102,9 +102,21 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
     with running_cluster(tmp_path, "eu", gateways=1, relayed=()) as cluster:
         eu = cluster["eu"]
         for name in ("us", "ap"):
-            cluster.add(name).start_and_wait()
+            cluster.add(name).start()
+        assert "Remove cluster.bootstrap" in eu.wait_for("membership_change_waiting")["reason"]
+        assert len(membership_of(cluster, "eu").members) == 1
+
+        eu.stop()
+        eu.configure({"cluster.bootstrap": ""})
+        eu.start_and_wait()
         wait_for_voters(cluster, *MEMBERS)
         push_tag(eu, "v1")
+
+        eu.kill()
+        eu.configure({"cluster.bootstrap": "eu"})
+        eu.start()
+        eventually(lambda: not eu.is_running)
+        assert "the cluster has 3 members, but eu has cluster.bootstrap" in eu.log_tail()
 
         eu.wipe()
         eu.start()

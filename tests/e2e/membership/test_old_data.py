@@ -127,6 +127,10 @@ def test_release_0_10_does_not_apply_a_log_of_this_build(
 def test_empty_node_of_release_0_10_joins_once_it_is_upgraded(old_build: Path, cluster: ProcessCluster) -> None:
     start_upgraded(cluster["eu"])
     push_tag(cluster["eu"], "v1")
+    cluster["eu"].stop()
+    cluster["eu"].configure({"cluster.bootstrap": ""})
+    start_upgraded(cluster["eu"])
+
     us = cluster.add("us")
     us.use_source_root(old_build)
     us.start()
@@ -164,6 +168,7 @@ def test_backup_of_release_0_10_is_restored_and_gets_another_member(
     standalone.kill()
 
     succeeds(cluster["eu"].directory, "backup", "restore", backup)
+    cluster["eu"].configure({"cluster.bootstrap": ""})
     start_upgraded(cluster["eu"])
     wait_until_ready(cluster["eu"])
     join_from_snapshot(cluster, cluster.add("us"))

@@ -30,6 +30,7 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
+from node.config.loader import why_only_member
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
 from node.features.operations.members.removal import remove_by_force
@@ -183,7 +184,10 @@ async def _is_responding(services: Services, member: str) -> bool:
 
 
 async def _settled_authority(services: Services) -> Authority:
+    """Return the CA, or raise Conflict if no node can join at the moment."""
     authority = await require_authority(services)
+    if reason := why_only_member(services.config):
+        raise Conflict(f"no node can join: {reason}")
     if authority.is_rotating:
         raise Conflict(
             "no node can join while the CA is being rotated: `meridian cluster rotate-ca` shows the progress. "

@@ -11,7 +11,7 @@ import msgspec
 from consensus.model.members import Membership
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
-from node.config.loader import unreachable_listeners
+from node.config.loader import unreachable_listeners, why_only_member
 from node.config.schema import Config
 from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
@@ -137,6 +137,13 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
         problem = "cluster.members names no other voter, so if this node loses its disk, cluster.bootstrap may let it "
         problem += "create a second, empty cluster"
         yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
+    elif config.cluster.bootstrap == name and 2 * len(other_voters - listed.keys()) > len(membership.voters):
+        problem = "cluster.members names a minority of the voters, so if those all lose their disks, cluster.bootstrap "
+        problem += "may let them create a second, empty cluster"
+        yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
+    elif why_only_member(config):
+        problem = "no node can join, because this one has cluster.bootstrap and lists only itself"
+        yield Finding("hint", "members", problem, "To add a member, remove cluster.bootstrap, and restart this node.")
 
 
 def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:

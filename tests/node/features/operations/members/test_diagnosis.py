@@ -80,6 +80,19 @@ def test_member_list_is_compared_with_the_membership(cluster: dict[str, Any], ex
     expect(diagnosis.check_member_list(config(cluster=cluster), MEMBERSHIP), *expected)
 
 
+def test_bootstrap_node_must_list_half_of_the_voters() -> None:
+    membership = MEMBERSHIP
+    for name in ("x", "y", "z"):
+        membership = membership.with_member(Member(name, name, voter=True))
+    founder = config(cluster={"members": [EU, US], "bootstrap": "node-1"})
+    expect(diagnosis.check_member_list(founder, membership), "error: *minority of the voters")
+
+
+def test_bootstrap_node_that_lists_only_itself_explains_how_to_grow() -> None:
+    alone = config(cluster={"members": [EU], "bootstrap": "node-1"})
+    expect(diagnosis.check_member_list(alone, MEMBERSHIP.without("us")), "hint: no node can join")
+
+
 def test_only_voter_must_list_a_learner_if_it_may_bootstrap() -> None:
     membership = MEMBERSHIP.with_member(Member("us", "us", voter=False))
     alone = config(cluster={"members": [EU], "bootstrap": "node-1"})

@@ -408,13 +408,10 @@
   exempt: warning
 
 - text: >-
-    A newer VEX attestation cannot reliably withdraw an older one, because a writer can remove it, or copy the image
-    without it.
-  exempt: warning
-
-- text: A later affected statement in the document of the same VexSource applies to every copy.
+    A VEX attestation withdraws an older statement only once the cluster has verified it. From then on, a writer cannot
+    undo that by removing it, or by copying the image without it.
   tests:
-    - node/features/security/admission/test_vulnerabilities.py::test_a_document_withdraws_an_attestation_in_every_copy_of_the_image
+    - node/features/security/scanning/test_withdrawals.py::test_withdrawal_survives_its_deletion_and_a_copy_without_it
 
 - text: >-
     An OCI layout without meridian-contents.json does not say which repository had a file. It cannot protect files that

@@ -39,6 +39,7 @@ def test_restore_keeps_only_the_internal_kinds_that_outlive_a_cluster() -> None:
         "InitialSettings",
         "KeyUse",
         "SecretKey",
+        "VexWithdrawals",
     }
 
 

@@ -39,6 +39,8 @@ TYPES = {
     "state authority": "node.features.operations.enrollment.authority:Authority",
     "state backup status": "node.features.operations.backup.schedule:ScheduleStatus",
     "state cataloger": "node.features.security.scanning.catalogers:CatalogerChoice",
+    "state VEX withdrawals": "node.features.security.scanning.withdrawals:Withdrawals",
+    "state VEX index link": "node.features.security.scanning.withdrawals:IndexLink",
     "state credential": "node.auth.credentials:Credential",
     "state drain": "node.cluster.drains:Drain",
     "state drill": "node.features.operations.drills.schemas:DrillRun",

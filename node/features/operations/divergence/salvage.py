@@ -34,6 +34,7 @@ from node.features.operations.divergence import queries
 from node.features.operations.divergence.renames import Renames, new_name
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.scanning.signatures import ADMISSION_KIND
+from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND
 from node.management.operation import PREFIX
 from node.registry.images import queries as image_queries
 from node.resources.kinds import KindCatalog
@@ -340,6 +341,8 @@ class Salvage:
         await self._read_changes()
         if kind is None and event.resource in self._revoked:
             return "failed", _REPEAT_REVOCATION
+        if kind_name == WITHDRAWALS_KIND:
+            return "failed", "if `meridian scan` suppresses a finding of this image again, repeat its VEX withdrawal"
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
 

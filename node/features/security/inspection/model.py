@@ -248,6 +248,11 @@ class VexStatement(_Value, frozen=True):
     justification: str = ""
     time_ms: int = 0
 
+    @property
+    def clears(self) -> bool:
+        """Whether the statement suppresses the findings to which it applies."""
+        return self.status in ("not_affected", "fixed")
+
 
 class Claim(_Value, frozen=True):
     """A statement with a valid signature. Everything but `signers` and `identity` comes from the signed payload.

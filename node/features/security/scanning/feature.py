@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
+    from node.features.security.scanning import catalogers, metrics, pages, planner, withdrawals, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
@@ -12,7 +12,10 @@ def _server_parts() -> ServerParts:
 
     return ServerParts(
         kinds=(SCAN_POLICY, EXTERNAL_SCANNER, EXCEPTION, VEX_SOURCE),
-        internal_kinds=(InternalKind(catalogers.CHOICE_KIND),),
+        internal_kinds=(
+            InternalKind(catalogers.CHOICE_KIND),
+            InternalKind(withdrawals.WITHDRAWALS_KIND, is_restored=True),
+        ),
         controllers=(planner.CONTROLLER, worker.CONTROLLER),
         operations=(get_scan, request_scan, search_contents, catalogers.get_catalogers),
         peer_calls=(catalogers.member_cataloger,),

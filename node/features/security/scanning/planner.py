@@ -17,7 +17,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state import events
 from consensus.state.cluster import get_membership
-from consensus.state.commands import DeleteManifest
+from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
 from consensus.state.resources import changed_projects, mod_index_for
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.scans.queries import has_jobs, has_results, matched_feeds
@@ -49,6 +49,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
+from node.features.security.scanning.withdrawals import missing_links, next_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -71,6 +72,7 @@ _Manifest = tuple[RepositoryName, Digest]
 class _Work(NamedTuple):
     jobs: Assignments
     obsolete_sboms: list[_Manifest]
+    index_links: list[ResourceWrite]  # For indexes that arrived after their VEX withdrawals.
 
 
 class _Planner:
@@ -168,12 +170,14 @@ class _Planner:
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
+        for start in range(0, len(work.index_links), BATCH_SIZE):
+            await self._context.propose(WriteResources(tuple(work.index_links[start : start + BATCH_SIZE])))
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
     def _plan_events(self, changes: list[events.Event], txn: ReadTxn) -> _Work:
         if not _is_in_use(txn):
-            return _Work([], [])
+            return _Work([], [], [])
         manifests = dict.fromkeys((RepositoryName(event.repository), Digest.parse(event.digest)) for event in changes)
         return self._plan(list(manifests), JobPriority.PUSH, txn)
 
@@ -181,6 +185,7 @@ class _Planner:
         settings = ScanSettings(txn)
         jobs: list[Job] = []
         obsolete: list[_Manifest] = []
+        links: list[ResourceWrite] = []
         for repository, digest in manifests:
             reader = ManifestReader(txn, repository)
             with suppress(TooLarge):
@@ -193,13 +198,15 @@ class _Planner:
                     is_old = manifest.pushed_ms < clock.cluster_ms() - 1000 * SWEEP_SECONDS
                     if is_old and priority is JobPriority.BACKLOG:
                         obsolete.append((repository, digest))
+                elif manifest.kind == "index":
+                    links += missing_links(reader, digest)
                 else:
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
 
         if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
             jobs = self._without_rescans(txn, jobs)
         assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
-        return _Work(assignments, obsolete)
+        return _Work(assignments, obsolete, list(dict.fromkeys(links)))
 
     def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
         """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""
@@ -260,7 +267,8 @@ def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, sett
     lacks_content_check = checks_content and content_problem(reader, attachment) is None
 
     jobs = []
-    if lacks_content_check or _lacks_verification(reader, attachment, settings.trust):
+    lacks_result = lacks_content_check or _lacks_verification(reader, attachment, settings.trust)
+    if lacks_result or _has_unrecorded_withdrawals(reader, attachment, settings):
         jobs.append(verification_job(reader, attachment))
     if _lacks_verification(reader, attachment, settings.signers.of(project_of(repository))):
         jobs.append(verification_job(reader, attachment, project_of(repository)))
@@ -272,6 +280,14 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
     return stored is None or not stored.result.is_for(trust.fingerprint)
+
+
+def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
+    """An attestation may have been verified by release 0.10, or before its VexSource existed."""
+    if not settings.vex.all:
+        return False
+    stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
+    return stored is not None and bool(next_writes(reader, attachment.digest, stored.result.verification.claims))
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:

@@ -23,6 +23,13 @@ class ResultRow(NamedTuple):
     time_ms: int
 
 
+class SpecRow(NamedTuple):
+    """The spec of a resource in JSON, and the Unix time of its last change."""
+
+    spec: bytes
+    time_ms: int
+
+
 class PackageRow(NamedTuple):
     """A package URL with its `PackageMatches` in msgpack, or None until it has been matched."""
 
@@ -57,6 +64,22 @@ class JobQueue(NamedTuple):
 def has_resources(txn: ReadTxn, kind: str) -> bool:
     """Return whether any resource of a kind exists. This does not `observe` an index."""
     return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
+
+
+def specs_with_prefix(txn: ReadTxn, kind: str, prefix: str) -> list[SpecRow]:
+    """Return the specs of the resources of a kind whose names start with a prefix."""
+    txn.kind_mod_index(kind)
+    query = "SELECT spec, time_ms FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
+    return [SpecRow(*row) for row in txn.rows(query, kind, prefix)]
+
+
+def repositories_with(txn: ReadTxn, manifest: Digest, limit: int) -> list[RepositoryName]:
+    """Return up to `limit` repositories that have a manifest."""
+    query = (
+        "SELECT r.name FROM contents c CROSS JOIN manifests m ON m.content = c.id"
+        " CROSS JOIN repositories r ON r.id = m.repository WHERE c.digest = ? LIMIT ?"
+    )
+    return [RepositoryName(name) for (name,) in txn.query(query, manifest.packed, limit)]
 
 
 def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:

@@ -1,0 +1,69 @@
+"""The package URLs by which findings, exceptions and VEX statements name packages and images."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container
+from functools import lru_cache
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from packageurl import PackageURL
+
+_IMAGE_TYPES = ("oci", "docker")
+
+
+class PackageName(NamedTuple):
+    """The parts of a package URL. `name` is written as in its ecosystem, such as `@scope/name` or `group:artifact`."""
+
+    type: str
+    name: str
+    version: str
+
+
+@lru_cache(maxsize=8192)
+def parse_package(url: str) -> PackageName:
+    """Parse a package URL. For any other text, the type is empty and the name is that text."""
+    try:
+        parsed = PackageURL.from_string(url)
+    except ValueError:
+        return PackageName("", url, "")
+    name = parsed.name
+    if parsed.namespace and parsed.type not in ("deb", "rpm", "apk", "alpm"):
+        separator = ":" if parsed.type == "maven" else "/"
+        name = f"{parsed.namespace}{separator}{name}"
+    return PackageName(parsed.type, name, parsed.version or "")
+
+
+def normalize_name(name: str) -> str:
+    """Return the form in which people's and scanners' spellings of a package's name are compared (PEP 503)."""
+    return re.sub(r"[-_.]+", "-", name).lower()
+
+
+@lru_cache(maxsize=8192)
+def source_package(url: str) -> PackageName | None:
+    """Return the source package of an OS package or of a language package's owner, if the URL names one."""
+    upstream = re.search(r"[?&]upstream=([^&#]+)", url)
+    if upstream is None:
+        return None
+    name, _, version = unquote(upstream[1]).partition("@")
+    package = parse_package(url)
+    return PackageName(package.type, name, version or package.version)
+
+
+def names_image(product: str, digests: Container[str], repository: str) -> bool:
+    """Return whether the product of a VEX statement is one of the digests, or stands for the whole repository."""
+    parsed = parse_package(product)
+    if not parsed.type:  # It may be a digest, or a reference that ends in one.
+        return product.rpartition("@")[2] in digests
+    if parsed.type not in _IMAGE_TYPES:
+        return False
+    if parsed.version:
+        return parsed.version in digests
+    return names_repository(product, repository)
+
+
+def names_repository(product: str, repository: str) -> bool:
+    """Return whether the product of a VEX statement stands for all images of a repository, as `pkg:oci/app` does."""
+    parsed = parse_package(product)
+    return parsed.type in _IMAGE_TYPES and not parsed.version and f"/{repository}".endswith(f"/{parsed.name}")

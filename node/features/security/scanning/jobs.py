@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from consensus.errors import InvalidCommand, InvalidName, LogUnavailable
 from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state.commands import DeleteManifest, ResourceWrite, ResultStatus, WriteResources
+from consensus.state.commands import DeleteManifest, ResultStatus
 from consensus.state.scans import commands
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
 from consensus.state.view import ReadTxn
@@ -28,7 +28,7 @@ from node.features.security.inspection.packages.package import within_limits
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from node.features.security.scanning import catalogers, queries
 from node.features.security.scanning.adapter import scan_externally
-from node.features.security.scanning.assignment import BATCH_SIZE, assign, choose_member
+from node.features.security.scanning.assignment import assign, choose_member
 from node.features.security.scanning.kinds import EXTERNAL_SCANNER
 from node.features.security.scanning.metrics import FINISHED_JOBS, SCANNED_LAYERS
 from node.features.security.scanning.results import (
@@ -43,7 +43,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet
-from node.features.security.scanning.withdrawals import next_writes
+from node.features.security.scanning.withdrawals import in_batches, missing_writes
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
@@ -195,13 +195,11 @@ class JobRun:
     async def _record_withdrawals(self, verification: Verification) -> None:
         """This precedes the result, so that a withdrawal is permanent by the time that a report shows it."""
 
-        def plan(txn: ReadTxn) -> list[ResourceWrite]:
-            return next_writes(ManifestReader(txn, self._job.repository), self._job.digest, verification.claims)
-
-        while writes := await self._context.read(plan):
-            result = await self._context.proposer.propose(WriteResources(tuple(writes[:BATCH_SIZE])))
-            if result.status not in (ResultStatus.DONE, ResultStatus.CONFLICT):
-                raise LogUnavailable(f"the log refused the record of a VEX attestation: {result.reason}")
+        while writes := await self._context.read(lambda txn: list(missing_writes(txn, verification.claims))):
+            for command in in_batches(writes):
+                result = await self._context.proposer.propose(command)
+                if result.status not in (ResultStatus.DONE, ResultStatus.CONFLICT):
+                    raise LogUnavailable(f"the log refused the record of a VEX attestation: {result.reason}")
 
     async def _fail(self, reason: str, *, is_temporary: bool) -> None:
         outcome: _Outcome | None

@@ -13,11 +13,12 @@ from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
+from consensus.errors import LogFull
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state import events
 from consensus.state.cluster import get_membership
-from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
+from consensus.state.commands import DeleteManifest, ResourceWrite
 from consensus.state.resources import changed_projects, mod_index_for
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.scans.queries import has_jobs, has_results, matched_feeds
@@ -49,7 +50,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
-from node.features.security.scanning.withdrawals import missing_links, next_writes
+from node.features.security.scanning.withdrawals import in_batches, missing_links, missing_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -170,8 +171,9 @@ class _Planner:
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
-        for start in range(0, len(work.index_links), BATCH_SIZE):
-            await self._context.propose(WriteResources(tuple(work.index_links[start : start + BATCH_SIZE])))
+        with suppress(LogFull):  # The next examination of all manifests writes them.
+            for command in in_batches(work.index_links):
+                await self._context.propose(command)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
@@ -287,7 +289,7 @@ def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo
     if not settings.vex.all:
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)
-    return stored is not None and bool(next_writes(reader, attachment.digest, stored.result.verification.claims))
+    return stored is not None and any(missing_writes(reader.txn, stored.result.verification.claims))
 
 
 def _needs_scan(reader: ManifestReader, manifest: ManifestInfo, settings: ScanSettings, *, is_push: bool) -> bool:

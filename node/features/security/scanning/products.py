@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -51,16 +50,12 @@ def source_package(url: str) -> PackageName | None:
     return PackageName(package.type, name, version or package.version)
 
 
-def names_image(product: str, digests: Container[str], repository: str) -> bool:
-    """Return whether the product of a VEX statement is one of the digests, or stands for the whole repository."""
+def image_version(product: str) -> str | None:
+    """Return the digest or other version of the image that a VEX product names, "" if it has none, or else None."""
     parsed = parse_package(product)
     if not parsed.type:  # It may be a digest, or a reference that ends in one.
-        return product.rpartition("@")[2] in digests
-    if parsed.type not in _IMAGE_TYPES:
-        return False
-    if parsed.version:
-        return parsed.version in digests
-    return names_repository(product, repository)
+        return product.rpartition("@")[2] or None
+    return parsed.version if parsed.type in _IMAGE_TYPES else None
 
 
 def names_repository(product: str, repository: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from consensus.db.upgrades import PROJECT_OF_JOB
+from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
@@ -20,13 +21,6 @@ class ResultRow(NamedTuple):
     """The result of a job in msgpack, and the Unix time at which it was stored."""
 
     body: bytes
-    time_ms: int
-
-
-class SpecRow(NamedTuple):
-    """The spec of a resource in JSON, and the Unix time of its last change."""
-
-    spec: bytes
     time_ms: int
 
 
@@ -66,20 +60,20 @@ def has_resources(txn: ReadTxn, kind: str) -> bool:
     return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
 
 
-def specs_with_prefix(txn: ReadTxn, kind: str, prefix: str) -> list[SpecRow]:
-    """Return the specs of the resources of a kind whose names start with a prefix."""
+def resource_names(txn: ReadTxn, kind: str, prefix: str) -> list[str]:
+    """Return the names of the resources of a kind that start with a prefix."""
     txn.kind_mod_index(kind)
-    query = "SELECT spec, time_ms FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
-    return [SpecRow(*row) for row in txn.rows(query, kind, prefix)]
+    query = "SELECT name FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
+    return [name for (name,) in txn.rows(query, kind, prefix)]
 
 
-def repositories_with(txn: ReadTxn, manifest: Digest, limit: int) -> list[RepositoryName]:
-    """Return up to `limit` repositories that have a manifest."""
+def repositories_with_index(txn: ReadTxn, index: Digest, limit: int) -> list[RepositoryName]:
+    """Return up to `limit` repositories that have a manifest with the media type of an index."""
     query = (
         "SELECT r.name FROM contents c CROSS JOIN manifests m ON m.content = c.id"
-        " CROSS JOIN repositories r ON r.id = m.repository WHERE c.digest = ? LIMIT ?"
+        " CROSS JOIN repositories r ON r.id = m.repository WHERE c.digest = ? AND m.media_type IN (?, ?) LIMIT ?"
     )
-    return [RepositoryName(name) for (name,) in txn.query(query, manifest.packed, limit)]
+    return [RepositoryName(name) for (name,) in txn.query(query, index.packed, DOCKER_LIST, OCI_INDEX, limit)]
 
 
 def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:

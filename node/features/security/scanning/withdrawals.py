@@ -7,7 +7,8 @@ image. A platform can be copied without its index, so each platform of an index 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from operator import attrgetter
@@ -17,22 +18,25 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from consensus.state.commands import ResourceWrite
+from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
 from node.errors import TooLarge
 from node.features.security.inspection.model import Claim, VexStatement
 from node.features.security.scanning import queries
-from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.products import names_image
+from node.features.security.scanning.kinds import Signers, VexSource
+from node.features.security.scanning.products import image_version
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import signer_ids
 from node.registry.images.graph import ManifestReader
 
-# An internal kind. A record is named `DIGEST.record.HASH`, and a link `DIGEST.link.HASH`.
+# An internal kind. A record is named `DIGEST.record.SOURCE.SIGNER`, with a hash of the VexSource's name and the id of
+# the signer. Either makes it apply, so that it survives a new name or a new key. A link is named `DIGEST.link.HASH`.
 WITHDRAWALS_KIND = "VexWithdrawals"
 ANY_VULNERABILITY = ""
-MAX_RECORD_BYTES = 256 * 1024
+MAX_RECORD_BYTES = 900_000  # The statements of any one attestation fit in a record, and a record fits in a command.
+MAX_CLAIM_BYTES = 4 * 1024 * 1024  # For all images of one attestation. Beyond that, only the time is recorded.
+MAX_WRITES = 100  # Per command.
 MAX_INDEX_COPIES = 10  # A job reads this many copies of an index. The planner's examination covers the others.
 
 
@@ -40,14 +44,10 @@ class Withdrawals(msgspec.Struct, frozen=True):
     """The withdrawals of one signer for one image.
 
     Attributes:
-        source, signers: The VexSource that trusted the signer, and the signer's ids. Either makes the record apply, so
-            that it survives both a new name and a new key.
         statements: The latest statement about each vulnerability and product, newest first.
         overflow_ms: The Unix time of the newest statement that did not fit, or -1. Everything up to it is withdrawn.
     """
 
-    source: str
-    signers: tuple[str, ...]
     statements: tuple[VexStatement, ...] = ()
     overflow_ms: int = -1
 
@@ -78,47 +78,83 @@ class IndexLink(msgspec.Struct, frozen=True):
 def recorded_statements(reader: ManifestReader, digest: Digest, source: str, signers: Signers) -> list[VexStatement]:
     """Return the withdrawals that apply to an image under a VexSource. Raises TooLarge beyond the reader's limits."""
     statements: list[VexStatement] = []
-    for row in _record_rows(reader, digest):
-        record = msgspec.json.decode(row.spec, type=Withdrawals)
+    for name in _record_names(reader, digest):
+        _, source_hash, signer = name.rsplit(".", 2)
+        is_trusted = signer in signer_ids(signers)
+        if not is_trusted and source_hash != _hash(source):
+            continue
+
+        stored = get_resource(reader.txn, WITHDRAWALS_KIND, name)
+        assert stored
+        reader.count_read(len(stored.spec))
+        record = msgspec.json.decode(stored.spec, type=Withdrawals)
         recorded = list(record.statements)
         if record.overflow_ms >= 0:
-            recorded.append(VexStatement((ANY_VULNERABILITY,), "affected", time_ms=record.overflow_ms))
+            recorded.append(_withdraw_everything(record.overflow_ms))
 
-        if signer_ids(signers).intersection(record.signers):
-            statements += recorded
-        elif record.source == source:  # A removed key may have been stolen, and must not outrank all future statements.
-            statements += [replace(statement, time_ms=min(statement.time_ms, row.time_ms)) for statement in recorded]
+        if not is_trusted:  # A removed key may have been stolen, and must not outrank all future statements.
+            recorded = [replace(statement, time_ms=min(statement.time_ms, stored.time_ms)) for statement in recorded]
+        statements += recorded
     return statements
 
 
-def next_writes(reader: ManifestReader, attachment: Digest, claims: Iterable[Claim]) -> list[ResourceWrite]:
-    """Return writes that record withdrawals in an attachment's verified claims. Repeat until there are none."""
-    by_subject: dict[Digest, list[Claim]] = {}
+def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWrite]:
+    """Yield the writes that record the withdrawals in verified claims. Records are conditional on their versions.
+
+    The records depend only on what was signed, and not on the repository or the tag to which a client pushed it.
+    """
+    sources = ScanSettings(txn).vex.all
+    by_image: dict[Digest, dict[str, list[VexStatement]]] = defaultdict(lambda: defaultdict(list))
     for claim in claims:
-        if not all(statement.clears for statement in claim.statements):
-            for subject in _subjects(reader, attachment, claim):
-                by_subject.setdefault(subject, []).append(claim)
+        owners = list(_owners(claim, sources))
+        if not owners:
+            continue
+        for image, statements in _withdrawals_by_image(claim).items():
+            for owner in owners:
+                by_image[image][f"{image}.record.{owner}"] += statements
 
-    for subject, own_claims in by_subject.items():
-        if write := next(_record_writes(reader, subject, own_claims), None):
-            return [write]
+    for image, by_name in by_image.items():
+        for name, statements in by_name.items():
+            stored = get_resource(txn, WITHDRAWALS_KIND, name)
+            record = msgspec.json.decode(stored.spec, type=Withdrawals) if stored else Withdrawals()
+            updated = record.with_statements(statements)
+            if updated != record:
+                version = stored.version if stored else 0
+                yield ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(updated), expected=version)
 
-        copies = queries.repositories_with(reader.txn, subject, MAX_INDEX_COPIES)
-        for repository in dict.fromkeys((reader.repository, *copies)):
-            if links := missing_links(ManifestReader(reader.txn, repository), subject):
-                return links
-    return []
+        links: list[ResourceWrite] = []
+        for repository in queries.repositories_with_index(txn, image, MAX_INDEX_COPIES):
+            links += _new_links(ManifestReader(txn, repository), image)
+        yield from dict.fromkeys(links)
 
 
 def missing_links(reader: ManifestReader, index: Digest) -> list[ResourceWrite]:
-    """Return the writes that link the entries of an index, at any depth, to its records if it has any."""
-    if not _rows(reader.txn, f"{index}.record."):
-        return []
+    """Return the writes that link the entries of an index to it, if it has records or links of its own."""
+    return _new_links(reader, index) if _names(reader.txn, f"{index}.") else []
 
-    entries = set[str]()
-    with suppress(TooLarge):
-        for part in reader.with_descendants(index):
-            entries.update(entry.digest for entry in part.entries)
+
+def in_batches(writes: Iterable[ResourceWrite]) -> Iterator[WriteResources]:
+    """Yield commands that are within the limits on their size."""
+    batch: list[ResourceWrite] = []
+    batch_bytes = 0
+    for write in writes:
+        size_bytes = len(write.spec or b"")
+        if batch and (len(batch) == MAX_WRITES or batch_bytes + size_bytes > MAX_RECORD_BYTES):
+            yield WriteResources(tuple(batch))
+            batch = []
+            batch_bytes = 0
+        batch.append(write)
+        batch_bytes += size_bytes
+    if batch:
+        yield WriteResources(tuple(batch))
+
+
+def _new_links(reader: ManifestReader, index: Digest) -> list[ResourceWrite]:
+    manifest = reader.get(index)
+    parts = [manifest] if manifest else []
+    with suppress(TooLarge):  # The planner's examination then passes the links on, level by level.
+        parts = reader.with_descendants(index)
+    entries = {entry.digest for part in parts for entry in part.entries}
 
     link = IndexLink(str(index))
     names = [f"{entry}.link.{_hash(link)}" for entry in sorted(entries)]
@@ -126,64 +162,78 @@ def missing_links(reader: ManifestReader, index: Digest) -> list[ResourceWrite]:
     return [ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(link)) for name in missing]
 
 
-def _record_rows(reader: ManifestReader, digest: Digest) -> Iterator[queries.SpecRow]:
-    subjects = {str(ancestor) for ancestor in reader.with_ancestors(digest)}
-    for link in _rows(reader.txn, f"{digest}.link."):
-        subjects.add(msgspec.json.decode(link.spec, type=IndexLink).index)
-
-    for subject in sorted(subjects):
-        for row in _rows(reader.txn, f"{subject}.record."):
-            reader.count_read(len(row.spec))
-            yield row
-
-
-def _subjects(reader: ManifestReader, attachment: Digest, claim: Claim) -> Iterator[Digest]:
-    """Yield a claim's only subject, or those to which it is attached. One push must not create hundreds of records."""
-    for name in claim.subjects:
-        with suppress(InvalidName, TooLarge):
-            subject = Digest.parse(name)
-            if len(claim.subjects) == 1 or any(other.digest == attachment for other in reader.attachments(subject)):
-                yield subject
-
-
-def _record_writes(reader: ManifestReader, subject: Digest, claims: list[Claim]) -> Iterator[ResourceWrite]:
-    """A source need not select the reader's repository, because the image can be copied to one that it selects."""
-    digests = {str(subject)}
-    with suppress(TooLarge):
-        digests.update(map(str, reader.with_ancestors(subject)))
-
-    sources = ScanSettings(reader.txn).vex
-    for source_name, source in sources.all.items():
-        is_selected = source_name in sources.of(reader.repository.value)
-        repository = reader.repository.value if is_selected else ""
-
-        by_signers: dict[tuple[str, ...], list[VexStatement]] = {}
-        for claim in claims:
-            trusted = signer_ids(source.signers).intersection(claim.signers) if source.signers else ()
-            if trusted:
-                by_signers.setdefault(tuple(sorted(trusted)), []).extend(_withdrawals(claim, digests, repository))
-
-        for signers, statements in by_signers.items():
-            name = f"{subject}.record.{_hash((source_name, signers))}"
+def _record_names(reader: ManifestReader, digest: Digest) -> Iterator[str]:
+    """Yield the records of an image, of its indexes in this repository, and of those that links lead to."""
+    images = [str(ancestor) for ancestor in reader.with_ancestors(digest)]
+    seen = set(images)
+    for image in images:  # The list grows while the loop runs.
+        yield from _names(reader.txn, f"{image}.record.")
+        for name in _names(reader.txn, f"{image}.link."):
             stored = get_resource(reader.txn, WITHDRAWALS_KIND, name)
-            record = msgspec.json.decode(stored.spec, type=Withdrawals) if stored else Withdrawals(source_name, signers)
-            updated = record.with_statements(statements)
-            if updated != record:
-                version = stored.version if stored else 0
-                yield ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(updated), expected=version)
+            assert stored
+            index = msgspec.json.decode(stored.spec, type=IndexLink).index
+            if index not in seen:
+                seen.add(index)
+                images.append(index)
 
 
-def _withdrawals(claim: Claim, digests: set[str], repository: str) -> Iterator[VexStatement]:
-    """Yield the statements to record. One that names the image loses its products, so it applies under any name."""
+def _owners(claim: Claim, sources: Mapping[str, VexSource]) -> Iterator[str]:
+    """Yield `SOURCE.SIGNER` for each source that trusts a signer of the claim."""
+    for name, source in sources.items():
+        if source.signers:
+            for signer in sorted(signer_ids(source.signers).intersection(claim.signers)):
+                yield f"{_hash(name)}.{signer}"
+
+
+def _withdrawals_by_image(claim: Claim) -> dict[Digest, list[VexStatement]]:
+    targeted: list[tuple[set[Digest], VexStatement]] = []
+    subjects = _valid_digests(claim.subjects)
     for statement in claim.statements:
         if not statement.clears:
-            is_about_image = any(names_image(product, digests, repository) for product in statement.products)
-            products = () if is_about_image else statement.products
-            yield replace(statement, status="affected", products=products, justification="")
+            targeted += _resolve_products(replace(statement, status="affected", justification=""), subjects)
+
+    size_bytes = sum(len(images) * len(msgspec.json.encode(statement)) for images, statement in targeted)
+    if size_bytes > MAX_CLAIM_BYTES:
+        all_images = subjects.union(*(images for images, _ in targeted))
+        latest_ms = max(statement.time_ms for _, statement in targeted)
+        targeted = [(all_images, _withdraw_everything(latest_ms))]
+
+    by_image: dict[Digest, list[VexStatement]] = defaultdict(list)
+    for images, statement in targeted:
+        for image in images:
+            by_image[image].append(statement)
+    return by_image
 
 
-def _rows(txn: ReadTxn, prefix: str) -> list[queries.SpecRow]:
-    return queries.specs_with_prefix(txn, WITHDRAWALS_KIND, prefix)
+def _resolve_products(statement: VexStatement, subjects: set[Digest]) -> Iterator[tuple[set[Digest], VexStatement]]:
+    """Yield the images that a statement is about, with a form of it that names no image.
+
+    A writer chooses the name of a copy, so an image without a digest stands for the attestation's subjects.
+    """
+    versions = {product: image_version(product) for product in statement.products}
+    about_image = replace(statement, products=())
+    yield _valid_digests(filter(None, versions.values())), about_image
+
+    if not versions or "" in versions.values():
+        yield subjects, about_image
+    if packages := tuple(product for product, version in versions.items() if version is None):
+        yield subjects, replace(statement, products=packages)
+
+
+def _valid_digests(texts: Iterable[str]) -> set[Digest]:
+    digests = set[Digest]()
+    for text in texts:
+        with suppress(InvalidName):
+            digests.add(Digest.parse(text))
+    return digests
+
+
+def _withdraw_everything(time_ms: int) -> VexStatement:
+    return VexStatement((ANY_VULNERABILITY,), "affected", time_ms=time_ms)
+
+
+def _names(txn: ReadTxn, prefix: str) -> list[str]:
+    return queries.resource_names(txn, WITHDRAWALS_KIND, prefix)
 
 
 def _hash(value: object) -> str:

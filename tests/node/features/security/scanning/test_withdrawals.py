@@ -7,10 +7,14 @@ from typing import Any
 
 import pytest
 
+from consensus.model.manifest import parse_manifest
+from consensus.model.names import Digest, RepositoryName
+from consensus.state.commands import PutManifest
 from consensus.state.resources import list_resources
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning import withdrawals
 from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND, Withdrawals
+from node.registry.images import graph
 from tests.support.management import document
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import Pushable, index_of, python_image, referrer
@@ -117,7 +121,8 @@ async def test_withdrawal_for_an_index_covers_a_platform_that_is_copied_alone(
 
 async def test_withdrawal_that_names_the_repository_covers_a_copy_with_another_name(node: ScanningNode) -> None:
     withdrawal = attestation("affected", 2, product="pkg:oci/app")
-    await push_and_delete(node, withdrawal)
+    await node.push("dev/app", withdrawal)
+    await wait_for_records(node)
     await push_cleared_image(node, "prod/copy")
     assert CVE in await node.refusal("prod/copy", "v1")
 
@@ -154,7 +159,7 @@ async def test_signer_of_another_source_withdraws_nothing_until_it_is_trusted(no
 
 @pytest.mark.parametrize(
     ("vulnerability", "product"),
-    [("CVE-2030-0002", "pkg:pypi/flask"), (CVE, "pkg:pypi/django"), (CVE, "pkg:oci/worker")],
+    [("CVE-2030-0002", "pkg:pypi/flask"), (CVE, "pkg:pypi/django"), (CVE, f"pkg:oci/worker@sha256:{1:064x}")],
 )
 async def test_statement_about_something_else_withdraws_nothing(
     node: ScanningNode, vulnerability: str, product: str
@@ -164,21 +169,75 @@ async def test_statement_about_something_else_withdraws_nothing(
     assert not await node.refusal("prod/app", "v1")
 
 
-async def test_attestation_with_many_subjects_is_recorded_only_for_its_image(node: ScanningNode) -> None:
+@pytest.mark.parametrize("max_bytes", [0, 1_000_000])
+async def test_attestation_is_recorded_for_all_its_subjects(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, max_bytes: int
+) -> None:
+    monkeypatch.setattr(withdrawals, "MAX_CLAIM_BYTES", max_bytes)
     statement = {"vulnerability": CVE, "status": "affected", "timestamp": "2020-01-02T00:00:00Z"}
     payload = json.loads(in_toto_statement(IMAGE.digest, OPENVEX, {"@context": OPENVEX, "statements": [statement]}))
-    payload["subject"][:0] = [{"name": "other", "digest": {"sha256": f"{number:064x}"}} for number in range(50)]
+    payload["subject"][:0] = [{"name": "other", "digest": {"sha256": f"{number:064x}"}} for number in range(250)]
     envelope = KEY.envelope(json.dumps(payload).encode())
-    await node.push("prod/app", referrer(IMAGE, KEY.bundle(dsseEnvelope=envelope)))
+    await node.push("dev/app", referrer(IMAGE, KEY.bundle(dsseEnvelope=envelope)))
 
-    await until(lambda: node.refusal("prod/app", "v1"))
-    await wait_for_records(node, 1)
+    await wait_for_records(node, 251)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_withdrawal_is_recorded_for_the_digest_of_its_product(node: ScanningNode) -> None:
+    inner = index_of(IMAGE)
+    outer = index_of(inner)
+    await node.push("dev/app", outer, "v1")
+    await node.push("dev/app", attestation("affected", 2, subject=outer, product=f"pkg:oci/app@{inner.digest}"))
+    await wait_for_records(node, 2)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_withdrawal_for_a_sparse_index_reaches_the_platforms_of_a_later_entry(node: ScanningNode) -> None:
+    inner = index_of(IMAGE)
+    outer = index_of(inner)
+    facts = parse_manifest(outer.manifest, outer.media_type).facts
+    digest = Digest.parse(outer.digest)
+    push = PutManifest(RepositoryName("dev/app"), digest, len(outer.manifest), outer.manifest, facts, (), sparse=True)
+    await node.api.services.proposer.propose(push)
+    await node.push("dev/app", attestation("affected", 2, subject=outer))
+    await wait_for_records(node, 2)
+
+    await node.push("dev/other", inner)
+    await wait_for_records(node, 3)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_copies_of_an_index_with_another_media_type_do_not_hide_its_platforms(node: ScanningNode) -> None:
+    index = index_of(IMAGE)
+    untyped = json.loads(index.manifest)
+    del untyped["mediaType"]
+    index = index._replace(manifest=json.dumps(untyped).encode())
+    for number in range(withdrawals.MAX_INDEX_COPIES):
+        await node.push(f"stranger/{number}", index._replace(media_type="application/x-other", children=()), "v1")
+    await node.push("dev/app", index, "v1")
+
+    await node.push("security/statements", attestation("affected", 2, subject=index))
+    await wait_for_records(node, 2)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_records_of_another_source_do_not_count_toward_the_limits_of_a_verdict(
+    node: ScanningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(graph, "MAX_STEPS", 300)
+    await node.api.apply(source(OTHER_KEY, name="other", repositories="dev/**"))
+    statements = [{"vulnerability": f"CVE-2031-{number}", "status": "affected"} for number in range(2000)]
+    evidence = OTHER_KEY.bundle_attestation(IMAGE.digest, OPENVEX, {"@context": OPENVEX, "statements": statements})
+    await node.push("dev/app", referrer(IMAGE, evidence))
+    await wait_for_records(node)
+    assert not await node.refusal("prod/app", "v1")
 
 
 def test_record_is_bounded_and_forgets_no_statement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(withdrawals, "MAX_RECORD_BYTES", 1000)
     statements = [VexStatement((f"CVE-{number}",), "affected", time_ms=number % 37) for number in range(100)]
-    record = Withdrawals("vendor", ("key",))
+    record = Withdrawals()
     for statement in statements:
         record = record.with_statements([statement])
 

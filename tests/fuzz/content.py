@@ -22,7 +22,7 @@ from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.inspection.signatures import envelopes, trust
 from node.features.security.inspection.signatures.documents import is_document
 from node.features.security.inspection.signatures.vex import parse_vex
-from node.features.security.scanning.products import parse_package
+from node.features.security.scanning.suppression.products import parse_package
 from node.registry.images import description
 from tests.fuzz.json_edits import edited
 from tests.support.security import layers

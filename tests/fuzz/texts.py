@@ -20,8 +20,8 @@ from node.features.identity.audit import query as audit
 from node.features.lifecycle.repositories.readme import render_readme
 from node.features.lifecycle.usage.periods import parse_month
 from node.features.registries.harbor.patterns import InexactPattern, repository_globs
-from node.features.security.scanning.products import parse_package
 from node.features.security.scanning.search.packages import PackageFilter
+from node.features.security.scanning.suppression.products import parse_package
 from node.http.errors import MalformedRequest, RangeUnsatisfiable
 from node.registry.headers import parse_time
 from node.units import parse_duration, parse_size

@@ -29,7 +29,7 @@ from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
 from node.features.security.scanning.settings import PROJECT_SETTINGS_KINDS, SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND
+from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.registry.images.graph import ManifestReader
 from node.registry.rules import Addition
 from node.schemas.base import Schema

@@ -22,7 +22,7 @@ from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.kinds import EXCEPTION, VEX_SOURCE
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.features.security.scanning.vulnerability_exceptions import products_naming
+from node.features.security.scanning.suppression.vulnerability_exceptions import products_naming
 from node.resources.kinds import ResourceKind
 
 MAX_NAMED = 10

@@ -34,7 +34,7 @@ from node.features.operations.divergence import queries
 from node.features.operations.divergence.renames import Renames, new_name
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.scanning.signatures import ADMISSION_KIND
-from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND
+from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.operation import PREFIX
 from node.registry.images import queries as image_queries
 from node.resources.kinds import KindCatalog

@@ -10,8 +10,8 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from node.features.security.inspection.model import Severity
-from node.features.security.scanning.products import normalize_name, parse_package
 from node.features.security.scanning.report import BUILT_IN, ScanFinding, ScanReport
+from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.registry.images.description import JsonValue
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema

@@ -18,9 +18,9 @@ from node.features.operations.images.verdicts import ScanState, scan_state
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.api import ImageSelector
 from node.features.security.scanning.coverage import CoverageGap
-from node.features.security.scanning.products import normalize_name, parse_package
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import ScanSettings
+from node.features.security.scanning.suppression.products import normalize_name, parse_package
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services

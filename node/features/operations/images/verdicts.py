@@ -25,7 +25,7 @@ from node.features.security.inspection.model import Severity
 from node.features.security.scanning.report import ReportBuilder, ScanReport
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import read_claims
-from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND
+from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from node.features.security.scanning.products import PackageName
 from node.features.security.scanning.report import ScanFinding
+from node.features.security.scanning.suppression.products import PackageName
 
 VARIABLES = ("image", "scan", "signatures")
 SIGNATURE_FIELDS = ("type", "format", "identity", "predicate_type", "source", "revision", "builder")

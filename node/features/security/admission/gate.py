@@ -32,7 +32,7 @@ from node.features.security.admission.metrics import VIOLATIONS
 from node.features.security.admission.verdict import Criteria, PolicyViolation, Verdict, decide, needs_scan
 from node.features.security.scanning.assignment import assign, plan_jobs
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
-from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND
+from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND
 from node.management.hooks import GatewayHooks, HookContext
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.lease_reads import is_stale_request

@@ -23,11 +23,11 @@ from node.features.security.admission.kinds import AdmissionPolicy, ProvenanceRu
 from node.features.security.admission.queries import original_push
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.kinds import Signers
-from node.features.security.scanning.products import parse_package
 from node.features.security.scanning.report import ATTACHED_SBOM, ReportBuilder, ScanFinding, ScanReport
 from node.features.security.scanning.results import content_problem, verification_job
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import ImageClaims, SignerSet, read_claims
+from node.features.security.scanning.suppression.products import parse_package
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.base import Schema

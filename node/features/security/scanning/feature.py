@@ -4,10 +4,11 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from node.features.security.scanning import catalogers, metrics, pages, planner, withdrawals, worker
+    from node.features.security.scanning import catalogers, metrics, pages, planner, worker
     from node.features.security.scanning.api import get_scan, request_scan
     from node.features.security.scanning.kinds import EXCEPTION, EXTERNAL_SCANNER, SCAN_POLICY, VEX_SOURCE
     from node.features.security.scanning.search.api import search_contents
+    from node.features.security.scanning.suppression import withdrawals
     from node.resources.kinds import InternalKind
 
     return ServerParts(

@@ -43,7 +43,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet
-from node.features.security.scanning.withdrawals import in_batches, missing_writes
+from node.features.security.scanning.suppression.withdrawals import in_batches, missing_writes
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination

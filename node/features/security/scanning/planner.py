@@ -50,7 +50,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
-from node.features.security.scanning.withdrawals import in_batches, missing_links, missing_writes
+from node.features.security.scanning.suppression.withdrawals import in_batches, missing_links, missing_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health

@@ -28,7 +28,6 @@ from node.features.security.scanning.coverage import (
     limit_gaps,
     package_gaps,
 )
-from node.features.security.scanning.products import normalize_name, parse_package
 from node.features.security.scanning.results import (
     ExternalReport,
     ScanResult,
@@ -38,7 +37,8 @@ from node.features.security.scanning.results import (
     verification_job,
 )
 from node.features.security.scanning.settings import ScanSettings
-from node.features.security.scanning.vulnerability_exceptions import Suppressions
+from node.features.security.scanning.suppression.products import normalize_name, parse_package
+from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
 from node.registry.images.graph import ManifestReader
 from node.registry.images.manifests import ManifestInfo
 from node.schemas.api import Time

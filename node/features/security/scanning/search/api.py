@@ -20,7 +20,6 @@ from node.errors import Conflict, InvalidRequest, Problem
 from node.features.content.catalog.search import visible_repositories
 from node.features.security.inspection.model import Severity
 from node.features.security.scanning.coverage import CoverageGap, feed_times, limit_gaps
-from node.features.security.scanning.products import parse_package, source_package
 from node.features.security.scanning.queries import PackageRow
 from node.features.security.scanning.report import decode_matches, overruled_packages
 from node.features.security.scanning.results import ExternalReport
@@ -29,6 +28,7 @@ from node.features.security.scanning.search.coverage import ImageCounts, SearchC
 from node.features.security.scanning.search.ids import check_id
 from node.features.security.scanning.search.packages import PackageFilter
 from node.features.security.scanning.search.queries import ManifestPlace
+from node.features.security.scanning.suppression.products import parse_package, source_package
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services

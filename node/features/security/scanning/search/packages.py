@@ -10,7 +10,7 @@ from consensus.model.globs import has_wildcard
 from node.errors import InvalidRequest, Problem
 from node.features.security.inspection.advisories.parts import ECOSYSTEMS
 from node.features.security.inspection.advisories.ranges import is_order_doubtful, parse_version
-from node.features.security.scanning.products import normalize_name
+from node.features.security.scanning.suppression.products import normalize_name
 
 MAX_WILDCARDS = 6
 MAX_COMPARISONS = 6

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from chaos.harness.access import binding
-from node.features.security.scanning.products import parse_package
+from node.features.security.scanning.suppression.products import parse_package
 from node.telemetry.audit import AuditType
 from tests.support.access import SecuredNode, advance_wall_clock, headers_of, secured_node
 from tests.support.management import document

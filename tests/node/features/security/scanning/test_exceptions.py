@@ -10,8 +10,8 @@ from consensus.model.names import Digest
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.kinds import EXCEPTION, VulnerabilityException
-from node.features.security.scanning.products import parse_package
-from node.features.security.scanning.vulnerability_exceptions import Suppressions
+from node.features.security.scanning.suppression.products import parse_package
+from node.features.security.scanning.suppression.vulnerability_exceptions import Suppressions
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
 

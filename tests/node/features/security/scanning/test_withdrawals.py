@@ -12,8 +12,8 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.state.commands import PutManifest
 from consensus.state.resources import list_resources
 from node.features.security.inspection.model import VexStatement
-from node.features.security.scanning import withdrawals
-from node.features.security.scanning.withdrawals import WITHDRAWALS_KIND, Withdrawals
+from node.features.security.scanning.suppression import withdrawals
+from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND, Withdrawals
 from node.registry.images import graph
 from tests.support.management import document
 from tests.support.security.advisories import osv_record

@@ -25,9 +25,9 @@ from node.errors import TooLarge
 from node.features.security.inspection.model import Claim, VexStatement
 from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import Signers, VexSource
-from node.features.security.scanning.products import image_version
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import signer_ids
+from node.features.security.scanning.suppression.products import image_version
 from node.registry.images.graph import ManifestReader
 
 # An internal kind. A record is named `DIGEST.record.SOURCE.SIGNER`, with a hash of the VexSource's name and the id of

@@ -59,7 +59,7 @@ async def test_a_provider_does_not_get_the_code_of_another_provider(secured: Sec
     browser = Browser(secured)
     with running_issuer() as issuer:
         await secured.admin.apply(document("OidcProvider", "partner", {"issuer": issuer.url, "client_id": CLIENT_ID}))
-        for code_issuer, status, token_requests in (("https://corp.example", 403, 0), (issuer.url, 303, 3)):
+        for code_issuer, status, token_requests in (("https://corp.example", 403, 0), (issuer.url, 303, 2)):
             url = (await browser.get("/ui/login/sso?provider=partner")).headers["location"]
             reply = {"code": issuer.sign_in(url), "state": httpx.URL(url).params["state"], "iss": code_issuer}
             response = await browser.get("/ui/login/callback", params=reply)

@@ -7,6 +7,7 @@ import hashlib
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import httpx
@@ -83,6 +84,30 @@ def test_sigterm_stops_the_temporary_cluster(tmp_path: Path) -> None:
     assert pid is not None
     assert not Path("/proc", str(pid), "cwd").exists()
     assert not list(tmp_path.iterdir())
+
+
+INTERRUPTED_FINALIZER = """
+import signal, time
+from node.cli.main import cli, main
+
+class Interrupted:
+    def __del__(self):
+        signal.raise_signal(signal.{name})
+
+@cli.command()
+def wait():
+    signal.signal(signal.{name}, signal.default_int_handler)
+    Interrupted()
+    time.sleep(20)
+
+main()
+"""
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])
+def test_signal_during_a_finalizer_stops_a_command(name: str) -> None:
+    command = [sys.executable, "-c", INTERRUPTED_FINALIZER.format(name=name), "wait"]
+    assert subprocess.run(command, check=False).returncode == 130
 
 
 def test_demo_needs_two_regions(tmp_path: Path) -> None:

@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import atexit
 import gc
+import signal
 import sys
+import threading
 
 import click
 
@@ -76,6 +78,7 @@ def cli() -> None:
 def main() -> None:
     """Run the CLI, and convert errors that the user can fix into a one-line message and an exit code."""
     _skip_needless_work()
+    sys.unraisablehook = _repeat_lost_interrupt
     try:
         code = cli.main(prog_name="meridian", standalone_mode=False)
     except click.exceptions.NoArgsIsHelpError as error:
@@ -95,6 +98,20 @@ def main() -> None:
     except ImportError as error:
         code = _print_error(f"cannot load a required module: {error}; check the installation", EXIT_FAILED)
     sys.exit(code)
+
+
+def _repeat_lost_interrupt(unraisable: sys.UnraisableHookArgs) -> None:
+    """Send a signal again whose KeyboardInterrupt Python has discarded because it arrived during a finalizer."""
+    if unraisable.exc_type is not KeyboardInterrupt:
+        sys.__unraisablehook__(unraisable)
+        return
+
+    handles_sigterm = signal.getsignal(signal.SIGTERM) is signal.default_int_handler
+    number = signal.SIGTERM if handles_sigterm else signal.SIGINT
+    delay_seconds = 0.1  # Python would also discard an interrupt within this hook.
+    timer = threading.Timer(delay_seconds, signal.pthread_kill, (threading.get_ident(), number))
+    timer.daemon = True
+    timer.start()
 
 
 def _skip_needless_work() -> None:

@@ -359,7 +359,6 @@ class ClusterLog:
         settings = self._settings
         follower = LogFollower(settings.etcd, stored.membership, stored.last, self._position)
         links = MemberLinks(follower.view, settings.identity.member, self._transport, settings.on_members)
-        links.join_refusal = settings.identity.join_refusal
         links.connected = self._connected
         links.cluster_version = lambda: self._cluster_version()
         return EtcdLog(follower, links, self.transitions)

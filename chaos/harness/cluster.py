@@ -90,6 +90,14 @@ class ProcessCluster:
             self.use_etcd(self.etcd_endpoints, name)
         return node
 
+    def remove_bootstrap(self) -> None:
+        """Restart the bootstrap node without that setting, so that its member list limits no membership change."""
+        for name, node in self.nodes.items():
+            if node.setting("cluster.bootstrap") == name:
+                node.stop()
+                node.configure({"cluster.bootstrap": ""})
+                node.start_and_wait()
+
     def use_etcd(self, endpoints: Sequence[str], *names: str) -> None:
         """Configure the named nodes (by default, all) to keep the log in etcd from their next start.
 

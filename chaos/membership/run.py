@@ -75,6 +75,7 @@ class _Run:
         await self._pull_everywhere()  # This also copies the images that were pushed before the rule existed.
         await self._grow_to_five()
         await self._replace_leader_disk()
+        await asyncio.to_thread(self._cluster.remove_bootstrap)
         for name in self._rng.sample(list(self._cluster.nodes), 2):
             await self._remove(name)
 

@@ -15,7 +15,7 @@ from consensus.etcd.follower import LogFollower
 from consensus.etcd.peers import ALIVE_SECONDS, MemberLinks
 from consensus.etcd.writer import LogWriter
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition
-from consensus.model.members import Membership, change_refusal
+from consensus.model.members import Membership
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 
@@ -101,7 +101,7 @@ class EtcdLog:
         key = self._follower.keys("members")
         if membership.version != view.membership.version + 1 or not view.revisions:
             raise LogUnavailable(self._follower.problem or "another membership change is in progress; try again")
-        if reason := change_refusal(view.membership.members, membership):
+        if reason := self.links.refusal(membership):
             raise MembershipRefused(reason)
         if membership.etcd != view.membership.etcd:
             raise MembershipRefused("the cluster already runs on etcd")

@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.etcd.view import EtcdView
+from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import MAX_MEMBERS, Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Hello, ReceivedHello
 from consensus.raft.engine import MembersCallback
@@ -40,7 +41,6 @@ class MemberLinks:
     Attributes:
         connected: The names of the nodes to which the link is up.
         cluster_version: Returns the cluster version of this node's state.
-        join_refusal: See `RaftIdentity`.
         on_take_over: Called with the term whose leader this member is asked to replace.
     """
 
@@ -48,7 +48,6 @@ class MemberLinks:
         self.local_name = local.name
         self.connected: set[str] = set()
         self.cluster_version: Callable[[], int] = lambda: 0
-        self.join_refusal = ""
         self.on_take_over: Callable[[int], None] = lambda _: None
         self._view = view
         self._local_id = local.id
@@ -126,12 +125,17 @@ class MemberLinks:
     def next_change(self) -> Membership | None:
         """On the leader, return the next membership change that needs no operator, if there is one."""
         for name, change, waiting_for in self._wanted_changes(self._view.membership):
-            reason = change_refusal(self._view.membership.members, change) if change else waiting_for
+            reason = self.refusal(change) if change else waiting_for
             if reason:
                 self._log.warning("membership_change_waiting", name, member=name, reason=reason)
             elif change:
                 return replace(change, time_ms=clock.cluster_ms(), actor="system:membership")
         return None
+
+    def refusal(self, new: Membership) -> str:
+        """Return the reason why `new` cannot be the next membership, or ""."""
+        old = self._view.membership
+        return change_refusal(old.members, new) or bootstrap_refusal(old, new)
 
     def _on_hello(self, peer: str, message: Message) -> None:
         hello = msgspec.convert(message["hello"], Hello)
@@ -158,9 +162,7 @@ class MemberLinks:
             existing = membership.get(name)
             if membership.is_removed(hello.member.id) or (existing and existing.id == hello.member.id):
                 continue
-            if self.join_refusal:
-                yield WantedChange(name, reason=self.join_refusal)
-            elif hello.max_cluster_version < version:
+            if hello.max_cluster_version < version:
                 yield WantedChange(name, reason=f"its release does not support cluster version {version}")
             elif existing is None:
                 if not membership.last_removed(name) or now - self._changed_at >= NAME_REUSE_SECONDS:

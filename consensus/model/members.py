@@ -7,7 +7,7 @@ outdated value is refused.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 from typing import Annotated, Literal
 
@@ -119,6 +119,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         terms: The last MAX_TERMS leaders, oldest first. The leader maintains this field.
         time_ms, actor: The time and the origin of the last change, for its events.
         etcd: The etcd that orders the log, or that will after a migration.
+        bootstrap_lists: For each bootstrap node, the names in its `cluster.members` (see `bootstrap`).
     """
 
     cluster_id: _Text
@@ -130,6 +131,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     time_ms: _Count = 0
     actor: _Text = "system"
     etcd: EtcdTarget | None = None
+    bootstrap_lists: dict[MemberName, tuple[MemberName, ...]] = {}  # noqa: RUF012
 
     @property
     def uses_etcd(self) -> bool:
@@ -177,6 +179,18 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         members = sorted([*others, member], key=attrgetter("name"))
         return replace(self, version=self.version + 1, members=tuple(members))
 
+    def with_bootstrap_list(self, name: str, listed: Collection[str]) -> Membership:
+        """Return the next version, with a member's entry in `bootstrap_lists`, or this one if nothing changes."""
+        lists = self._bootstrap_lists_without(name)
+        if listed:
+            lists[name] = tuple(sorted(listed))
+        if lists == self.bootstrap_lists or self.get(name) is None:
+            return self
+        return replace(self, version=self.version + 1, bootstrap_lists=lists)
+
+    def _bootstrap_lists_without(self, name: str) -> dict[str, tuple[str, ...]]:
+        return {node: listed for node, listed in self.bootstrap_lists.items() if node != name}
+
     def without(self, name: str, *, replaced: bool = False, revoke_ms: int = 0) -> Membership:
         """Return the next version, in which a member is removed.
 
@@ -184,12 +198,14 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """
         removed = [RemovedMember(member, replaced) for member in self.members if member.name == name]
         revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
+        is_about_to_rejoin = replaced and not revoke_ms
         return replace(
             self,
             version=self.version + 1,
             members=tuple(member for member in self.members if member.name != name),
             removed=(*self.removed, *removed)[-MAX_REMOVED:],
             revoked=self.revoked | revoked,
+            bootstrap_lists=self.bootstrap_lists if is_about_to_rejoin else self._bootstrap_lists_without(name),
         )
 
     def encode(self) -> bytes:

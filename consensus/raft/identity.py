@@ -34,14 +34,12 @@ class RaftIdentity:
         role: The role that it asks for if it has to join.
         bootstrap: The name of the node that may create the cluster if all configured nodes are empty, or "".
         etcd: The etcd to which a cluster that this node creates migrates at once.
-        join_refusal: The reason why this node adds no member when it is the leader, or "".
     """
 
     member: Member
     role: JoinRole = "auto"
     bootstrap: str = ""
     etcd: EtcdTarget | None = None
-    join_refusal: str = ""
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):

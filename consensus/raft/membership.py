@@ -4,7 +4,8 @@ A member uses the newest membership in its log, whether or not that is committed
 
 - it has committed an entry in its own term, and the previous change is committed;
 - the change adds or removes at most one voter, and a new voter is a learner that has caught up;
-- the leader stays a voter, and a majority of the new voters is responding.
+- the leader stays a voter, and a majority of the new voters is responding;
+- the change does not let a bootstrap node create a second cluster (see `consensus.model.bootstrap`).
 
 The leader makes these changes by itself:
 
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, MembershipRefused
+from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import DEFAULT_VOTERS, Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
 from consensus.raft.leader import Leader
@@ -109,7 +111,7 @@ class MembershipChanges(Leader, Discovery):
         return False
 
     def _refusal(self, old: Membership, new: Membership) -> str:
-        if reason := change_refusal(old.members, new):
+        if reason := change_refusal(old.members, new) or bootstrap_refusal(old, new):
             return reason
 
         voters = [voter.name for voter in new.voters]
@@ -142,9 +144,7 @@ class MembershipChanges(Leader, Discovery):
             existing = membership.get(name)
             if membership.is_removed(member_id) or (existing and existing.id == member_id):
                 continue
-            if self.identity.join_refusal:
-                yield WantedChange(name, reason=self.identity.join_refusal)
-            elif hello.max_cluster_version < self.cluster_version():
+            if hello.max_cluster_version < self.cluster_version():
                 yield WantedChange(
                     name, reason=f"its release does not support cluster version {self.cluster_version()}"
                 )
@@ -179,6 +179,7 @@ class MembershipChanges(Leader, Discovery):
         membership = Membership(cluster_id, 1, (founder,), time_ms=clock.cluster_ms(), etcd=self.identity.etcd)
         for name in self.configured_peers:
             membership = membership.with_member(new_member(membership, agreeing[name]))
+        membership = membership.with_bootstrap_list(self.local_name, [self.local_name, *self.configured_peers])
 
         self.storage.add(FIRST_MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
         self.storage.flush()

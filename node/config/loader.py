@@ -393,14 +393,9 @@ def check_cluster(config: Config) -> None:
         raise ConfigError(f"[cluster] {', '.join(missing)}: expected a value because cluster.members is set")
 
 
-def why_only_member(config: Config) -> str:
-    """Return why this node must be the only member of its cluster, or "" if there can be others."""
-    if list(config.cluster.addresses) != [config.cluster.bootstrap]:
-        return ""
-    return (
-        f"{config.node.name} has cluster.bootstrap and lists only itself in cluster.members, so it would create a "
-        "second cluster if it lost its disk. Remove cluster.bootstrap or list the other members, and restart it"
-    )
+def bootstrap_list(config: Config) -> tuple[str, ...]:
+    """Return the names in `cluster.members` if this node may create a cluster of them, and otherwise none."""
+    return tuple(config.cluster.addresses) if config.cluster.bootstrap == config.node.name else ()
 
 
 def check_etcd(config: Config) -> None:

@@ -22,7 +22,6 @@ from consensus.state.cluster import stored_membership
 from consensus.system import atomic_file, clock, entropy
 from consensus.transport.faults import LinkDelay, no_delay
 from node.config.addresses import reachable_address
-from node.config.loader import why_only_member
 from node.config.schema import Config
 from node.pki.credentials import credential_paths, require_valid
 from node.pki.reloading import Reloading
@@ -198,7 +197,7 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
         )
         settings = ClusterLogSettings(
             config.data / "wal",
-            RaftIdentity(member, config.cluster.role, bootstrap, initial_etcd_target(config), why_only_member(config)),
+            RaftIdentity(member, config.cluster.role, bootstrap, initial_etcd_target(config)),
             peers=tuple(name for name in config.cluster.addresses if name != identity.member),
             on_members=partial(_update_transport, config, transport),
             etcd=access,

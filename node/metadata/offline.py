@@ -26,6 +26,7 @@ from consensus.raft.storage import RaftStorage, to_entry
 from consensus.state.machine import StateMachine
 from consensus.system import atomic_file, clock, entropy
 from consensus.system.directories import make_directory, remove_file
+from node.config.loader import bootstrap_list
 from node.config.schema import Config
 from node.metadata.engines import configured_member, initial_etcd_target
 from node.pki.credentials import MEMBER_FILE, TLS_DIRECTORY
@@ -60,6 +61,7 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
             founder = replace(configured_member(config, member_id), voter=True)
             old = state.membership() or Membership(identity.cluster_id, 0, ())
             membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
+            membership = membership.with_bootstrap_list(founder.name, bootstrap_list(config))
             if not identity.member:
                 replace(identity, member=config.node.name).store(staging)
             yield staging, state

@@ -23,7 +23,7 @@ from consensus.system import clock, disk, linux
 from consensus.system.directories import make_directory
 from consensus.system.locks import flock
 from node.config.addresses import split_address
-from node.config.loader import ConfigError, check_exposure, why_only_member
+from node.config.loader import ConfigError, bootstrap_list, check_exposure
 from node.config.schema import Config
 from node.health.table import TABLE_BYTES
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
@@ -147,11 +147,13 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
 
 
 def _check_bootstrap(config: Config) -> None:
-    """Raise ConfigError if the node must be the only member, but has peers. Damage is reported when the state opens."""
-    reason = why_only_member(config)
-    if not reason:
+    """Raise ConfigError if the node could create a second cluster. Damage is reported when the state opens."""
+    name = config.node.name
+    listed = bootstrap_list(config)
+    if not listed:
         return
 
+    from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem
     from consensus.state.cluster import stored_membership  # Most supervisors do not need to load the state machine.
 
     with contextlib.suppress(StateRejected, sqlite3.Error, InvalidCommand):
@@ -160,8 +162,9 @@ def _check_bootstrap(config: Config) -> None:
             return
         with contextlib.closing(files.open_reader(path)) as connection:
             membership = stored_membership(connection)
-        if membership and len(membership.members) > 1:
-            raise ConfigError(f"the cluster has {len(membership.members)} members, but {reason}")
+        problem = bootstrap_problem(membership, name, listed) if membership else ""
+        if problem:
+            raise ConfigError(f"{problem}. {bootstrap_fix(name)}")
 
 
 def _state_has_data(directory: Path) -> bool:

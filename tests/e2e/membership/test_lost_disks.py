@@ -106,9 +106,7 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         assert "Remove cluster.bootstrap" in eu.wait_for("membership_change_waiting")["reason"]
         assert len(membership_of(cluster, "eu").members) == 1
 
-        eu.stop()
-        eu.configure({"cluster.bootstrap": ""})
-        eu.start_and_wait()
+        cluster.remove_bootstrap()
         wait_for_voters(cluster, *MEMBERS)
         push_tag(eu, "v1")
 
@@ -116,7 +114,7 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         eu.configure({"cluster.bootstrap": "eu"})
         eu.start()
         eventually(lambda: not eu.is_running)
-        assert "the cluster has 3 members, but eu has cluster.bootstrap" in eu.log_tail()
+        assert "eu has cluster.bootstrap and does not list ap, us" in eu.log_tail()
 
         eu.wipe()
         eu.start()
@@ -132,6 +130,34 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         start(cluster, *MEMBERS)
         assert_all_have_the_tag(cluster)
         assert eu.count_events("cluster_created") == 1
+
+
+@pytest.mark.raft_only
+def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_path: Path) -> None:
+    with running_cluster(tmp_path, "eu", "us", gateways=1, relayed=()) as cluster:
+        eu, us = cluster.nodes.values()
+        cluster.add("ap").start_and_wait()
+        cluster.add("sa").start_and_wait()
+        wait_for_voters(cluster, *cluster.nodes)
+        removal = eu.api("/cluster/members/us/removal", {})
+        assert removal.status_code == 409
+        assert "eu has cluster.bootstrap and does not list ap, sa" in removal.text
+
+        eu.stop()  # The other leaders know its list too.
+        demotion = us.api("/cluster/members/eu", {"role": "learner"})
+        assert demotion.status_code == 409
+        assert "Remove cluster.bootstrap from eu" in demotion.text
+
+        eu.configure({"cluster.bootstrap": ""})
+        eu.start_and_wait()
+        eventually(lambda: us.api("/cluster/members/eu", {"role": "learner"}).is_success)
+        wait_for_voters(cluster, "us", "ap", "sa")
+
+        eu.stop()
+        eu.configure({"cluster.bootstrap": "eu"})
+        eu.start()
+        eventually(lambda: not eu.is_running)
+        assert "eu has cluster.bootstrap and does not list ap, sa" in eu.log_tail()
 
 
 @pytest.mark.slow

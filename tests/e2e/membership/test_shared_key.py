@@ -83,6 +83,7 @@ def test_cluster_forms_rotates_its_key_and_changes_its_members(
     eu.wipe()
     start(eu)  # It has only the new key, and the others have not been restarted.
     assert wait_for_voters(cluster, "eu", "us", "ap").is_removed(old_id)
+    cluster.remove_bootstrap()
     start(sa := cluster.add("sa"))
     wait_for_voters(cluster, *cluster.nodes)
     sa.wipe()

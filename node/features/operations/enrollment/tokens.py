@@ -21,6 +21,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
+from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import MAX_MEMBERS, JoinRole, Member, MemberName, Membership, change_refusal
 from consensus.state.cluster import get_membership
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
@@ -30,7 +31,6 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
-from node.config.loader import why_only_member
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
 from node.features.operations.members.removal import remove_by_force
@@ -186,8 +186,6 @@ async def _is_responding(services: Services, member: str) -> bool:
 async def _settled_authority(services: Services) -> Authority:
     """Return the CA, or raise Conflict if no node can join at the moment."""
     authority = await require_authority(services)
-    if reason := why_only_member(services.config):
-        raise Conflict(f"no node can join: {reason}")
     if authority.is_rotating:
         raise Conflict(
             "no node can join while the CA is being rotated: `meridian cluster rotate-ca` shows the progress. "
@@ -307,7 +305,8 @@ def use_token(
         member = Member(name, "", request.region, *member_addresses(request.address), promote=token.role == "voter")
     except ValueError as error:
         raise InvalidRequest(str(error)) from error
-    if reason := change_refusal(membership.members, membership.with_member(member)):
+    joined = membership.with_member(member)
+    if reason := change_refusal(membership.members, joined) or bootstrap_refusal(membership, joined):
         raise Conflict(f"{name} cannot join: {reason}")
 
     reserved_until_ms = now_ms + RESERVATION_MS

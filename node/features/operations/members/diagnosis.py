@@ -8,10 +8,11 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from consensus.model.bootstrap import bootstrap_problem
 from consensus.model.members import Membership
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
-from node.config.loader import unreachable_listeners, why_only_member
+from node.config.loader import bootstrap_list, unreachable_listeners
 from node.config.schema import Config
 from node.features.operations.members.links import NOT_LISTENING, PORT_NAMES, SILENT, PortProbe
 from node.features.operations.members.status import ClusterStatus, MemberRow
@@ -131,17 +132,9 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
         problem = f"cluster.members and the membership have different addresses for {', '.join(moved)}"
         yield Finding("hint", "members", problem, f"Ignore this if this node needs other addresses. Otherwise: {fix}")
 
-    other_voters = {member.name for member in membership.voters} - {name}
-    peers_to_ask = other_voters or {member.name for member in membership.members} - {name}
-    if config.cluster.bootstrap == name and peers_to_ask and not peers_to_ask & listed.keys():
-        problem = "cluster.members names no other voter, so if this node loses its disk, cluster.bootstrap may let it "
-        problem += "create a second, empty cluster"
+    if problem := bootstrap_problem(membership, name, bootstrap_list(config)):
         yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
-    elif config.cluster.bootstrap == name and 2 * len(other_voters - listed.keys()) > len(membership.voters):
-        problem = "cluster.members names a minority of the voters, so if those all lose their disks, cluster.bootstrap "
-        problem += "may let them create a second, empty cluster"
-        yield Finding("error", "members", problem, f"Remove cluster.bootstrap. {fix}")
-    elif why_only_member(config):
+    elif bootstrap_list(config) == (name,):
         problem = "no node can join, because this one has cluster.bootstrap and lists only itself"
         yield Finding("hint", "members", problem, "To add a member, remove cluster.bootstrap, and restart this node.")
 

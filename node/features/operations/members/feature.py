@@ -5,12 +5,12 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 def _server_parts() -> ServerParts:
     from consensus.state.cluster import MEMBERSHIP_KIND
-    from node.features.operations.members import api, members, proxy_check, removal, status, upgrade
+    from node.features.operations.members import api, bootstrap, members, proxy_check, removal, status, upgrade
     from node.resources.kinds import InternalKind
 
     return ServerParts(
         kinds=(upgrade.UPGRADE_POLICY,),
-        controllers=(removal.CONTROLLER, upgrade.CONTROLLER),
+        controllers=(bootstrap.CONTROLLER, removal.CONTROLLER, upgrade.CONTROLLER),
         operations=(
             api.get_status,
             status.get_cluster_status,

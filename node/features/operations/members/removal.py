@@ -13,6 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
+from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
@@ -260,6 +261,7 @@ async def _progress(read: BackgroundReader, membership: Membership, layout: Layo
             sample += group.ids[: MAX_DIGESTS - len(sample)]
 
     blocked = await read(lambda txn: layout.removal_refusal(name, membership, load_blobs(txn, sample)))
+    blocked = blocked or bootstrap_refusal(membership, membership.without(name))
     is_leaving = require_member(membership, name).leaving
     return Removal(name, leaving=is_leaving, remaining_blobs=blobs, remaining_bytes=size_bytes, blocked=blocked)
 

@@ -85,7 +85,7 @@ def test_bootstrap_node_must_list_half_of_the_voters() -> None:
     for name in ("x", "y", "z"):
         membership = membership.with_member(Member(name, name, voter=True))
     founder = config(cluster={"members": [EU, US], "bootstrap": "node-1"})
-    expect(diagnosis.check_member_list(founder, membership), "error: *minority of the voters")
+    expect(diagnosis.check_member_list(founder, membership), "error: *does not list x, y, z*second, empty cluster")
 
 
 def test_bootstrap_node_that_lists_only_itself_explains_how_to_grow() -> None:

@@ -1,0 +1,37 @@
+"""The controller that copies a bootstrap node's member list into the membership (see `consensus.model.bootstrap`)."""
+
+from __future__ import annotations
+
+import asyncio
+
+from consensus.model.members import Membership
+from consensus.state.cluster import get_membership
+from consensus.state.view import ReadTxn
+from node.config.loader import bootstrap_list
+from node.features.operations.members.members import change_membership
+from node.management.controllers import Controller, ControllerContext
+from node.metadata.watch import MEMBERSHIP
+
+OLD_LEADER_RETRY_SECONDS = 30.0
+
+
+async def record_bootstrap_list(context: ControllerContext) -> None:
+    """Keep this member's entry in `Membership.bootstrap_lists` equal to its configuration."""
+    name = context.config.node.name
+    listed = bootstrap_list(context.config)
+
+    def change(membership: Membership) -> Membership:
+        return membership.with_bootstrap_list(name, listed)
+
+    def is_outdated(txn: ReadTxn) -> bool:
+        membership = get_membership(txn)
+        return membership is not None and change(membership) is not membership
+
+    while True:
+        await context.until(is_outdated, MEMBERSHIP)
+        await change_membership(context.read, context.metadata, change)
+        if await context.read(is_outdated):  # A leader that runs release 0.10 drops the field.
+            await asyncio.sleep(OLD_LEADER_RETRY_SECONDS)
+
+
+CONTROLLER = Controller("bootstrap-list", record_bootstrap_list, on_every_member=True, needs_store=False)

@@ -1,0 +1,81 @@
+"""Tests of the rule that the members which a bootstrap node does not list cannot accept writes by themselves."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from consensus.model.bootstrap import bootstrap_problem, bootstrap_refusal
+from consensus.model.members import EtcdTarget, Member, Membership
+
+ETCD = EtcdTarget("id", ("http://etcd:2379",), "/meridian")
+
+
+def cluster(voters: str, *, listed: str, learners: str = "") -> Membership:
+    """Return a membership with one-letter names, whose bootstrap node is `a`."""
+    members = tuple(Member(name, name, voter=name in voters) for name in voters + learners)
+    return Membership("cluster", 1, members).with_bootstrap_list("a", list(listed))
+
+
+@pytest.mark.parametrize(
+    ("voters", "learners", "listed", "is_safe"),
+    [
+        ("a", "", "a", True),
+        ("a", "b", "a", False),
+        ("ab", "", "a", False),
+        ("abc", "", "", True),
+        ("abcd", "efg", "ab", True),
+        ("abcde", "", "ab", False),
+        ("abcde", "", "abc", True),
+        ("abcde", "", "abxyz", False),
+        ("ade", "bc", "abc", False),
+        ("abcdefg", "", "abc", False),
+    ],
+)
+def test_unlisted_voters_must_not_be_a_quorum(voters: str, learners: str, listed: str, is_safe: bool) -> None:
+    membership = cluster(voters, learners=learners, listed=listed)
+    assert (not bootstrap_problem(membership, "a", list(listed))) == is_safe
+
+
+def test_every_kind_of_change_that_leaves_an_unlisted_quorum_is_refused() -> None:
+    old = cluster("abcd", learners="e", listed="ab")
+    changes = {
+        "join": old.with_member(Member("f", "f", promote=True)),
+        "promotion": old.with_member(Member("e", "e", voter=True)),
+        "demotion": old.with_member(Member("b", "b")),
+        "removal": old.without("b", revoke_ms=1),
+        "migration": replace(old, etcd=ETCD),
+    }
+    for kind, new in changes.items():
+        assert "Remove cluster.bootstrap from a" in bootstrap_refusal(old, new), kind
+
+
+def test_on_etcd_only_listed_nodes_join() -> None:
+    old = replace(cluster("abc", listed="abcd"), etcd=ETCD)
+    assert not bootstrap_refusal(old, old.with_member(Member("d", "d")))
+    assert "does not list e" in bootstrap_refusal(old, old.with_member(Member("e", "e")))
+
+
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_replacement_of_a_listed_voter_is_allowed_and_lets_no_other_voter_in(name: str) -> None:
+    old = cluster("abcd", listed="ab")
+    removed = old.without(name, replaced=True)
+    assert not bootstrap_refusal(old, removed)
+    assert not bootstrap_refusal(removed, removed.with_member(Member(name, "new", promote=True)))
+    assert bootstrap_refusal(removed, removed.with_member(Member("e", "e", promote=True)))
+
+
+@pytest.mark.parametrize("replaced", [False, True])
+def test_lost_bootstrap_node_can_be_removed_with_its_list(replaced: bool) -> None:
+    old = cluster("abcd", listed="ab")
+    new = old.without("a", replaced=replaced, revoke_ms=1)
+    assert not bootstrap_refusal(old, new)
+    assert not new.with_bootstrap_list("a", ["a", "b"]).bootstrap_lists
+
+
+def test_problem_that_exists_already_is_recorded_and_blocks_no_repair() -> None:
+    old = cluster("acde", listed="")
+    recorded = old.with_bootstrap_list("a", ["a", "b"])
+    assert not bootstrap_refusal(old, recorded)
+    assert not bootstrap_refusal(recorded, recorded.with_member(Member("b", "b", promote=True)))
+    assert recorded.with_bootstrap_list("a", ["b", "a"]) is recorded

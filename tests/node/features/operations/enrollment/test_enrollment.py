@@ -131,6 +131,16 @@ async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> 
         assert forbidden not in repr(stored)
 
 
+async def test_join_is_refused_until_the_bootstrap_node_lists_enough_members(cluster: Cluster) -> None:
+    token = await cluster.token()
+    cluster.membership = cluster.membership.with_bootstrap_list("eu-1", ["eu-1"])
+    with pytest.raises(Conflict, match="does not list us-1"):
+        await redeem(cluster.services, request_for(token))
+
+    cluster.membership = cluster.membership.with_bootstrap_list("eu-1", [])
+    assert await redeem(cluster.services, request_for(token))
+
+
 @pytest.mark.parametrize("shared", ["token", "name"])
 async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(cluster: Cluster, shared: str) -> None:
     token = await cluster.token()

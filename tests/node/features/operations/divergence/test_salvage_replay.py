@@ -22,6 +22,7 @@ from node.features.operations.divergence.salvage import Salvage
 from tests.support.management import Json, ManagedNode, document, managed_node
 from tests.support.security.images import Pushable, python_image
 from tests.support.security.node import ScanningNode
+from tests.support.security.withdrawals import SOURCE_SPEC, record_withdrawal
 
 IMAGE = python_image(flask="1.0")
 APP = RepositoryName("team/app")
@@ -91,6 +92,15 @@ async def test_a_deletion_is_replayed_and_keeps_newer_images(histories: Historie
     await histories.cluster.node.push_image("team/app", "newer")
     assert set((await histories.replay()).values()) == {"replayed", "skipped"}
     assert (await histories.cluster.node.client.get("/v2/team/app/tags/list")).json()["tags"] == ["newer"]
+
+
+async def test_a_lost_vex_withdrawal_is_reported_as_failed(histories: Histories) -> None:
+    await histories.halted.apply(document("VexSource", "vendor", SOURCE_SPEC))
+    command = await histories.halted.services.read(lambda txn: record_withdrawal(txn, IMAGE.digest))
+    await histories.halted.services.proposer.propose(command)
+
+    (record,) = command.writes
+    assert await histories.replay() == {"VexSource/vendor": "replayed", f"VexWithdrawals/{record.name}": "failed"}
 
 
 async def test_a_revocation_is_not_reported_as_done(histories: Histories) -> None:

@@ -138,8 +138,22 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
     return artifact._replace(resembles_image=_has_image_fields(row.body))
 
 
+def entry_digests(body: bytes) -> set[Digest]:
+    """Return the entries that a manifest has if it is pushed as an index. There are none if that is impossible."""
+    digests = set[Digest]()
+    with suppress(InvalidManifest):
+        for entry in _decode(body).manifests or ():
+            with suppress(InvalidName):
+                digests.add(Digest.parse(entry.digest))
+    return digests
+
+
+def _decode(body: bytes) -> _Document:
+    return decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
+
+
 def _classify(manifest: ManifestInfo, body: bytes) -> ManifestInfo:
-    document = decode_document(body, lambda text: msgspec.json.decode(text, type=_Document))
+    document = _decode(body)
     layers = document.layers or []
     annotations = {name: value or "" for name, value in (document.annotations or {}).items()}
     manifest = manifest._replace(layers=layers, annotations=annotations, config=document.config)

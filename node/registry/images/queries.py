@@ -40,6 +40,12 @@ class AttachmentEdge(NamedTuple):
     digest: Digest
 
 
+def stored_body(txn: ReadTxn, digest: Digest) -> bytes | None:
+    """Return a manifest that any repository has or can still restore, or None. Raises ManifestDamaged."""
+    rows = txn.query("SELECT bytes FROM contents WHERE digest = ?", digest.packed)
+    return verified_manifest(digest, rows[0][0]) if rows else None
+
+
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
     has_first_push = txn.cluster_version >= ORIGINAL_PUSH_VERSION

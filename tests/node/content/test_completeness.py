@@ -88,7 +88,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/lifecycle/retention/api.py": (1, "Purpose.ROLLBACK"),
     "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/search/ids.py": (1, "Purpose.SCAN"),
-    "registry/images/queries.py": (1, "reads manifests for verdicts and reports"),
+    "registry/images/queries.py": (2, "reads manifests for verdicts and reports"),
     "features/registries/upstreams/cache.py": (3, "continues a pull"),
     "features/registries/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
     "features/lifecycle/webhooks/payload.py": (1, "Purpose.WEBHOOK"),

@@ -1,8 +1,7 @@
 """A backup's copy of the state database. Every function blocks, and opens its own connection.
 
-The copy belongs to no cluster. Of the internal resources, it has only the ids of the secret keys, the users of
-identity providers and the audit checkpoints. Its only store is the backup, so `blob_locations` lists exactly the blobs
-that the backup holds.
+The copy belongs to no cluster. Of the internal resources, it has only those whose `InternalKind` sets `is_restored`.
+Its only store is the backup, so `blob_locations` lists exactly the blobs that the backup holds.
 """
 
 from __future__ import annotations

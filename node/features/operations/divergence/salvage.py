@@ -341,7 +341,7 @@ class Salvage:
         await self._read_changes()
         if kind is None and event.resource in self._revoked:
             return "failed", _REPEAT_REVOCATION
-        if kind_name == WITHDRAWALS_KIND and ".record." in name:
+        if kind_name == WITHDRAWALS_KIND:
             return "failed", "if `meridian scan` suppresses a finding of this image again, repeat its VEX withdrawal"
         if kind is None:
             return "skipped", "the cluster manages this kind itself"

@@ -12,10 +12,10 @@ from typing import NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from consensus.errors import InvalidCommand, InvalidName, LogUnavailable
+from consensus.errors import InvalidCommand, InvalidName
 from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state.commands import DeleteManifest, ResultStatus
+from consensus.state.commands import DeleteManifest
 from consensus.state.scans import commands
 from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
 from consensus.state.view import ReadTxn
@@ -43,7 +43,7 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import SignerSet
-from node.features.security.scanning.suppression.withdrawals import in_batches, missing_writes
+from node.features.security.scanning.suppression.recording import record_withdrawals
 from node.management.controllers import ControllerContext
 from node.registry.artifacts import descriptor
 from node.registry.checks import ContentDestination
@@ -180,7 +180,8 @@ class JobRun:
         if job.kind is JobKind.SCAN:
             await self._check_cataloger()
         if isinstance(outcome.result, SignatureResult):
-            await self._record_withdrawals(outcome.result.verification)
+            # This precedes the result, so that a withdrawal is permanent by the time that a report shows it.
+            await record_withdrawals(self._context, outcome.result.verification.claims)
 
         detail = "".join(character if character.isprintable() else "?" for character in outcome.detail[:1000])
         resource = f"{EXTERNAL_SCANNER.name}/{job.scanner}" if job.kind is JobKind.EXTERNAL else ""
@@ -191,15 +192,6 @@ class JobRun:
 
         is_failure = outcome.event in ("scan.failed", "signature.rejected")
         FINISHED_JOBS.labels(job.kind.value, "failed" if is_failure else "ok").inc()
-
-    async def _record_withdrawals(self, verification: Verification) -> None:
-        """This precedes the result, so that a withdrawal is permanent by the time that a report shows it."""
-
-        while writes := await self._context.read(lambda txn: list(missing_writes(txn, verification.claims))):
-            for command in in_batches(writes):
-                result = await self._context.proposer.propose(command)
-                if result.status not in (ResultStatus.DONE, ResultStatus.CONFLICT):
-                    raise LogUnavailable(f"the log refused the record of a VEX attestation: {result.reason}")
 
     async def _fail(self, reason: str, *, is_temporary: bool) -> None:
         outcome: _Outcome | None

@@ -18,7 +18,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.state import events
 from consensus.state.cluster import get_membership
-from consensus.state.commands import DeleteManifest, ResourceWrite
+from consensus.state.commands import DeleteManifest
 from consensus.state.resources import changed_projects, mod_index_for
 from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
 from consensus.state.scans.queries import has_jobs, has_results, matched_feeds
@@ -50,7 +50,8 @@ from node.features.security.scanning.results import (
 )
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
-from node.features.security.scanning.suppression.withdrawals import in_batches, missing_links, missing_writes
+from node.features.security.scanning.suppression.recording import link_entries
+from node.features.security.scanning.suppression.withdrawals import lacks_links, missing_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -73,7 +74,7 @@ _Manifest = tuple[RepositoryName, Digest]
 class _Work(NamedTuple):
     jobs: Assignments
     obsolete_sboms: list[_Manifest]
-    index_links: list[ResourceWrite]  # For indexes that arrived after their VEX withdrawals.
+    unlinked_indexes: list[Digest]  # The indexes that arrived after their VEX withdrawals.
 
 
 class _Planner:
@@ -171,9 +172,8 @@ class _Planner:
 
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
-        with suppress(LogFull):  # The next examination of all manifests writes them.
-            for command in in_batches(work.index_links):
-                await self._context.propose(command)
+        with suppress(LogFull):  # The next examination of all manifests links them.
+            await link_entries(self._context, work.unlinked_indexes)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
@@ -187,7 +187,6 @@ class _Planner:
         settings = ScanSettings(txn)
         jobs: list[Job] = []
         obsolete: list[_Manifest] = []
-        links: list[ResourceWrite] = []
         for repository, digest in manifests:
             reader = ManifestReader(txn, repository)
             with suppress(TooLarge):
@@ -200,15 +199,14 @@ class _Planner:
                     is_old = manifest.pushed_ms < clock.cluster_ms() - 1000 * SWEEP_SECONDS
                     if is_old and priority is JobPriority.BACKLOG:
                         obsolete.append((repository, digest))
-                elif manifest.kind == "index":
-                    links += missing_links(reader, digest)
-                else:
+                elif manifest.kind != "index":
                     jobs += _needed_jobs(reader, manifest, settings, is_push=priority is JobPriority.PUSH)
 
         if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
             jobs = self._without_rescans(txn, jobs)
         assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
-        return _Work(assignments, obsolete, list(dict.fromkeys(links)))
+        unlinked = [digest for _, digest in manifests if lacks_links(txn, digest)]
+        return _Work(assignments, obsolete, unlinked)
 
     def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
         """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""

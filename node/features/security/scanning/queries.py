@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from consensus.db.upgrades import PROJECT_OF_JOB
-from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
@@ -65,15 +64,6 @@ def resource_names(txn: ReadTxn, kind: str, prefix: str) -> list[str]:
     txn.kind_mod_index(kind)
     query = "SELECT name FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
     return [name for (name,) in txn.rows(query, kind, prefix)]
-
-
-def repositories_with_index(txn: ReadTxn, index: Digest, limit: int) -> list[RepositoryName]:
-    """Return up to `limit` repositories that have a manifest with the media type of an index."""
-    query = (
-        "SELECT r.name FROM contents c CROSS JOIN manifests m ON m.content = c.id"
-        " CROSS JOIN repositories r ON r.id = m.repository WHERE c.digest = ? AND m.media_type IN (?, ?) LIMIT ?"
-    )
-    return [RepositoryName(name) for (name,) in txn.query(query, index.packed, DOCKER_LIST, OCI_INDEX, limit)]
 
 
 def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:

@@ -2,7 +2,7 @@
 
 A client can delete an attestation, or copy an image without it. The cluster therefore records each verified statement
 that declares an image affected or under investigation. The record belongs to the image's digest, and outlives the
-image. A platform can be copied without its index, so each platform of an index with records gets a link to the index.
+image. A platform can be copied without its index, so each entry of an index with records or links is linked to it.
 """
 
 from __future__ import annotations
@@ -18,17 +18,16 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.commands import ResourceWrite
 from consensus.state.resources import get_resource
 from consensus.state.view import ReadTxn
-from node.errors import TooLarge
 from node.features.security.inspection.model import Claim, VexStatement
 from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import Signers, VexSource
 from node.features.security.scanning.settings import ScanSettings
 from node.features.security.scanning.signatures import signer_ids
 from node.features.security.scanning.suppression.products import image_version
-from node.registry.images.graph import ManifestReader
+from node.registry.images.graph import ManifestReader, entries_of
 
 # An internal kind. A record is named `DIGEST.record.SOURCE.SIGNER`, with a hash of the VexSource's name and the id of
 # the signer. Either makes it apply, so that it survives a new name or a new key. A link is named `DIGEST.link.HASH`.
@@ -36,8 +35,6 @@ WITHDRAWALS_KIND = "VexWithdrawals"
 ANY_VULNERABILITY = ""
 MAX_RECORD_BYTES = 900_000  # The statements of any one attestation fit in a record, and a record fits in a command.
 MAX_CLAIM_BYTES = 4 * 1024 * 1024  # For all images of one attestation. Beyond that, only the time is recorded.
-MAX_WRITES = 100  # Per command.
-MAX_INDEX_COPIES = 10  # A job reads this many copies of an index. The planner's examination covers the others.
 
 
 class Withdrawals(msgspec.Struct, frozen=True):
@@ -98,8 +95,8 @@ def recorded_statements(reader: ManifestReader, digest: Digest, source: str, sig
     return statements
 
 
-def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWrite]:
-    """Yield the writes that record the withdrawals in verified claims. Records are conditional on their versions.
+def statements_to_record(txn: ReadTxn, claims: Iterable[Claim]) -> dict[Digest, dict[str, list[VexStatement]]]:
+    """Return the withdrawals in verified claims, by image and then by the name of their record.
 
     The records depend only on what was signed, and not on the repository or the tag to which a client pushed it.
     """
@@ -112,8 +109,12 @@ def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWr
         for image, statements in _withdrawals_by_image(claim).items():
             for owner in owners:
                 by_image[image][f"{image}.record.{owner}"] += statements
+    return by_image
 
-    for image, by_name in by_image.items():
+
+def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWrite]:
+    """Yield the writes that record the withdrawals in verified claims. Records are conditional on their versions."""
+    for by_name in statements_to_record(txn, claims).values():
         for name, statements in by_name.items():
             stored = get_resource(txn, WITHDRAWALS_KIND, name)
             record = msgspec.json.decode(stored.spec, type=Withdrawals) if stored else Withdrawals()
@@ -122,43 +123,19 @@ def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWr
                 version = stored.version if stored else 0
                 yield ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(updated), expected=version)
 
-        links: list[ResourceWrite] = []
-        for repository in queries.repositories_with_index(txn, image, MAX_INDEX_COPIES):
-            links += _new_links(ManifestReader(txn, repository), image)
-        yield from dict.fromkeys(links)
+
+def lacks_links(txn: ReadTxn, digest: Digest) -> bool:
+    """Return whether a manifest has records or links, and is an index with an entry that is not linked to it."""
+    if not _names(txn, f"{digest}."):
+        return False
+    return bool(missing_links(txn, digest, entries_of(txn, digest)))
 
 
-def missing_links(reader: ManifestReader, index: Digest) -> list[ResourceWrite]:
-    """Return the writes that link the entries of an index to it, if it has records or links of its own."""
-    return _new_links(reader, index) if _names(reader.txn, f"{index}.") else []
-
-
-def in_batches(writes: Iterable[ResourceWrite]) -> Iterator[WriteResources]:
-    """Yield commands that are within the limits on their size."""
-    batch: list[ResourceWrite] = []
-    batch_bytes = 0
-    for write in writes:
-        size_bytes = len(write.spec or b"")
-        if batch and (len(batch) == MAX_WRITES or batch_bytes + size_bytes > MAX_RECORD_BYTES):
-            yield WriteResources(tuple(batch))
-            batch = []
-            batch_bytes = 0
-        batch.append(write)
-        batch_bytes += size_bytes
-    if batch:
-        yield WriteResources(tuple(batch))
-
-
-def _new_links(reader: ManifestReader, index: Digest) -> list[ResourceWrite]:
-    manifest = reader.get(index)
-    parts = [manifest] if manifest else []
-    with suppress(TooLarge):  # The planner's examination then passes the links on, level by level.
-        parts = reader.with_descendants(index)
-    entries = {entry.digest for part in parts for entry in part.entries}
-
+def missing_links(txn: ReadTxn, index: Digest, entries: Iterable[Digest]) -> list[ResourceWrite]:
+    """Return the writes that link the direct entries of an index to it."""
     link = IndexLink(str(index))
-    names = [f"{entry}.link.{_hash(link)}" for entry in sorted(entries)]
-    missing = [name for name in names if get_resource(reader.txn, WITHDRAWALS_KIND, name) is None]
+    names = sorted(f"{entry}.link.{_hash(link)}" for entry in entries)
+    missing = [name for name in names if get_resource(txn, WITHDRAWALS_KIND, name) is None]
     return [ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(link)) for name in missing]
 
 

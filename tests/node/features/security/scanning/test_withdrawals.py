@@ -49,6 +49,14 @@ def source(*keys: SigningKey, name: str = "vendor", repositories: str = "prod/**
     return document("VexSource", name, {"repositories": [repositories], "signers": signers})
 
 
+def untyped_index_of(image: Pushable) -> Pushable:
+    """Return an index that does not declare its media type, so that a writer can push it with any."""
+    index = index_of(image)
+    untyped = json.loads(index.manifest)
+    del untyped["mediaType"]
+    return index._replace(manifest=json.dumps(untyped).encode())
+
+
 async def push_cleared_image(node: ScanningNode, repository: str) -> None:
     await node.push(repository, IMAGE, "v1")
     await node.push(repository, attestation("not_affected", 1))
@@ -209,17 +217,52 @@ async def test_withdrawal_for_a_sparse_index_reaches_the_platforms_of_a_later_en
 
 
 async def test_copies_of_an_index_with_another_media_type_do_not_hide_its_platforms(node: ScanningNode) -> None:
-    index = index_of(IMAGE)
-    untyped = json.loads(index.manifest)
-    del untyped["mediaType"]
-    index = index._replace(manifest=json.dumps(untyped).encode())
-    for number in range(withdrawals.MAX_INDEX_COPIES):
+    index = untyped_index_of(IMAGE)
+    for number in range(10):
         await node.push(f"stranger/{number}", index._replace(media_type="application/x-other", children=()), "v1")
     await node.push("dev/app", index, "v1")
 
     await node.push("security/statements", attestation("affected", 2, subject=index))
     await wait_for_records(node, 2)
     assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_copies_with_an_opaque_inner_index_do_not_hide_its_platforms(node: ScanningNode) -> None:
+    inner = untyped_index_of(IMAGE)
+    outer = index_of(inner)
+    opaque = inner._replace(media_type="application/x-other", children=())
+    for number in range(10):
+        await node.push(f"stranger/{number}", outer._replace(children=(opaque,)))
+    await node.push("dev/app", outer, "v1")
+
+    await node.push("security/statements", attestation("affected", 2, subject=outer))
+    await wait_for_records(node, 3)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_withdrawal_for_a_deleted_index_covers_its_platforms(node: ScanningNode) -> None:
+    index = index_of(IMAGE)
+    await node.push("dev/app", index, "v1")
+    assert (await node.pull("dev/app", index.digest, "DELETE")).status_code == 202
+
+    await node.push("dev/app", attestation("affected", 2, subject=index))
+    await wait_for_records(node, 2)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+
+async def test_nested_indexes_need_one_link_for_each_entry(node: ScanningNode) -> None:
+    depth = 6
+    index = IMAGE
+    for _ in range(depth):
+        index = index_of(index)
+    await node.push("dev/app", index, "v1")
+    await node.push("dev/app", attestation("affected", 2, subject=index))
+    await wait_for_records(node, 1 + depth)
+    assert CVE in await node.refusal("prod/app", "v1")
+
+    await node.push("dev/copy", index, "v1")  # The planner examines every level again, before the next push.
+    await node.push("dev/copy", attestation("affected", 2))
+    await wait_for_records(node, 2 + depth)
 
 
 async def test_records_of_another_source_do_not_count_toward_the_limits_of_a_verdict(

@@ -16,18 +16,9 @@ def bootstrap_problem(membership: Membership, node: str, listed: Collection[str]
 
     `listed` has the names in its `cluster.members`, including its own. It is empty if it is not a bootstrap node.
     """
-    unlisted = [member for member in membership.members if member.name not in listed]
-    if not listed or not unlisted:
+    if not _excess(membership, listed):
         return ""
-
-    # On etcd, any one member can accept writes. And the loss of a single disk must never create a cluster.
-    must_list_all = membership.etcd is not None or len(listed) == 1
-    unlisted_voters = sum(member.voter or member.promote for member in unlisted)
-    listed_voters = sum(_is_meant_to_vote(membership, name) for name in listed)
-    if not must_list_all and unlisted_voters <= listed_voters:
-        return ""
-
-    names = ", ".join(member.name for member in unlisted)
+    names = ", ".join(member.name for member in membership.members if member.name not in listed)
     return (
         f"{node} has cluster.bootstrap and does not list {names} in cluster.members, so it could create a second, "
         "empty cluster if the listed nodes lost their disks"
@@ -40,18 +31,26 @@ def bootstrap_fix(node: str) -> str:
 
 
 def bootstrap_refusal(old: Membership, new: Membership) -> str:
-    """Return the problem that a change would cause, or "". A problem that exists already blocks no change."""
+    """Return the problem that a change would cause or make worse, or ""."""
     for node, listed in new.bootstrap_lists.items():
-        problem = bootstrap_problem(new, node, listed)
-        if problem and not bootstrap_problem(old, node, listed):
-            return f"this change is unsafe: {problem}. {bootstrap_fix(node)}"
+        if _excess(new, listed) > _excess(old, listed):
+            return (
+                f"this change is unsafe: {bootstrap_problem(new, node, listed)}. {bootstrap_fix(node)}. "
+                f"If it has lost its disk, run `meridian cluster remove {node} --force` first"
+            )
     return ""
 
 
-def _is_meant_to_vote(membership: Membership, name: str) -> bool:
-    """A voter still counts while it is replaced, so that no step of a replacement is refused."""
-    member = membership.get(name)
-    removed = membership.last_removed(name)
-    if member is None and removed and removed.replaced:
-        member = removed.member
-    return member is not None and (member.voter or member.promote)
+def _excess(membership: Membership, listed: Collection[str]) -> int:
+    """Return how many unlisted members would have to leave for a list to be safe."""
+    if not listed:
+        return 0
+
+    # On etcd, any one member can accept writes. And the loss of a single disk must never create a cluster.
+    unlisted = [member for member in membership.members if member.name not in listed]
+    if membership.etcd is not None or len(listed) == 1:
+        return len(unlisted)
+
+    unlisted_voters = sum(member.voter or member.promote for member in unlisted)
+    listed_voters = sum(voter.name in listed for voter in membership.voters)
+    return max(unlisted_voters - listed_voters, 0)

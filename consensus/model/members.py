@@ -182,9 +182,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     def with_bootstrap_list(self, name: str, listed: Collection[str]) -> Membership:
         """Return the next version, with a member's entry in `bootstrap_lists`, or this one if nothing changes."""
         lists = self._bootstrap_lists_without(name)
+        if listed and self.get(name) is None:
+            return self
         if listed:
             lists[name] = tuple(sorted(listed))
-        if lists == self.bootstrap_lists or self.get(name) is None:
+        if lists == self.bootstrap_lists:
             return self
         return replace(self, version=self.version + 1, bootstrap_lists=lists)
 

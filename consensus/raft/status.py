@@ -63,6 +63,8 @@ def describe_joining(core: RaftCore, committed: Membership | None) -> str:
 
     peers = ", ".join(core.configured_peers) or "any member"
     waiting = f"this node has no log, and is waiting to join the cluster through {peers}"
+    if core.identity.bootstrap == core.local_name and all(hello.is_empty for hello in core.recent_hellos()):
+        return f"{waiting}, or to create it once they are all running without data and with the same cluster.bootstrap"
     if list(core.configured_peers) == [core.identity.bootstrap]:
         return f"{waiting}, which must be running, and must either list this node or have no cluster.bootstrap"
     return f"{waiting}, which needs a quorum. If it has one, look for membership_change_waiting in the leader's log"

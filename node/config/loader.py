@@ -382,7 +382,10 @@ def check_cluster(config: Config) -> None:
     if config.node.name not in addresses:
         raise ConfigError(f"[cluster] members: expected the list to include this node, {config.node.name}")
     if cluster.bootstrap and cluster.bootstrap not in addresses:
-        raise ConfigError(f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}")
+        raise ConfigError(
+            f"[cluster] bootstrap: expected a name from cluster.members, got {cluster.bootstrap!r}. "
+            "Remove this key if the cluster exists already"
+        )
 
     is_preissued = bool(cluster.ca or cluster.certificate or cluster.key)
     if is_preissued and cluster.ca_key:

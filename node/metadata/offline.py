@@ -140,6 +140,7 @@ def _first_membership(membership: Membership, founder: Member, identity: NodeIde
     cluster_id = entropy.token_bytes(16).hex() if identity.member else identity.cluster_id
     for member in membership.members:
         membership = membership.without(member.name, revoke_ms=0 if member.name == founder.name else now_ms)
+    membership = replace(membership, bootstrap_lists={})
     return replace(membership.with_member(founder), cluster_id=cluster_id, terms=(), time_ms=now_ms, actor="operator")
 
 

@@ -58,11 +58,25 @@ def test_on_etcd_only_listed_nodes_join() -> None:
 
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_replacement_of_a_listed_voter_is_allowed_and_lets_no_other_voter_in(name: str) -> None:
-    old = cluster("abcd", listed="ab")
+    old = cluster("abcde", listed="abc")
     removed = old.without(name, replaced=True)
     assert not bootstrap_refusal(old, removed)
     assert not bootstrap_refusal(removed, removed.with_member(Member(name, "new", promote=True)))
-    assert bootstrap_refusal(removed, removed.with_member(Member("e", "e", promote=True)))
+    assert bootstrap_refusal(removed, removed.with_member(Member("f", "f", promote=True)))
+
+
+def test_second_replacement_waits_until_the_first_one_votes() -> None:
+    removed = cluster("abcde", listed="abc").without("b", replaced=True)
+    joined = removed.with_member(Member("b", "new", promote=True))
+    promoted = joined.with_member(Member("b", "new", voter=True))
+    refusals = [bootstrap_refusal(old, old.without("c", replaced=True)) for old in (removed, joined, promoted)]
+    assert list(map(bool, refusals)) == [True, True, False]
+
+
+def test_list_of_a_replacement_that_never_joined_can_be_cleared() -> None:
+    removed = cluster("abc", listed="abc").without("a", replaced=True)
+    assert removed.bootstrap_lists
+    assert not removed.with_bootstrap_list("a", []).bootstrap_lists
 
 
 @pytest.mark.parametrize("replaced", [False, True])
@@ -78,4 +92,5 @@ def test_problem_that_exists_already_is_recorded_and_blocks_no_repair() -> None:
     recorded = old.with_bootstrap_list("a", ["a", "b"])
     assert not bootstrap_refusal(old, recorded)
     assert not bootstrap_refusal(recorded, recorded.with_member(Member("b", "b", promote=True)))
+    assert bootstrap_refusal(recorded, recorded.with_member(Member("f", "f", promote=True)))
     assert recorded.with_bootstrap_list("a", ["b", "a"]) is recorded

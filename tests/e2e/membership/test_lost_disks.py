@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import ProcessCluster
+from tests.support.cli import meridian
 from tests.support.membership.checks import (
     assert_no_quorum,
     id_of,
@@ -105,6 +106,11 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
             cluster.add(name).start()
         assert "Remove cluster.bootstrap" in eu.wait_for("membership_change_waiting")["reason"]
         assert len(membership_of(cluster, "eu").members) == 1
+        eventually(lambda: WAITING in readiness(cluster["us"]))
+        for command in (["doctor"], ["cluster", "status"]):
+            output = meridian(*command, f"--config={cluster['us'].config_file}", cwd=tmp_path).stdout
+            assert WAITING in output
+            assert "no quorum" not in output
 
         cluster.remove_bootstrap()
         wait_for_voters(cluster, *MEMBERS)
@@ -158,6 +164,13 @@ def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_
         eu.start()
         eventually(lambda: not eu.is_running)
         assert "eu has cluster.bootstrap and does not list ap, sa" in eu.log_tail()
+
+
+def test_forced_removal_of_the_bootstrap_node_warns_about_its_configuration(cluster: ProcessCluster) -> None:
+    cluster["eu"].stop()
+    removal = cluster["us"].api("/cluster/members/eu/removal", {"force": True})
+    assert "Remove that setting before eu starts again" in removal.text
+    assert not membership_of(cluster, "us").bootstrap_lists
 
 
 @pytest.mark.slow

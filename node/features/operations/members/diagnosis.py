@@ -121,6 +121,8 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
         peer_port = member.peer_address.rpartition(":")[2]
         entries.append(f'"{member.name}={member.raft_address}/{peer_port}"')
     fix = f"Set cluster.members = [{', '.join(entries)}]."
+    if config.cluster.bootstrap and not membership.get(config.cluster.bootstrap):
+        fix += " Remove cluster.bootstrap."
 
     unknown = [member for member in listed if member != name and not membership.get(member)]
     if unknown:
@@ -237,6 +239,9 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
     if status.engine_problem:
         fix = "Look up this error in docs/how-to/run-on-etcd.md#troubleshoot."
         yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
+    elif status.joining_reason:
+        fix = "If the cluster exists already, run `meridian doctor` on one of its members."
+        yield Finding("error", "members", f"{status.reported_by}: {status.joining_reason}", fix)
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."
         if any(faults(row.checks, [Check.METADATA, Check.DISK]) for row in status.members if not row.alarm):
@@ -244,7 +249,7 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield Finding("error", "quorum", "the cluster has no quorum, so it accepts no writes", fix)
 
     for warning in status.warnings:
-        fix = "Use 3 or 5 voters in different regions: see `meridian cluster token` and `update --role`."
+        fix = "Use 3 or 5 voters in different regions: see docs/how-to/manage-members.md."
         yield Finding("warning", "voters", warning, fix)
     for row in status.members:
         is_shown_as_check = any(result.cause in row.alarm for result in faults(row.checks, [Check.STATE]))
@@ -253,7 +258,10 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         yield from check_member_health(row.member, member_problems(status, row))
         if row.certificate_expires_ms is not None:
             yield from check_member_expiry(row.member, row.certificate_expires_ms - now_ms)
-    yield from check_connections(status.links, status.members)
+
+    # The peer API of a member refuses a node that has not joined.
+    links = [link for link in status.links if link.port == "raft" or not status.joining_reason]
+    yield from check_connections(links, status.members)
     yield from check_access(status)
 
 

@@ -148,13 +148,17 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
     if name == services.config.node.name and services.config.cluster.members:
         raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
     first_id = ""
+    is_bootstrap_node = False
 
     def change(membership: Membership) -> Membership:
-        nonlocal first_id
+        nonlocal first_id, is_bootstrap_node
+        is_bootstrap_node |= name in membership.bootstrap_lists
         member = membership.get(name)
         if member is None and membership.last_removed(name) is None:
             raise MemberUnknown([name])
-        if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
+        if member is None:  # A replacement that never joined leaves its list behind.
+            return membership.with_bootstrap_list(name, ())
+        if first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
         first_id = member.id
         return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms())
@@ -163,6 +167,11 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
     await services.proposer.propose(RemoveLeaseHolder(name))
 
     warnings = voter_warnings(membership)
+    if is_bootstrap_node:
+        warnings.append(
+            f"{name} has cluster.bootstrap. Remove that setting before {name} starts again, or it creates a second "
+            "cluster if it and the nodes that it lists are empty"
+        )
     try:
         if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
             await services.keyring.rotate()

@@ -119,6 +119,14 @@ class ClusterStatus(Schema, frozen=True):
     engine_problem: str = ""
     time_ms: int = 0
 
+    @property
+    def joining_reason(self) -> str:
+        """If `reported_by` finds no quorum only as a node that has not joined, what it waits for. Otherwise ""."""
+        for row in self.members:
+            if row.member == self.reported_by and row.role == "joining" and not self.has_quorum:
+                return row.reason
+        return ""
+
 
 @calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)
 async def inspect(services: Services, request: NoArguments) -> MemberInspection:

@@ -64,7 +64,8 @@ def status(client: ApiClient, as_json: bool) -> None:
     else:
         name = f"cluster {result.cluster_id}" if result.cluster_id else "standalone node"
         name += " on etcd" if result.engine == "etcd" else ""
-        click.echo(f"{name}, cluster version {result.cluster_version}, as seen from {result.reported_by}\n")
+        title = "the known nodes" if result.joining_reason else f"{name}, cluster version {result.cluster_version}"
+        click.echo(f"{title}, as seen from {result.reported_by}\n")
         show_table(_COLUMNS, list(map(_row, result.members)))
         click.echo()
         for line in (*_problem_lines(result), *_quorum_lines(result), _blob_line(blobs)):
@@ -140,6 +141,9 @@ def _quorum_lines(result: ClusterStatus) -> Iterator[str]:
     voters = [member for member in result.members if member.voter]
     if not result.has_quorum and result.engine == "etcd":
         yield f"{result.reported_by} cannot use the log in etcd, so its writes fail: see {_ETCD_GUIDE}"
+        return
+    if result.joining_reason:
+        yield f"{result.reported_by} has not joined, so it cannot tell whether there is a quorum: run this on a member"
         return
     if not result.has_quorum:
         running = sum(_state(member) in {"up", "degraded", "waiting"} for member in voters)

@@ -32,11 +32,11 @@ _BUILDKIT_SUBJECT = "vnd.docker.reference.digest"  # An annotation of an attesta
 
 
 def entries_of(txn: ReadTxn, digest: Digest) -> set[Digest]:
-    """Return the direct entries of an index in any repository, even if it is deleted or has another media type there.
+    """Return the direct entries of an index in any repository, including a deleted one that can be restored.
 
-    This ignores what a writer can choose, and also who may read the index. Use it only for refusals.
+    This ignores who may read the index, so use it only for refusals.
     """
-    body = queries.stored_body(txn, digest)
+    body = queries.index_body(txn, digest)
     return entry_digests(body) if body else set()
 
 

@@ -139,7 +139,7 @@ def inspect_manifest(digest: Digest, row: ManifestRow) -> ManifestInfo:
 
 
 def entry_digests(body: bytes) -> set[Digest]:
-    """Return the entries that a manifest has if it is pushed as an index. There are none if that is impossible."""
+    """Return the entries of an index, without those whose digest this registry cannot store."""
     digests = set[Digest]()
     with suppress(InvalidManifest):
         for entry in _decode(body).manifests or ():

@@ -40,9 +40,14 @@ class AttachmentEdge(NamedTuple):
     digest: Digest
 
 
-def stored_body(txn: ReadTxn, digest: Digest) -> bytes | None:
-    """Return a manifest that any repository has or can still restore, or None. Raises ManifestDamaged."""
-    rows = txn.query("SELECT bytes FROM contents WHERE digest = ?", digest.packed)
+def index_body(txn: ReadTxn, digest: Digest) -> bytes | None:
+    """Return a manifest that any repository has as an index or can restore as one, or None. Raises ManifestDamaged."""
+    is_index = "content = c.id AND media_type IN (?2, ?3)"
+    query = (
+        f"SELECT c.bytes FROM contents c WHERE digest = ?1 AND (EXISTS (SELECT 1 FROM manifests WHERE {is_index})"
+        f" OR EXISTS (SELECT 1 FROM deleted_manifests WHERE {is_index}))"
+    )
+    rows = txn.query(query, digest.packed, OCI_INDEX, DOCKER_LIST)
     return verified_manifest(digest, rows[0][0]) if rows else None
 
 

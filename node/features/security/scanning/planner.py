@@ -51,7 +51,7 @@ from node.features.security.scanning.results import (
 from node.features.security.scanning.settings import SETTINGS_KINDS, ScanSettings
 from node.features.security.scanning.signatures import ADMISSION_KIND, SIGNER_KINDS, SignerSet
 from node.features.security.scanning.suppression.recording import link_entries
-from node.features.security.scanning.suppression.withdrawals import lacks_links, missing_writes
+from node.features.security.scanning.suppression.withdrawals import has_withdrawals, lacks_links, missing_writes
 from node.health.effects import NEEDED_FOR_JOBS, faults
 from node.management.controllers import Controller, ControllerContext
 from node.management.member_health import HealthRequest, member_health
@@ -74,7 +74,7 @@ _Manifest = tuple[RepositoryName, Digest]
 class _Work(NamedTuple):
     jobs: Assignments
     obsolete_sboms: list[_Manifest]
-    unlinked_indexes: list[Digest]  # The indexes that arrived after their VEX withdrawals.
+    to_link: list[Digest]  # These may be indexes that arrived after their VEX withdrawals.
 
 
 class _Planner:
@@ -173,7 +173,7 @@ class _Planner:
     async def _carry_out(self, work: _Work, priority: JobPriority) -> None:
         await assign(self._context.proposer, work.jobs, priority)
         with suppress(LogFull):  # The next examination of all manifests links them.
-            await link_entries(self._context, work.unlinked_indexes)
+            await link_entries(self._context, work.to_link)
         for repository, digest in work.obsolete_sboms:
             await self._context.proposer.propose(DeleteManifest(repository, digest))
 
@@ -205,8 +205,12 @@ class _Planner:
         if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
             jobs = self._without_rescans(txn, jobs)
         assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
-        unlinked = [digest for _, digest in manifests if lacks_links(txn, digest)]
-        return _Work(assignments, obsolete, unlinked)
+
+        digests = {digest for _, digest in manifests}
+        to_link = [digest for digest in digests if has_withdrawals(txn, digest)]
+        if priority is JobPriority.PUSH:  # A sweep also checks the deeper levels, in case a walk was interrupted.
+            to_link = [digest for digest in to_link if lacks_links(txn, digest)]
+        return _Work(assignments, obsolete, to_link)
 
     def _without_rescans(self, txn: ReadTxn, jobs: list[Job]) -> list[Job]:
         """After an upgrade, the leader has no index at first, and policies would refuse the rescanned images."""

@@ -124,10 +124,13 @@ def missing_writes(txn: ReadTxn, claims: Iterable[Claim]) -> Iterator[ResourceWr
                 yield ResourceWrite(WITHDRAWALS_KIND, name, msgspec.json.encode(updated), expected=version)
 
 
+def has_withdrawals(txn: ReadTxn, digest: Digest) -> bool:
+    """Return whether a manifest has records or links."""
+    return bool(_names(txn, f"{digest}."))
+
+
 def lacks_links(txn: ReadTxn, digest: Digest) -> bool:
-    """Return whether a manifest has records or links, and is an index with an entry that is not linked to it."""
-    if not _names(txn, f"{digest}."):
-        return False
+    """Return whether a manifest is an index with a direct entry that is not linked to it."""
     return bool(missing_links(txn, digest, entries_of(txn, digest)))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import PutManifest
+from consensus.state.commands import PutManifest, ResourceWrite, WriteResources
 from consensus.state.resources import list_resources
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.suppression import withdrawals
@@ -60,6 +60,13 @@ def untyped_index_of(image: Pushable) -> Pushable:
 async def push_cleared_image(node: ScanningNode, repository: str) -> None:
     await node.push(repository, IMAGE, "v1")
     await node.push(repository, attestation("not_affected", 1))
+
+
+async def push_sparse(node: ScanningNode, index: Pushable) -> None:
+    facts = parse_manifest(index.manifest, index.media_type).facts
+    digest = Digest.parse(index.digest)
+    push = PutManifest(RepositoryName("dev/app"), digest, len(index.manifest), index.manifest, facts, (), sparse=True)
+    await node.api.services.proposer.propose(push)
 
 
 async def wait_for_records(node: ScanningNode, count: int = 1) -> None:
@@ -204,10 +211,7 @@ async def test_withdrawal_is_recorded_for_the_digest_of_its_product(node: Scanni
 async def test_withdrawal_for_a_sparse_index_reaches_the_platforms_of_a_later_entry(node: ScanningNode) -> None:
     inner = index_of(IMAGE)
     outer = index_of(inner)
-    facts = parse_manifest(outer.manifest, outer.media_type).facts
-    digest = Digest.parse(outer.digest)
-    push = PutManifest(RepositoryName("dev/app"), digest, len(outer.manifest), outer.manifest, facts, (), sparse=True)
-    await node.api.services.proposer.propose(push)
+    await push_sparse(node, outer)
     await node.push("dev/app", attestation("affected", 2, subject=outer))
     await wait_for_records(node, 2)
 
@@ -263,6 +267,30 @@ async def test_nested_indexes_need_one_link_for_each_entry(node: ScanningNode) -
     await node.push("dev/copy", index, "v1")  # The planner examines every level again, before the next push.
     await node.push("dev/copy", attestation("affected", 2))
     await wait_for_records(node, 2 + depth)
+
+
+async def test_opaque_manifest_links_no_image_that_it_mentions(node: ScanningNode) -> None:
+    opaque = untyped_index_of(IMAGE)._replace(media_type="application/x-other", children=())
+    await node.push("stranger/app", opaque, "v1")
+    assert not await node.api.services.read(lambda txn: graph.entries_of(txn, Digest.parse(opaque.digest)))
+
+
+async def test_sweep_completes_the_links_below_a_deleted_index(node: ScanningNode) -> None:
+    inner = index_of(IMAGE)
+    outer = index_of(inner)
+    await node.push("dev/other", inner)
+    assert (await node.pull("dev/other", inner.digest, "DELETE")).status_code == 202
+    await push_sparse(node, outer)
+    withdrawal = attestation("affected", 2, subject=outer)
+    await node.push("dev/app", withdrawal)
+    await wait_for_records(node, 3)
+    await node.pull("dev/app", withdrawal.digest, "DELETE")
+
+    records = await node.api.services.read(lambda txn: list_resources(txn, WITHDRAWALS_KIND))
+    (last_link,) = (record.name for record in records if record.name.startswith(IMAGE.digest))
+    await node.api.services.proposer.propose(WriteResources((ResourceWrite(WITHDRAWALS_KIND, last_link, None),)))
+    await node.api.apply(source(KEY, repositories="**"))  # This starts a sweep.
+    await wait_for_records(node, 3)
 
 
 async def test_records_of_another_source_do_not_count_toward_the_limits_of_a_verdict(

@@ -43,7 +43,11 @@ TIMERS = {
     "operations/drills": ["the exit of the runner's process", "the retry of its interruption"],
     "operations/enrollment": ["other members to load their certificates"],
     "operations/faults": ["the fault file", "an injected delay", "the cache of that file", "the expiry of a fault"],
-    "operations/members": ["the retry of a membership change", "the releases of other members"],
+    "operations/members": [
+        "a leader on release 0.10",
+        "the retry of a membership change",
+        "the releases of other members",
+    ],
     "operations/regions": ["the health checks, for DNS", "the health checks, for the leadership"],
     "placement/gc": ["the CPU limit of the preview"],
     "placement/intents": ["the pending records in files"],

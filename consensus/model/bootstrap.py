@@ -36,7 +36,7 @@ def bootstrap_refusal(old: Membership, new: Membership) -> str:
         if _excess(new, listed) > _excess(old, listed):
             return (
                 f"this change is unsafe: {bootstrap_problem(new, node, listed)}. {bootstrap_fix(node)}. "
-                f"If it has lost its disk, run `meridian cluster remove {node} --force` first"
+                "If it has lost its disk, see docs/how-to/manage-members.md#update-the-bootstrap-node"
             )
     return ""
 

@@ -42,10 +42,10 @@ class AttachmentEdge(NamedTuple):
 
 def index_body(txn: ReadTxn, digest: Digest) -> bytes | None:
     """Return a manifest that any repository has as an index or can restore as one, or None. Raises ManifestDamaged."""
-    is_index = "content = c.id AND media_type IN (?2, ?3)"
     query = (
-        f"SELECT c.bytes FROM contents c WHERE digest = ?1 AND (EXISTS (SELECT 1 FROM manifests WHERE {is_index})"
-        f" OR EXISTS (SELECT 1 FROM deleted_manifests WHERE {is_index}))"
+        "SELECT c.bytes FROM contents c WHERE digest = ?1"
+        " AND (EXISTS (SELECT 1 FROM manifests WHERE content = c.id AND media_type IN (?2, ?3))"
+        " OR EXISTS (SELECT 1 FROM deleted_manifests WHERE content = c.id AND media_type IN (?2, ?3)))"
     )
     rows = txn.query(query, digest.packed, OCI_INDEX, DOCKER_LIST)
     return verified_manifest(digest, rows[0][0]) if rows else None

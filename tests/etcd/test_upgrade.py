@@ -27,4 +27,5 @@ def test_upgraded_cluster_adds_a_member(shared_etcd: EtcdCluster, tmp_path: Path
             load.wait_for_progress()
         assert not load.failures
 
+        cluster.remove_bootstrap()
         add_member(cluster, load)

@@ -2,6 +2,9 @@
 
 A bootstrap node creates a cluster whenever it and all the nodes that it lists are empty. They cannot tell lost disks
 from a first start, so the members that it does not list must not be able to accept writes without them.
+
+A node that has been removed can still start with its old configuration. Its list therefore applies until it joins again
+with another configuration, or until an operator confirms that it will not start with this one.
 """
 
 from __future__ import annotations
@@ -30,14 +33,26 @@ def bootstrap_fix(node: str) -> str:
     return f"Remove cluster.bootstrap from {node} or list all members there, and restart it"
 
 
+def forget_advice(node: str, command: str = "") -> str:
+    """Return how to drop the list of a node that is gone. `command` defaults to the removal of that node."""
+    command = command or f"remove {node}"
+    return (
+        f"Make sure that {node} never starts with cluster.bootstrap again, "
+        f"and then run `meridian cluster {command} --forget-bootstrap`"
+    )
+
+
 def bootstrap_refusal(old: Membership, new: Membership) -> str:
     """Return the problem that a change would cause or make worse, or ""."""
     for node, listed in new.bootstrap_lists.items():
-        if _excess(new, listed) > _excess(old, listed):
-            return (
-                f"this change is unsafe: {bootstrap_problem(new, node, listed)}. {bootstrap_fix(node)}. "
-                "If it has lost its disk, see docs/how-to/manage-members.md#update-the-bootstrap-node"
-            )
+        if _excess(new, listed) <= _excess(old, listed):
+            continue
+
+        problem = f"this change is unsafe: {bootstrap_problem(new, node, listed)}"
+        if old.get(node) is None:
+            return f"{problem}. It has been removed, but it may start again. {forget_advice(node)}"
+        if_lost = forget_advice(node, f"remove {node} --force")
+        return f"{problem}. {bootstrap_fix(node)}. If {node} is lost, do this instead: {if_lost}"
     return ""
 
 

@@ -119,7 +119,8 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         terms: The last MAX_TERMS leaders, oldest first. The leader maintains this field.
         time_ms, actor: The time and the origin of the last change, for its events.
         etcd: The etcd that orders the log, or that will after a migration.
-        bootstrap_lists: For each bootstrap node, the names in its `cluster.members` (see `bootstrap`).
+        bootstrap_lists: For each bootstrap node, the names in its `cluster.members` (see `bootstrap`). An entry
+            stays after its node is removed, because that node may start again.
     """
 
     cluster_id: _Text
@@ -193,21 +194,23 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     def _bootstrap_lists_without(self, name: str) -> dict[str, tuple[str, ...]]:
         return {node: listed for node, listed in self.bootstrap_lists.items() if node != name}
 
-    def without(self, name: str, *, replaced: bool = False, revoke_ms: int = 0) -> Membership:
+    def without(
+        self, name: str, *, replaced: bool = False, revoke_ms: int = 0, forget_bootstrap: bool = False
+    ) -> Membership:
         """Return the next version, in which a member is removed.
 
         If `revoke_ms` is the current Unix time in milliseconds, all certificates that exist for its name are revoked.
+        With `forget_bootstrap`, its entry in `bootstrap_lists` is deleted.
         """
         removed = [RemovedMember(member, replaced) for member in self.members if member.name == name]
         revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
-        is_about_to_rejoin = replaced and not revoke_ms
         return replace(
             self,
             version=self.version + 1,
             members=tuple(member for member in self.members if member.name != name),
             removed=(*self.removed, *removed)[-MAX_REMOVED:],
             revoked=self.revoked | revoked,
-            bootstrap_lists=self.bootstrap_lists if is_about_to_rejoin else self._bootstrap_lists_without(name),
+            bootstrap_lists=self._bootstrap_lists_without(name) if forget_bootstrap else self.bootstrap_lists,
         )
 
     def encode(self) -> bytes:

@@ -38,12 +38,15 @@ _HISTORY = ("wal", "state", "snapshots", "last-confirmed", ALARM_FILE)
 
 
 @contextmanager
-def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, StateMachine]]:
+def new_cluster(
+    config: Config, identity: NodeIdentity, *, keep_bootstrap_lists: bool = False
+) -> Iterator[tuple[Path, StateMachine]]:
     """Make this node the only member of a new cluster, which starts with all of the node's data.
 
     `identity` is the node's current identity, as a standalone node or as a member. `config.cluster.members` must have
     the node's addresses. Every entry in the log is applied, because an entry that is not known to be committed may
-    have been acknowledged. All former members are recorded as removed, and the others' certificates as revoked.
+    have been acknowledged. All former members are recorded as removed, and the others' certificates as revoked. With
+    `keep_bootstrap_lists`, the member lists of their bootstrap nodes apply to the new cluster too.
 
     The block gets a directory for further files to put into the data directory, and the new state. Nothing changes
     unless the block succeeds.
@@ -60,6 +63,8 @@ def new_cluster(config: Config, identity: NodeIdentity) -> Iterator[tuple[Path, 
             member_id = load_identity(staging / "wal").id
             founder = replace(configured_member(config, member_id), voter=True)
             old = state.membership() or Membership(identity.cluster_id, 0, ())
+            if not keep_bootstrap_lists:
+                old = replace(old, bootstrap_lists={})
             membership = replace(_first_membership(old, founder, identity), etcd=initial_etcd_target(config))
             membership = membership.with_bootstrap_list(founder.name, bootstrap_list(config))
             if not identity.member:
@@ -140,7 +145,6 @@ def _first_membership(membership: Membership, founder: Member, identity: NodeIde
     cluster_id = entropy.token_bytes(16).hex() if identity.member else identity.cluster_id
     for member in membership.members:
         membership = membership.without(member.name, revoke_ms=0 if member.name == founder.name else now_ms)
-    membership = replace(membership, bootstrap_lists={})
     return replace(membership.with_member(founder), cluster_id=cluster_id, terms=(), time_ms=now_ms, actor="operator")
 
 

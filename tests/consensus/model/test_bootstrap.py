@@ -80,11 +80,34 @@ def test_list_of_a_replacement_that_never_joined_can_be_cleared() -> None:
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_lost_bootstrap_node_can_be_removed_with_its_list(replaced: bool) -> None:
+def test_unsafe_removal_of_a_lost_bootstrap_node_needs_a_confirmation(replaced: bool) -> None:
     old = cluster("abcd", listed="ab")
-    new = old.without("a", replaced=replaced, revoke_ms=1)
+    unconfirmed = old.without("a", replaced=replaced, revoke_ms=1)
+    assert "`meridian cluster remove a --force --forget-bootstrap`" in bootstrap_refusal(old, unconfirmed)
+
+    new = old.without("a", replaced=replaced, revoke_ms=1, forget_bootstrap=True)
     assert not bootstrap_refusal(old, new)
     assert not new.with_bootstrap_list("a", ["a", "b"]).bootstrap_lists
+
+
+@pytest.mark.parametrize("etcd", [None, ETCD])
+def test_no_sequence_of_accepted_changes_lets_the_unlisted_members_write_by_themselves(etcd: EtcdTarget | None) -> None:
+    pending = [replace(cluster("abc", listed="abc"), etcd=etcd)]
+    visited = set()
+    while pending:
+        old = pending.pop()
+        state = (old.members, tuple(old.bootstrap_lists))
+        if state in visited:
+            continue
+        visited.add(state)
+
+        unlisted_voters = sum(voter.name not in "abc" for voter in old.voters)
+        needed_voters = 1 if etcd else len(old.voters) // 2 + 1
+        assert unlisted_voters < needed_voters, old
+
+        changes = [old.without(member.name, revoke_ms=1) for member in old.members]
+        changes += [old.with_member(Member(name, name, voter=voter)) for name in "abcde" for voter in (False, True)]
+        pending += [new for new in changes if new.voters and not bootstrap_refusal(old, new)]
 
 
 def test_problem_that_exists_already_is_recorded_and_blocks_no_repair() -> None:

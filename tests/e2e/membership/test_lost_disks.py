@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.cluster import ProcessCluster
-from tests.support.cli import meridian
+from tests.support.cli import fails, meridian, succeeds
 from tests.support.membership.checks import (
     assert_no_quorum,
     id_of,
@@ -153,6 +153,9 @@ def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_
         demotion = us.api("/cluster/members/eu", {"role": "learner"})
         assert demotion.status_code == 409
         assert "Remove cluster.bootstrap from eu" in demotion.text
+        forced_removal = us.api("/cluster/members/eu/removal", {"force": True})
+        assert forced_removal.status_code == 409
+        assert "--force --forget-bootstrap" in forced_removal.text
 
         eu.configure({"cluster.bootstrap": ""})
         eu.start_and_wait()
@@ -166,11 +169,46 @@ def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_
         assert "eu has cluster.bootstrap and does not list ap, sa" in eu.log_tail()
 
 
-def test_forced_removal_of_the_bootstrap_node_warns_about_its_configuration(cluster: ProcessCluster) -> None:
-    cluster["eu"].stop()
-    removal = cluster["us"].api("/cluster/members/eu/removal", {"force": True})
-    assert "Remove that setting before eu starts again" in removal.text
-    assert not membership_of(cluster, "us").bootstrap_lists
+@pytest.mark.parametrize("options", [["--force"], pytest.param([], marks=pytest.mark.slow)], ids=["forced", "graceful"])
+def test_list_of_a_removed_bootstrap_node_applies_until_it_is_forgotten(
+    cluster: ProcessCluster, options: list[str]
+) -> None:
+    us = cluster["us"]
+    remove = ("cluster", "remove", f"--config={us.config_file}")
+    assert "eu is still a member" in fails(us.directory, 1, *remove, "eu", "--forget-bootstrap")
+    advice = "`meridian cluster remove eu --forget-bootstrap`"
+    for _ in range(2):  # Repeating the command confirms nothing.
+        removal = meridian(*remove, "eu", *options, cwd=us.directory)
+        assert removal.returncode == 0, removal.stderr
+        assert advice in removal.stderr
+    meridian(*remove, "ap", cwd=us.directory).check_returncode()
+
+    for name in ("sa", "af"):
+        cluster.add(name).start()
+    eventually(lambda: advice in us.log_tail())
+    assert len(membership_of(cluster, "us").members) <= 2
+
+    succeeds(us.directory, *remove, "eu", "--forget-bootstrap")
+    wait_for_voters(cluster, "us", "sa", "af")
+
+
+@pytest.mark.slow
+@pytest.mark.raft_only
+def test_recovery_on_a_node_that_the_bootstrap_node_does_not_list_needs_a_confirmation(cluster: ProcessCluster) -> None:
+    us = cluster["us"]
+    sa = cluster.add("sa")
+    sa.start_and_wait()
+    wait_for_voters(cluster, *cluster.nodes)
+    cluster.kill(cluster.nodes)
+
+    recover = ("cluster", "recover", "--yes")
+    assert "eu has cluster.bootstrap and does not list sa" in fails(sa.directory, 1, *recover)
+    assert len(membership_of(cluster, "sa").members) == 4
+    succeeds(sa.directory, *recover, "--forget-bootstrap")
+    assert not membership_of(cluster, "sa").bootstrap_lists
+
+    succeeds(us.directory, *recover)
+    assert membership_of(cluster, "us").bootstrap_lists == {"eu": ("ap", "eu", "us")}
 
 
 @pytest.mark.slow

@@ -96,6 +96,31 @@ def test_cluster_forms_rotates_its_key_and_changes_its_members(
     assert (read_tag(sa, "v1"), admins_created(cluster)) == (b"content", 1)
 
 
+@pytest.mark.raft_only
+def test_lost_bootstrap_node_whose_list_blocks_its_replacement_is_replaced_as_the_guide_says(
+    cluster: ProcessCluster,
+) -> None:
+    eu, us, ap = cluster.nodes.values()
+    start(eu, us, ap)
+    push_tag(eu, "v1")
+    start(cluster.add("sa"), cluster.add("af"))
+    wait_for_voters(cluster, *cluster.nodes)
+    us.api("/cluster/members/ap", {"role": "learner"}).raise_for_status()
+    eu.wipe()
+    eu.start()
+    advice = "meridian cluster remove eu --force --forget-bootstrap"
+    eventually(lambda: any(advice in node.log_tail() for node in cluster.nodes.values()))
+
+    eu.stop()
+    eu.configure({"cluster.bootstrap": "", "cluster.role": "voter"})
+    run(us, *advice.split()[1:])
+    eventually(lambda: clock.wall_ms() > 1000 * membership_of(cluster, "us").revoked["eu"])
+    run(eu, "cluster", "rejoin", "--yes")
+    start(eu)
+    assert not wait_for_voters(cluster, "eu", "us", "sa", "af").bootstrap_lists
+    assert read_tag(eu, "v1") == b"content"
+
+
 def test_cluster_is_recovered_and_then_restored_from_a_backup(cluster: ProcessCluster, tmp_path: Path) -> None:
     eu, us, ap = cluster.nodes.values()
     start(eu, us, ap)

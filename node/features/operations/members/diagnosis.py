@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from consensus.model.bootstrap import bootstrap_problem
+from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem, forget_advice
 from consensus.model.members import Membership
 from node.cluster.store_owner import FOREIGN
 from node.config.addresses import is_loopback
@@ -139,6 +139,21 @@ def check_member_list(config: Config, membership: Membership) -> Iterator[Findin
     elif bootstrap_list(config) == (name,):
         problem = "no node can join, because this one has cluster.bootstrap and lists only itself"
         yield Finding("hint", "members", problem, "To add a member, remove cluster.bootstrap, and restart this node.")
+
+    yield from _check_other_bootstrap_nodes(name, membership)
+
+
+def _check_other_bootstrap_nodes(this_node: str, membership: Membership) -> Iterator[Finding]:
+    for node, listed in membership.bootstrap_lists.items():
+        if node == this_node:
+            continue
+        is_removed = membership.get(node) is None
+        fix = forget_advice(node) if is_removed else bootstrap_fix(node)
+        if problem := bootstrap_problem(membership, node, listed):
+            yield Finding("error", "members", problem, f"{fix}.")
+        elif is_removed:
+            problem = f"the member list of the removed bootstrap node {node} still limits membership changes"
+            yield Finding("hint", "members", problem, f"{fix}.")
 
 
 def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:

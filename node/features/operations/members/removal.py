@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.bootstrap import bootstrap_refusal
+from consensus.model.bootstrap import bootstrap_refusal, forget_advice
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
@@ -57,9 +57,16 @@ class MemberRequest(ApiRequest, frozen=True):
 
 
 class RemovalRequest(MemberRequest, frozen=True):
-    """A request to remove a member. With `force`, the member is declared lost, and its blobs are not copied first."""
+    """A request to remove a member.
+
+    Attributes:
+        force: Declare the member lost, and do not copy its blobs first.
+        forget_bootstrap: Confirm that a lost or removed member never starts with `cluster.bootstrap` again, so that its
+            member list no longer limits membership changes.
+    """
 
     force: bool = False
+    forget_bootstrap: bool = False
 
 
 class Removal(Schema, frozen=True):
@@ -92,7 +99,12 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
     """
     name = request.member
     if request.force:
-        return await remove_by_force(services, name)
+        return await remove_by_force(services, name, forget_bootstrap=request.forget_bootstrap)
+    if request.forget_bootstrap:
+        await change_membership(services.read, services.metadata, partial(_without_bootstrap_list, name))
+        await services.proposer.propose(RemoveLeaseHolder(name))
+        return Removal(name, removed=True)
+
     removal = await get_removal.handler(services, request)
     if removal.blocked:
         raise Conflict(f"cannot remove {name}: {removal.blocked}")
@@ -114,12 +126,12 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
 
     if is_this_member and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
-        return Removal(name, removed=True, warnings=tuple(voter_warnings(membership.without(name))))
+        return Removal(name, removed=True, warnings=tuple(_warnings(membership.without(name), name)))
     if membership.get(name) is None and membership.last_removed(name):
         if is_this_member:
             return Removal(name, leaving=True)
         await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
-        return Removal(name, removed=True, warnings=tuple(voter_warnings(membership)))
+        return Removal(name, removed=True, warnings=tuple(_warnings(membership, name)))
 
     require_member(membership, name)
     layout = await survey_layout(services.config, services.cluster, services.this_member.read)
@@ -135,43 +147,40 @@ async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
     return Removal(request.member)
 
 
-async def remove_by_force(services: Services, name: str, *, replaced: bool = False) -> Removal:
+async def remove_by_force(
+    services: Services, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
+) -> Removal:
     """Declare a member lost: remove it, revoke its certificates, and replace the secret and signing keys.
 
     Repeating this for a removed member lists the images again. With `replaced`, the next node that joins under the
-    name takes over the member's role.
+    name takes over the member's role. For `forget_bootstrap`, see `RemovalRequest`.
 
     Raises:
-        Conflict: it is this member, or the cluster would lose its quorum.
+        Conflict: it is this member, the cluster would lose its quorum, or a bootstrap node would list too few voters.
         MemberUnknown: the cluster has never had such a member.
     """
     if name == services.config.node.name and services.config.cluster.members:
         raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
     first_id = ""
-    is_bootstrap_node = False
 
     def change(membership: Membership) -> Membership:
-        nonlocal first_id, is_bootstrap_node
-        is_bootstrap_node |= name in membership.bootstrap_lists
+        nonlocal first_id
         member = membership.get(name)
+        if member is None and forget_bootstrap:
+            return _without_bootstrap_list(name, membership)
         if member is None and membership.last_removed(name) is None:
             raise MemberUnknown([name])
-        if member is None:  # A replacement that never joined leaves its list behind.
-            return membership.with_bootstrap_list(name, ())
-        if first_id not in ("", member.id):  # A node with the same name may have joined since.
+        if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
         first_id = member.id
-        return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms())
+        return membership.without(
+            name, replaced=replaced, revoke_ms=clock.cluster_ms(), forget_bootstrap=forget_bootstrap
+        )
 
     membership = await change_membership(services.read, services.metadata, change)
     await services.proposer.propose(RemoveLeaseHolder(name))
 
-    warnings = voter_warnings(membership)
-    if is_bootstrap_node:
-        warnings.append(
-            f"{name} has cluster.bootstrap. Remove that setting before {name} starts again, or it creates a second "
-            "cluster if it and the nodes that it lists are empty"
-        )
+    warnings = _warnings(membership, name)
     try:
         if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
             await services.keyring.rotate()
@@ -185,6 +194,25 @@ async def remove_by_force(services: Services, name: str, *, replaced: bool = Fal
     counts = await BlobCounts().updated(services.this_member.read)
     safety = await assess(services.this_member.read, services.cluster, layout, counts)
     return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
+
+
+def _without_bootstrap_list(name: str, membership: Membership) -> Membership:
+    if membership.get(name):
+        raise Conflict(
+            f"--forget-bootstrap is for a lost or removed member, but {name} is still a member. "
+            "Remove it without that option first, or add --force if it is lost"
+        )
+    if name not in membership.bootstrap_lists and membership.last_removed(name) is None:
+        raise MemberUnknown([name])
+    return membership.with_bootstrap_list(name, ())
+
+
+def _warnings(membership: Membership, removed_name: str) -> list[str]:
+    warnings = voter_warnings(membership)
+    if removed_name in membership.bootstrap_lists:
+        problem = f"{removed_name} has cluster.bootstrap, so its member list still limits membership changes"
+        warnings.append(f"{problem}. {forget_advice(removed_name)}")
+    return warnings
 
 
 async def remove_leaving_members(context: ControllerContext) -> None:

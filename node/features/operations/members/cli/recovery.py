@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from consensus.model.bootstrap import forget_advice
 from consensus.model.members import Member
 from consensus.state.machine import StateMachine
 from consensus.system import atomic_file
@@ -122,9 +123,12 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
 
 
 @click.command("recover")
+@click.option(
+    "--forget-bootstrap", is_flag=True, help="Confirm that no other node starts with its old cluster.bootstrap again."
+)
 @config_option
 @yes_option
-def recover(path: Path | None, yes: bool) -> None:
+def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
     """Make a new cluster from this node after the quorum is lost for good.
 
     Stop all surviving members, and run this on the one with the highest log index. The command shows that index and
@@ -137,7 +141,10 @@ def recover(path: Path | None, yes: bool) -> None:
     """
     from node.metadata import offline
 
-    with _stopped_member(path) as (config, identity), offline.new_cluster(config, identity) as (_, state):
+    with (
+        _stopped_member(path) as (config, identity),
+        offline.new_cluster(config, identity, keep_bootstrap_lists=not forget_bootstrap) as (_, state),
+    ):
         if state.applied <= 1:
             raise click.ClickException(
                 f"{config.node.name} has no metadata: choose another member, or restore a backup"
@@ -145,6 +152,8 @@ def recover(path: Path | None, yes: bool) -> None:
         others = _other_members(config, state)
         _refuse_if_any_is_running(config, others)
         _describe_loss(config, state, others)
+        if not forget_bootstrap:
+            _refuse_if_unlisted(config.node.name, state)
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
 
@@ -179,6 +188,17 @@ def _refuse_if_any_is_running(config: Config, others: list[Member]) -> None:
             f"other members are still running: {', '.join(running)}. Stop them first. If they have a quorum, "
             "do not recover the cluster, but this node: see docs/how-to/recover-a-node.md"
         )
+
+
+def _refuse_if_unlisted(survivor: str, state: StateMachine) -> None:
+    membership = state.membership()
+    bootstrap_lists = membership.bootstrap_lists if membership else {}
+    for node, listed in bootstrap_lists.items():
+        if survivor not in listed:
+            raise click.ClickException(
+                f"{node} has cluster.bootstrap and does not list {survivor} in cluster.members, so it could create a "
+                f"second, empty cluster beside the recovered one. {forget_advice(node, 'recover')}"
+            )
 
 
 def _describe_loss(config: Config, state: StateMachine, others: list[Member]) -> None:

@@ -23,9 +23,14 @@ PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress un
 @click.argument("member")
 @click.option("--force", is_flag=True, help="Declare the member lost, and do not copy its blobs first.")
 @click.option("--cancel", is_flag=True, help="Cancel a removal that is not complete.")
+@click.option(
+    "--forget-bootstrap",
+    is_flag=True,
+    help="Confirm that the lost or removed member never starts with cluster.bootstrap again.",
+)
 @pass_client
 @json_option
-def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: bool) -> None:
+def remove(client: ApiClient, member: str, force: bool, cancel: bool, forget_bootstrap: bool, as_json: bool) -> None:
     """Remove a member from the cluster, and revoke its certificate.
 
     MEMBER stops taking uploads, and the blobs that only it has are copied to other members before it is removed. The
@@ -42,17 +47,22 @@ def remove(client: ApiClient, member: str, force: bool, cancel: bool, as_json: b
 
     if force and cancel:
         raise click.UsageError("--force and --cancel cannot be combined")
+    if forget_bootstrap and cancel:
+        raise click.UsageError("--forget-bootstrap and --cancel cannot be combined")
     client.timeout = SLOW_TIMEOUT_SECONDS
     if cancel:
         result = client.call(removal.cancel_removal, removal.MemberRequest(member=member))
     else:
-        started = client.call(removal.remove_member, removal.RemovalRequest(member=member, force=force))
+        request = removal.RemovalRequest(member=member, force=force, forget_bootstrap=forget_bootstrap)
+        started = client.call(removal.remove_member, request)
         result = _wait(client, started)
     if as_json:
         show_json(result)
         return
 
     click.echo(f"{member} has been removed" if result.removed else f"{member} stays in the cluster")
+    if forget_bootstrap:
+        click.echo("its member list does not limit membership changes")
     if force:
         show_images(result.images, truncated=result.truncated)
     for warning in result.warnings:

@@ -93,6 +93,14 @@ def test_bootstrap_node_that_lists_only_itself_explains_how_to_grow() -> None:
     expect(diagnosis.check_member_list(alone, MEMBERSHIP.without("us")), "hint: no node can join")
 
 
+def test_other_members_report_a_bootstrap_node_that_is_unsafe_or_removed() -> None:
+    this_node = config(cluster={"members": [EU]})
+    unsafe = MEMBERSHIP.with_bootstrap_list("us", ["us"])
+    expect(diagnosis.check_member_list(this_node, unsafe), "error: us has cluster.bootstrap and does not list node-1")
+    removed = MEMBERSHIP.with_bootstrap_list("us", ["us", "node-1"]).without("us")
+    expect(diagnosis.check_member_list(this_node, removed), "hint: *removed bootstrap node us")
+
+
 def test_only_voter_must_list_a_learner_if_it_may_bootstrap() -> None:
     membership = MEMBERSHIP.with_member(Member("us", "us", voter=False))
     alone = config(cluster={"members": [EU], "bootstrap": "node-1"})

@@ -5,6 +5,9 @@ from a first start, so the members that it does not list must not be able to acc
 
 A node that has been removed can still start with its old configuration. Its list therefore applies until it joins again
 with another configuration, or until an operator confirms that it will not start with this one.
+
+Only the latest list of each name is known. The rule cannot cover an older configuration, or the old machine of a member
+that has been replaced.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ def forget_advice(node: str, command: str = "") -> str:
     """Return how to drop the list of a node that is gone. `command` defaults to the removal of that node."""
     command = command or f"remove {node}"
     return (
-        f"Make sure that {node} never starts with cluster.bootstrap again, "
+        f"Make sure that {node} never starts with its old configuration again, "
         f"and then run `meridian cluster {command} --forget-bootstrap`"
     )
 

@@ -212,6 +212,29 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     assert check_credentials(config_of(us)) == []
 
 
+@pytest.mark.slow
+def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repeated(machine: Machines) -> None:
+    eu, us, ap = map(machine, ("eu", "us", "ap"))
+    with runbook("set-up-a-cluster.md", "Create a cluster with join tokens") as book:
+        launch(eu, book, "cluster create")
+        wait_ready(eu)
+        first, second = succeeds(eu.directory, *book.arguments("cluster token"), "--role=learner").split()
+        launch(us, book, "cluster join", first)
+        launch(ap, book, "cluster join", second)
+    wait_ready(us, ap)
+    us.stop()
+    ap.stop()
+    old_keys = set(eu.data_dir.glob("keys/*"))
+
+    assert "the secret key was not replaced" in meridian("cluster", "replace", "us-1", cwd=eu.directory).stderr
+    assert set(eu.data_dir.glob("keys/*")) == old_keys
+
+    ap.start()
+    wait_ready(ap)
+    eventually(lambda: eu.api("/cluster/replacements", {"member": "us-1"}).json().get("warnings") == [])
+    assert set(eu.data_dir.glob("keys/*")) > old_keys
+
+
 def _rotate(eu: NodeProcess, us: NodeProcess, ap: NodeProcess) -> None:
     old, old_tls = read_certificate(config_of(eu)).issuer, client_context(config_of(us))()
     ap.stop()

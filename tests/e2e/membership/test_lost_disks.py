@@ -194,6 +194,26 @@ def test_list_of_a_removed_bootstrap_node_applies_until_it_is_forgotten(
 
 @pytest.mark.slow
 @pytest.mark.raft_only
+def test_two_lost_bootstrap_nodes_do_not_block_each_others_removal(cluster: ProcessCluster) -> None:
+    eu, us, ap = cluster.nodes.values()
+    us.stop()
+    us.configure({"cluster.bootstrap": "us"})
+    us.start_and_wait()
+    for name in ("sa", "af", "me"):
+        cluster.add(name).start_and_wait()
+    wait_for_voters(cluster, *cluster.nodes)
+    eventually(lambda: len(membership_of(cluster, "ap").bootstrap_lists) == 2)
+    eu.stop()
+    us.stop()
+
+    remove = ("cluster", "remove", "--force", "--forget-bootstrap")
+    assert "remove us --force --forget-bootstrap" in fails(ap.directory, 1, *remove, "eu")
+    for name in ("us", "eu"):
+        meridian(*remove, name, cwd=ap.directory).check_returncode()
+
+
+@pytest.mark.slow
+@pytest.mark.raft_only
 def test_recovery_on_a_node_that_the_bootstrap_node_does_not_list_needs_a_confirmation(cluster: ProcessCluster) -> None:
     us = cluster["us"]
     sa = cluster.add("sa")
@@ -202,7 +222,9 @@ def test_recovery_on_a_node_that_the_bootstrap_node_does_not_list_needs_a_confir
     cluster.kill(cluster.nodes)
 
     recover = ("cluster", "recover", "--yes")
-    assert "eu has cluster.bootstrap and does not list sa" in fails(sa.directory, 1, *recover)
+    refusal = meridian(*recover, cwd=sa.directory)
+    assert refusal.returncode == 1
+    assert "eu has cluster.bootstrap and does not list sa" in refusal.stderr
     assert len(membership_of(cluster, "sa").members) == 4
     succeeds(sa.directory, *recover, "--forget-bootstrap")
     assert not membership_of(cluster, "sa").bootstrap_lists

@@ -33,7 +33,7 @@ from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
-from node.features.operations.members.removal import remove_by_force
+from node.features.operations.members.removal import declare_lost, revoke_access
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
@@ -148,6 +148,12 @@ class NewTokens(Schema, frozen=True):
     expires: Time
 
 
+class Replacement(NewTokens, frozen=True):
+    """The token for the replacement of a member, and warnings about that member's removal."""
+
+    warnings: tuple[str, ...] = ()
+
+
 @operation("POST", "/cluster/tokens", Action.MANAGE, Conflict, SecretUnavailable)
 async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
     """Create single-use tokens with which new nodes join the cluster."""
@@ -157,7 +163,7 @@ async def create_tokens(services: Services, request: TokenRequest) -> NewTokens:
 
 
 @operation("POST", "/cluster/replacements", Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
-async def replace_member(services: Services, request: ReplaceRequest) -> NewTokens:
+async def replace_member(services: Services, request: ReplaceRequest) -> Replacement:
     """Remove a member that is not responding, and create a token with which a node takes over its name and role."""
     name = request.member
     authority = await _settled_authority(services)
@@ -166,14 +172,21 @@ async def replace_member(services: Services, request: ReplaceRequest) -> NewToke
     if member := state.membership.get(name):
         if await _is_responding(services, name):
             raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
-        await remove_by_force(services, name, replaced=True)
+        await declare_lost(services, name, replaced=True)
+        warnings = await revoke_access(services, name)
     elif removed := state.membership.last_removed(name):
         member = removed.member
+        # An earlier request may have ended before it replaced the keys.
+        warnings = await revoke_access(services, name) if removed.replaced else []
     else:
         raise MemberUnknown([name])
 
+    if name in state.membership.bootstrap_lists:
+        warnings.append(f"the old {name} has cluster.bootstrap, so make sure that it never starts again")
+
     stored = StoredToken(clock.cluster_ms() + 1000 * request.ttl_seconds, member.role, name, member.region)
-    return await _create(services, authority, stored, count=1)
+    created = await _create(services, authority, stored, count=1)
+    return Replacement(created.tokens, created.expires, tuple(warnings))
 
 
 async def _is_responding(services: Services, member: str) -> bool:

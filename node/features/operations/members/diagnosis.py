@@ -152,8 +152,8 @@ def _check_other_bootstrap_nodes(this_node: str, membership: Membership) -> Iter
         if problem := bootstrap_problem(membership, node, listed):
             yield Finding("error", "members", problem, f"{fix}.")
         elif is_removed:
-            problem = f"the member list of the removed bootstrap node {node} still limits membership changes"
-            yield Finding("hint", "members", problem, f"{fix}.")
+            problem = f"the member list of the removed bootstrap node {node} can block joins and other changes"
+            yield Finding("warning", "members", problem, f"{fix}.")
 
 
 def check_member_health(member: str, results: Sequence[CheckResult]) -> Iterator[Finding]:
@@ -255,7 +255,10 @@ def check_cluster(status: ClusterStatus, now_ms: int) -> Iterator[Finding]:
         fix = "Look up this error in docs/how-to/run-on-etcd.md#troubleshoot."
         yield Finding("error", "etcd", f"{status.reported_by}: {status.engine_problem}", fix)
     elif status.joining_reason:
-        fix = "If the cluster exists already, run `meridian doctor` on one of its members."
+        fix = (
+            "If the cluster exists already, run `meridian doctor` on one of its members. "
+            "Delete removed members from this node's cluster.members, and do not start them."
+        )
         yield Finding("error", "members", f"{status.reported_by}: {status.joining_reason}", fix)
     elif not status.has_quorum:
         fix = "Start or reconnect the voters that are down. If they are lost for good, use `meridian cluster recover`."

@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.bootstrap import bootstrap_refusal, forget_advice
+from consensus.model.bootstrap import bootstrap_problem, bootstrap_refusal, forget_advice
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
@@ -61,8 +61,8 @@ class RemovalRequest(MemberRequest, frozen=True):
 
     Attributes:
         force: Declare the member lost, and do not copy its blobs first.
-        forget_bootstrap: Confirm that a lost or removed member never starts with `cluster.bootstrap` again, so that its
-            member list no longer limits membership changes.
+        forget_bootstrap: Confirm that a lost or removed member never starts with its old configuration again, so that
+            its member list no longer limits membership changes.
     """
 
     force: bool = False
@@ -99,7 +99,7 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
     """
     name = request.member
     if request.force:
-        return await remove_by_force(services, name, forget_bootstrap=request.forget_bootstrap)
+        return await _remove_by_force(services, request)
     if request.forget_bootstrap:
         await change_membership(services.read, services.metadata, partial(_without_bootstrap_list, name))
         await services.proposer.propose(RemoveLeaseHolder(name))
@@ -147,13 +147,26 @@ async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
     return Removal(request.member)
 
 
-async def remove_by_force(
-    services: Services, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
-) -> Removal:
-    """Declare a member lost: remove it, revoke its certificates, and replace the secret and signing keys.
+async def _remove_by_force(services: Services, request: RemovalRequest) -> Removal:
+    """Remove a lost member. Repeating this replaces the keys and lists the images again."""
+    name = request.member
+    membership = await declare_lost(services, name, forget_bootstrap=request.forget_bootstrap)
+    warnings = _warnings(membership, name)
+    warnings += await revoke_access(services, name)
 
-    Repeating this for a removed member lists the images again. With `replaced`, the next node that joins under the
-    name takes over the member's role. For `forget_bootstrap`, see `RemovalRequest`.
+    layout = await survey_layout(services.config, services.cluster, services.read)
+    counts = await BlobCounts().updated(services.this_member.read)
+    safety = await assess(services.this_member.read, services.cluster, layout, counts)
+    return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
+
+
+async def declare_lost(
+    services: Services, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
+) -> Membership:
+    """Remove a member, revoke its certificates, and return the new membership. Call `revoke_access` next.
+
+    With `replaced`, the next node that joins under the name takes over the member's role. For `forget_bootstrap`, see
+    `RemovalRequest`.
 
     Raises:
         Conflict: it is this member, the cluster would lose its quorum, or a bootstrap node would list too few voters.
@@ -161,39 +174,43 @@ async def remove_by_force(
     """
     if name == services.config.node.name and services.config.cluster.members:
         raise Conflict(f"{name} cannot declare itself lost: send the request to another member")
+    if forget_bootstrap:
+        # This comes first, so that two lost bootstrap nodes cannot block each other's removal. The removal deletes the
+        # list again, because a member that is still running records it again.
+        await change_membership(services.read, services.metadata, lambda old: old.with_bootstrap_list(name, ()))
     first_id = ""
 
     def change(membership: Membership) -> Membership:
         nonlocal first_id
         member = membership.get(name)
-        if member is None and forget_bootstrap:
-            return _without_bootstrap_list(name, membership)
         if member is None and membership.last_removed(name) is None:
             raise MemberUnknown([name])
         if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
         first_id = member.id
-        return membership.without(
-            name, replaced=replaced, revoke_ms=clock.cluster_ms(), forget_bootstrap=forget_bootstrap
-        )
+        now_ms = clock.cluster_ms()
+        return membership.without(name, replaced=replaced, revoke_ms=now_ms, forget_bootstrap=forget_bootstrap)
 
-    membership = await change_membership(services.read, services.metadata, change)
+    return await change_membership(services.read, services.metadata, change)
+
+
+async def revoke_access(services: Services, name: str) -> list[str]:
+    """End a lost member's read lease, replace the secret and signing keys, and return warnings for the operator."""
     await services.proposer.propose(RemoveLeaseHolder(name))
 
-    warnings = _warnings(membership, name)
+    warnings = []
     try:
         if await services.read(lambda txn: list_resources(txn, KEY_KIND, limit=1)):
             await services.keyring.rotate()
     except SecretUnavailable:
-        warnings.append("the secret key was not replaced, because a member is unreachable: repeat this command later")
+        warnings.append(
+            "the secret key was not replaced, because a member is unreachable: repeat this command later, "
+            f"before another node joins as {name}"
+        )
     if await services.read(signing_keys.read_keys):
         await signing_keys.rotate(services.read, services.proposer, services.keyring, revoke=True)
         warnings.append("the token signing key was replaced, so users who logged in before must log in again")
-
-    layout = await survey_layout(services.config, services.cluster, services.read)
-    counts = await BlobCounts().updated(services.this_member.read)
-    safety = await assess(services.this_member.read, services.cluster, layout, counts)
-    return Removal(name, removed=True, warnings=tuple(warnings), images=safety.images, truncated=safety.truncated)
+    return warnings
 
 
 def _without_bootstrap_list(name: str, membership: Membership) -> Membership:
@@ -209,9 +226,10 @@ def _without_bootstrap_list(name: str, membership: Membership) -> Membership:
 
 def _warnings(membership: Membership, removed_name: str) -> list[str]:
     warnings = voter_warnings(membership)
-    if removed_name in membership.bootstrap_lists:
-        problem = f"{removed_name} has cluster.bootstrap, so its member list still limits membership changes"
-        warnings.append(f"{problem}. {forget_advice(removed_name)}")
+    if listed := membership.bootstrap_lists.get(removed_name):
+        reminder = f"{removed_name} has cluster.bootstrap, so its member list still limits membership changes"
+        problem = bootstrap_problem(membership, removed_name, listed) or reminder
+        warnings.append(f"{problem}. {forget_advice(removed_name)} on a remaining member")
     return warnings
 
 

@@ -165,6 +165,8 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     click.echo(f"{member} is removed; `meridian cluster blobs` lists any images whose layers only it had")
     click.echo(f"on the new machine, run this before {result.expires}:")
     click.echo(f"  meridian cluster join {result.tokens[0]} --address HOST")
+    for warning in result.warnings:
+        warn(warning)
 
 
 @click.command("join")

@@ -124,7 +124,9 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
 
 @click.command("recover")
 @click.option(
-    "--forget-bootstrap", is_flag=True, help="Confirm that no other node starts with its old cluster.bootstrap again."
+    "--forget-bootstrap",
+    is_flag=True,
+    help="Confirm that the bootstrap node never starts with its old configuration again.",
 )
 @config_option
 @yes_option

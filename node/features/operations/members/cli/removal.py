@@ -26,7 +26,7 @@ PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress un
 @click.option(
     "--forget-bootstrap",
     is_flag=True,
-    help="Confirm that the lost or removed member never starts with cluster.bootstrap again.",
+    help="Confirm that a lost or removed bootstrap node never starts with its old configuration again.",
 )
 @pass_client
 @json_option

@@ -98,7 +98,7 @@ def test_other_members_report_a_bootstrap_node_that_is_unsafe_or_removed() -> No
     unsafe = MEMBERSHIP.with_bootstrap_list("us", ["us"])
     expect(diagnosis.check_member_list(this_node, unsafe), "error: us has cluster.bootstrap and does not list node-1")
     removed = MEMBERSHIP.with_bootstrap_list("us", ["us", "node-1"]).without("us")
-    expect(diagnosis.check_member_list(this_node, removed), "hint: *removed bootstrap node us")
+    expect(diagnosis.check_member_list(this_node, removed), "warning: *removed bootstrap node us")
 
 
 def test_only_voter_must_list_a_learner_if_it_may_bootstrap() -> None:

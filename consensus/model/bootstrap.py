@@ -45,6 +45,17 @@ def forget_advice(node: str, command: str = "") -> str:
     )
 
 
+def removed_node_warnings(membership: Membership) -> list[str]:
+    """Return a warning for each bootstrap node that has been removed, and whose list still applies."""
+    warnings = []
+    for node, listed in membership.bootstrap_lists.items():
+        if membership.get(node) is None:
+            reminder = f"{node} has cluster.bootstrap, so its member list can still block joins and replacements"
+            problem = bootstrap_problem(membership, node, listed) or reminder
+            warnings.append(f"{problem}. {forget_advice(node)} on a remaining member")
+    return warnings
+
+
 def bootstrap_refusal(old: Membership, new: Membership) -> str:
     """Return the problem that a change would cause or make worse, or ""."""
     for node, listed in new.bootstrap_lists.items():

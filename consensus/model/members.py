@@ -174,6 +174,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
         return not_before < self.revoked.get(name, 0)
 
+    def joins_as_voter(self, role: JoinRole) -> bool:
+        """Return whether a new node that asks for `role` is meant to become a voter."""
+        voters = sum(member.voter or member.promote for member in self.members)
+        return role == "voter" or (role == "auto" and voters < DEFAULT_VOTERS)
+
     def with_member(self, member: Member) -> Membership:
         """Return the next version, in which `member` is added, or takes the place of the member with its name."""
         others = [other for other in self.members if other.name != member.name]

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, MembershipRefused
 from consensus.model.bootstrap import bootstrap_refusal
-from consensus.model.members import DEFAULT_VOTERS, Member, Membership, change_refusal
+from consensus.model.members import Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
 from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import now
@@ -196,8 +196,7 @@ def new_member(membership: Membership, hello: Hello) -> Member:
     described = hello.member
     previous = membership.last_removed(hello.member.name)
     addresses = described.raft_address, described.peer_address
-    voters = sum(member.voter or member.promote for member in membership.members)
-    promote = hello.role == "voter" or (hello.role == "auto" and voters < DEFAULT_VOTERS)
+    promote = membership.joins_as_voter(hello.role)
     lease = True
     if previous and previous.replaced:
         promote = previous.member.voter or previous.member.promote

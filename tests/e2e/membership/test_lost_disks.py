@@ -193,6 +193,21 @@ def test_list_of_a_removed_bootstrap_node_applies_until_it_is_forgotten(
 
 
 @pytest.mark.slow
+def test_forced_removal_revokes_the_certificate_of_a_member_whose_takeover_was_not_completed(
+    cluster: ProcessCluster,
+) -> None:
+    eu, _, ap = cluster.nodes.values()
+    ap.wipe()
+    ap.start()
+    eventually(lambda: membership_of(cluster, "eu").last_removed("ap"))
+    ap.kill()  # The name stays unused for a few seconds.
+    assert not membership_of(cluster, "eu").revoked
+
+    eu.api("/cluster/members/ap/removal", {"force": True}).raise_for_status()
+    assert "ap" in membership_of(cluster, "eu").revoked
+
+
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_two_lost_bootstrap_nodes_do_not_block_each_others_removal(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster.nodes.values()

@@ -172,15 +172,14 @@ async def replace_member(services: Services, request: ReplaceRequest) -> Replace
     if member := state.membership.get(name):
         if await _is_responding(services, name):
             raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
-        await declare_lost(services, name, replaced=True)
-        warnings = await revoke_access(services, name)
     elif removed := state.membership.last_removed(name):
         member = removed.member
-        # An earlier request may have ended before it replaced the keys.
-        warnings = await revoke_access(services, name) if removed.replaced else []
     else:
         raise MemberUnknown([name])
 
+    # These steps are repeated for a removed member, because an earlier request may not have completed them.
+    await declare_lost(services, name, replaced=True)
+    warnings = await revoke_access(services, name)
     if name in state.membership.bootstrap_lists:
         warnings.append(f"the old {name} has cluster.bootstrap, so make sure that it never starts again")
 
@@ -314,8 +313,9 @@ def use_token(
     if any(other.key != key and not membership.is_revoked(name, other.not_before) for other in reservations):
         raise Conflict(f"the name {name} was given to another node in the last 10 minutes: choose another --name")
 
+    promote = membership.joins_as_voter(token.role)
     try:
-        member = Member(name, "", request.region, *member_addresses(request.address), promote=token.role == "voter")
+        member = Member(name, "", request.region, *member_addresses(request.address), promote=promote)
     except ValueError as error:
         raise InvalidRequest(str(error)) from error
     joined = membership.with_member(member)

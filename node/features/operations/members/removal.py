@@ -13,7 +13,7 @@ from typing import Annotated
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.model.bootstrap import bootstrap_problem, bootstrap_refusal, forget_advice
+from consensus.model.bootstrap import bootstrap_refusal, removed_node_warnings
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
@@ -91,7 +91,7 @@ class Removal(Schema, frozen=True):
     truncated: bool = False
 
 
-@operation("POST", _PATH, Action.MANAGE, InvalidRequest, Conflict)
+@operation("POST", _PATH, Action.MANAGE, InvalidRequest, Conflict, SecretUnavailable)
 async def remove_member(services: Services, request: RemovalRequest) -> Removal:
     """Start to remove a member, or remove it at once with `force`.
 
@@ -101,9 +101,9 @@ async def remove_member(services: Services, request: RemovalRequest) -> Removal:
     if request.force:
         return await _remove_by_force(services, request)
     if request.forget_bootstrap:
-        await change_membership(services.read, services.metadata, partial(_without_bootstrap_list, name))
+        membership = await change_membership(services.read, services.metadata, partial(_without_bootstrap_list, name))
         await services.proposer.propose(RemoveLeaseHolder(name))
-        return Removal(name, removed=True)
+        return Removal(name, removed=True, warnings=tuple(removed_node_warnings(membership)))
 
     removal = await get_removal.handler(services, request)
     if removal.blocked:
@@ -126,12 +126,12 @@ async def get_removal(services: Services, request: MemberRequest) -> Removal:
         raise Conflict("this node is standalone, or has not joined its cluster yet")
 
     if is_this_member and alarm and alarm.kind == "removed":  # It has halted, so it serves no more reads.
-        return Removal(name, removed=True, warnings=tuple(_warnings(membership.without(name), name)))
+        return Removal(name, removed=True, warnings=tuple(_warnings(membership.without(name))))
     if membership.get(name) is None and membership.last_removed(name):
         if is_this_member:
             return Removal(name, leaving=True)
         await services.proposer.propose(RemoveLeaseHolder(name))  # This returns when the lease has ended.
-        return Removal(name, removed=True, warnings=tuple(_warnings(membership, name)))
+        return Removal(name, removed=True, warnings=tuple(_warnings(membership)))
 
     require_member(membership, name)
     layout = await survey_layout(services.config, services.cluster, services.this_member.read)
@@ -151,7 +151,7 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
     """Remove a lost member. Repeating this replaces the keys and lists the images again."""
     name = request.member
     membership = await declare_lost(services, name, forget_bootstrap=request.forget_bootstrap)
-    warnings = _warnings(membership, name)
+    warnings = _warnings(membership)
     warnings += await revoke_access(services, name)
 
     layout = await survey_layout(services.config, services.cluster, services.read)
@@ -183,9 +183,14 @@ async def declare_lost(
     def change(membership: Membership) -> Membership:
         nonlocal first_id
         member = membership.get(name)
-        if member is None and membership.last_removed(name) is None:
-            raise MemberUnknown([name])
-        if member is None or first_id not in ("", member.id):  # A node with the same name may have joined since.
+        if member is None:
+            removed = membership.last_removed(name)
+            if removed is None:
+                raise MemberUnknown([name])
+            if not removed.replaced:
+                return membership
+            member = removed.member  # An empty node may have begun to take over, which revokes nothing.
+        if first_id not in ("", member.id):  # A node with the same name may have joined since.
             return membership
         first_id = member.id
         now_ms = clock.cluster_ms()
@@ -224,13 +229,8 @@ def _without_bootstrap_list(name: str, membership: Membership) -> Membership:
     return membership.with_bootstrap_list(name, ())
 
 
-def _warnings(membership: Membership, removed_name: str) -> list[str]:
-    warnings = voter_warnings(membership)
-    if listed := membership.bootstrap_lists.get(removed_name):
-        reminder = f"{removed_name} has cluster.bootstrap, so its member list still limits membership changes"
-        problem = bootstrap_problem(membership, removed_name, listed) or reminder
-        warnings.append(f"{problem}. {forget_advice(removed_name)} on a remaining member")
-    return warnings
+def _warnings(membership: Membership) -> list[str]:
+    return voter_warnings(membership) + removed_node_warnings(membership)
 
 
 async def remove_leaving_members(context: ControllerContext) -> None:

@@ -151,6 +151,8 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     MEMBER must not be running, and the other voters must have a quorum. Its certificate is revoked, and its blobs are
     declared lost. The node that joins with the token takes over its name, region and role.
 
+    Each run replaces the key that signs login tokens, so users must log in again.
+
     \b
     Example:
       meridian cluster replace us-1

@@ -154,8 +154,7 @@ def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
         others = _other_members(config, state)
         _refuse_if_any_is_running(config, others)
         _describe_loss(config, state, others)
-        if not forget_bootstrap:
-            _refuse_if_unlisted(config.node.name, state)
+        _check_bootstrap_lists(config.node.name, state, forget=forget_bootstrap)
         if not yes and click.prompt("To continue, type this node's name") != config.node.name:
             raise click.ClickException("the name does not match; nothing was changed")
 
@@ -192,11 +191,19 @@ def _refuse_if_any_is_running(config: Config, others: list[Member]) -> None:
         )
 
 
-def _refuse_if_unlisted(survivor: str, state: StateMachine) -> None:
+def _check_bootstrap_lists(survivor: str, state: StateMachine, *, forget: bool) -> None:
+    """Show what happens to the list of each other bootstrap node, and refuse to keep one that lacks the survivor."""
     membership = state.membership()
     bootstrap_lists = membership.bootstrap_lists if membership else {}
     for node, listed in bootstrap_lists.items():
-        if survivor not in listed:
+        if node == survivor:
+            continue
+        if forget:
+            click.echo(f"The bootstrap node {node} must never start with its old configuration again.")
+        elif survivor in listed:
+            click.echo(f"The member list of the bootstrap node {node} can block nodes with new names from joining.")
+            click.echo(f"  To end that after the recovery: {forget_advice(node)}.")
+        else:
             raise click.ClickException(
                 f"{node} has cluster.bootstrap and does not list {survivor} in cluster.members, so it could create a "
                 f"second, empty cluster beside the recovered one. {forget_advice(node, 'recover')}"

@@ -26,11 +26,12 @@ PATIENCE_SECONDS = 20.0  # How long a removal may be blocked, or its progress un
 @click.option(
     "--forget-bootstrap",
     is_flag=True,
-    help="Confirm that a lost or removed bootstrap node never starts with its old configuration again.",
+    help="Confirm that a lost or removed bootstrap node never starts with its old configuration again. "
+    "The confirmation stays even if a forced removal is refused.",
 )
 @pass_client
 @json_option
-def remove(client: ApiClient, member: str, force: bool, cancel: bool, forget_bootstrap: bool, as_json: bool) -> None:
+def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_bootstrap: bool, as_json: bool) -> None:
     """Remove a member from the cluster, and revoke its certificate.
 
     MEMBER stops taking uploads, and the blobs that only it has are copied to other members before it is removed. The

@@ -131,6 +131,14 @@ async def test_state_has_neither_the_secret_nor_the_ca_key(cluster: Cluster) -> 
         assert forbidden not in repr(stored)
 
 
+async def test_token_without_a_role_is_checked_for_the_role_that_the_node_would_get(cluster: Cluster) -> None:
+    two_voters = cluster.membership.with_member(Member("sa-1", "2", "sa", "sa:1", "sa:2", voter=True))
+    cluster.membership = two_voters.with_bootstrap_list("eu-1", ["eu-1", "ap-1"])
+    with pytest.raises(Conflict, match="does not list sa-1, us-1"):
+        await redeem(cluster.services, request_for(await cluster.token()))
+    await redeem(cluster.services, request_for(await cluster.token(role="learner")))
+
+
 async def test_join_is_refused_until_the_bootstrap_node_lists_enough_members(cluster: Cluster) -> None:
     token = await cluster.token()
     cluster.membership = cluster.membership.with_bootstrap_list("eu-1", ["eu-1"])

@@ -231,7 +231,8 @@ def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repe
 
     ap.start()
     wait_ready(ap)
-    eventually(lambda: eu.api("/cluster/replacements", {"member": "us-1"}).json().get("warnings") == [])
+    revoked = "all earlier certificates for us-1 are revoked, so its replacement must use this token"
+    eventually(lambda: eu.api("/cluster/replacements", {"member": "us-1"}).json().get("warnings") == [revoked])
     assert set(eu.data_dir.glob("keys/*")) > old_keys
 
 

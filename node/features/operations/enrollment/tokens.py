@@ -31,9 +31,9 @@ from consensus.system import clock, entropy
 from node.access import Action
 from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
-from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
+from node.errors import Conflict, InvalidRequest, SecretUnavailable
 from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
-from node.features.operations.members.removal import declare_lost, revoke_access
+from node.features.operations.members.removal import declare_lost, latest_member, revoke_access
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
@@ -169,17 +169,16 @@ async def replace_member(services: Services, request: ReplaceRequest) -> Replace
     authority = await _settled_authority(services)
     state = await services.read(_read_join_state)
 
-    if member := state.membership.get(name):
-        if await _is_responding(services, name):
-            raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
-    elif removed := state.membership.last_removed(name):
-        member = removed.member
-    else:
-        raise MemberUnknown([name])
+    member = latest_member(state.membership, name)
+    is_current = member in state.membership.members
+    if is_current and await _is_responding(services, name):
+        raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
 
     # These steps are repeated for a removed member, because an earlier request may not have completed them.
-    await declare_lost(services, name, replaced=True)
+    membership = await declare_lost(services, state.membership, name, replaced=True)
     warnings = await revoke_access(services, name)
+    if not is_current and membership.revoked != state.membership.revoked:
+        warnings.append(f"all earlier certificates for {name} are revoked, so its replacement must use this token")
     if name in state.membership.bootstrap_lists:
         warnings.append(f"the old {name} has cluster.bootstrap, so make sure that it never starts again")
 

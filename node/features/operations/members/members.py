@@ -133,6 +133,11 @@ async def change_membership(
         await asyncio.sleep(RETRY_SECONDS)
 
 
+async def current_membership(read: BackgroundReader, metadata: MetadataClient) -> Membership:
+    """Return the newest membership. This waits out an election, and raises as `change_membership` does."""
+    return await change_membership(read, metadata, lambda unchanged: unchanged)
+
+
 async def _try_change(
     read: BackgroundReader, metadata: MetadataClient, change: Callable[[Membership], Membership]
 ) -> Membership:

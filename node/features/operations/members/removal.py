@@ -14,7 +14,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.bootstrap import bootstrap_refusal, removed_node_warnings
-from consensus.model.members import Membership
+from consensus.model.members import Member, Membership
 from consensus.state.cluster import get_membership
 from consensus.state.commands import RemoveLeaseHolder
 from consensus.state.intents.queries import intents_of
@@ -24,7 +24,12 @@ from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys
 from node.errors import Conflict, InvalidRequest, MemberUnknown, SecretUnavailable
-from node.features.operations.members.members import change_membership, require_member, voter_warnings
+from node.features.operations.members.members import (
+    change_membership,
+    current_membership,
+    require_member,
+    voter_warnings,
+)
 from node.features.placement.copies.api import AffectedImage, assess
 from node.features.placement.copies.counts import BlobCounts
 from node.features.placement.copies.plan import Layout
@@ -150,7 +155,8 @@ async def cancel_removal(services: Services, request: MemberRequest) -> Removal:
 async def _remove_by_force(services: Services, request: RemovalRequest) -> Removal:
     """Remove a lost member. Repeating this replaces the keys and lists the images again."""
     name = request.member
-    membership = await declare_lost(services, name, forget_bootstrap=request.forget_bootstrap)
+    observed = await current_membership(services.read, services.metadata)
+    membership = await declare_lost(services, observed, name, forget_bootstrap=request.forget_bootstrap)
     warnings = _warnings(membership)
     warnings += await revoke_access(services, name)
 
@@ -161,15 +167,17 @@ async def _remove_by_force(services: Services, request: RemovalRequest) -> Remov
 
 
 async def declare_lost(
-    services: Services, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
+    services: Services, observed: Membership, name: str, *, replaced: bool = False, forget_bootstrap: bool = False
 ) -> Membership:
     """Remove a member, revoke its certificates, and return the new membership. Call `revoke_access` next.
 
+    `observed` is the membership on which the caller based its decision. A node that has joined since is never removed.
     With `replaced`, the next node that joins under the name takes over the member's role. For `forget_bootstrap`, see
     `RemovalRequest`.
 
     Raises:
-        Conflict: it is this member, the cluster would lose its quorum, or a bootstrap node would list too few voters.
+        Conflict: it is this member, another node has taken its name, the cluster would lose its quorum, or a bootstrap
+            node would list too few voters.
         MemberUnknown: the cluster has never had such a member.
     """
     if name == services.config.node.name and services.config.cluster.members:
@@ -178,25 +186,37 @@ async def declare_lost(
         # This comes first, so that two lost bootstrap nodes cannot block each other's removal. The removal deletes the
         # list again, because a member that is still running records it again.
         await change_membership(services.read, services.metadata, lambda old: old.with_bootstrap_list(name, ()))
-    first_id = ""
 
-    def change(membership: Membership) -> Membership:
-        nonlocal first_id
-        member = membership.get(name)
-        if member is None:
-            removed = membership.last_removed(name)
-            if removed is None:
-                raise MemberUnknown([name])
-            if not removed.replaced:
-                return membership
-            member = removed.member  # An empty node may have begun to take over, which revokes nothing.
-        if first_id not in ("", member.id):  # A node with the same name may have joined since.
-            return membership
-        first_id = member.id
-        now_ms = clock.cluster_ms()
-        return membership.without(name, replaced=replaced, revoke_ms=now_ms, forget_bootstrap=forget_bootstrap)
-
+    change = partial(_without_lost_member, observed, name, replaced=replaced, forget_bootstrap=forget_bootstrap)
     return await change_membership(services.read, services.metadata, change)
+
+
+def _without_lost_member(
+    observed: Membership, name: str, membership: Membership, *, replaced: bool = False, forget_bootstrap: bool = False
+) -> Membership:
+    if latest_member(membership, name).id != latest_member(observed, name).id:
+        was_revoked = membership.revoked.get(name) != observed.revoked.get(name)
+        if was_revoked:  # An earlier attempt has succeeded.
+            return membership
+        raise Conflict(
+            f"another node has just joined as {name}, so it was not removed and no certificate was revoked: "
+            "check `meridian cluster status`"
+        )
+
+    # The takeover by an empty node removes a member as `replaced`, and revokes nothing.
+    removed = membership.last_removed(name)
+    if membership.get(name) is None and removed and not removed.replaced:
+        return membership
+    return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms(), forget_bootstrap=forget_bootstrap)
+
+
+def latest_member(membership: Membership, name: str) -> Member:
+    """Return the member with this name, or else the last one that had it. Raises MemberUnknown if there is neither."""
+    if member := membership.get(name):
+        return member
+    if removed := membership.last_removed(name):
+        return removed.member
+    raise MemberUnknown([name])
 
 
 async def revoke_access(services: Services, name: str) -> list[str]:

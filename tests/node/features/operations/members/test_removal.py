@@ -1,4 +1,4 @@
-"""Tests for the marking of members as leaving."""
+"""Tests for the marking of members as leaving, and for the removal of lost members."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import pytest
 
 from consensus.model.members import Member, Membership
 from node.errors import Conflict
-from node.features.operations.members.removal import _with_leaving
+from node.features.operations.members.removal import _with_leaving, _without_lost_member
+
+PAIR = Membership("id", 1, (Member("ap", "old"), Member("eu", "eu", voter=True)))
+TAKEN_OVER = PAIR.without("ap", replaced=True)
 
 
 def test_concurrent_removals_leave_one_voter_that_takes_uploads() -> None:
@@ -17,3 +20,18 @@ def test_concurrent_removals_leave_one_voter_that_takes_uploads() -> None:
     with pytest.raises(Conflict, match="no other voter would stay"):
         _with_leaving("us", True, membership)
     assert _with_leaving("us", True, _with_leaving("eu", False, membership)) != membership
+
+
+@pytest.mark.parametrize("observed", [PAIR, TAKEN_OVER])
+def test_removal_fails_if_a_node_takes_the_name_before_the_revocation(observed: Membership) -> None:
+    joined = TAKEN_OVER.with_member(Member("ap", "new"))
+
+    with pytest.raises(Conflict, match="no certificate was revoked"):
+        _without_lost_member(observed, "ap", joined)
+
+
+@pytest.mark.parametrize("observed", [PAIR, TAKEN_OVER])
+def test_retried_removal_keeps_a_node_that_joined_after_the_revocation(observed: Membership) -> None:
+    joined = _without_lost_member(observed, "ap", observed).with_member(Member("ap", "new"))
+
+    assert _without_lost_member(observed, "ap", joined) is joined

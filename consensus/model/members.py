@@ -162,6 +162,11 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
+    def id_of(self, name: str) -> str:
+        """Return the id of the member with this name, or "" if there is none."""
+        member = self.get(name)
+        return member.id if member else ""
+
     def last_removed(self, name: str) -> RemovedMember | None:
         """Return the most recently removed member with this name, or None."""
         return next((removed for removed in reversed(self.removed) if removed.member.name == name), None)

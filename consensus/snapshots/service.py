@@ -31,7 +31,7 @@ from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotReader, SnapshotStore
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
-from consensus.transport.handshake import StreamRejected
+from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
 
 SERVICE = "meridian.Snapshots"
 MAX_STREAMS = 4
@@ -145,12 +145,13 @@ def _chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
         _logger.exception("snapshot_unreadable", extra={"snapshot": reader.metadata.name})
 
 
-def probe_sender(sender: grpc.Channel, seconds: float) -> str:
+def probe_sender(sender: grpc.Channel, seconds: float, member_id: str = "") -> str:
     """Return the reason why a node cannot send a snapshot, or "" if it is running and knows of no damage.
 
-    The call blocks for at most `seconds`.
+    The call blocks for at most `seconds`. `member_id` is that of the caller.
     """
-    call: Any = sender.unary_stream(f"/{SERVICE}/Read", None, None)(b"", timeout=seconds)
+    read = sender.unary_stream(f"/{SERVICE}/Read", None, None)
+    call: Any = read(b"", timeout=seconds, metadata=((MEMBER_ID_KEY, member_id),))
     try:
         header = next(iter(call), b"")
     except grpc.RpcError:
@@ -170,6 +171,7 @@ class SnapshotFetcher:
     """A client that downloads one snapshot into a `PartialSnapshot`.
 
     One thread calls `fetch`, and any other thread may call `cancel`. `is_cut` returning True also cancels it.
+    `member_id` is that of the receiver. A sender refuses the request if its cluster has no such member.
     """
 
     def __init__(
@@ -178,12 +180,14 @@ class SnapshotFetcher:
         cluster_id: str,
         *,
         after: int,
+        member_id: str = "",
         stream_seconds: float = STREAM_SECONDS,
         is_cut: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_cut = is_cut
         self._partial = partial
         self._cluster_id = cluster_id
+        self._member_id = member_id
         self._after = after
         self._stream_seconds = min(stream_seconds, MAX_STREAM_SECONDS)
         self._cancelled = threading.Event()
@@ -237,7 +241,7 @@ class SnapshotFetcher:
         request = msgpack.packb((self._cluster_id, self._partial.name, self._partial.offset, self._after))
         with self._lock:
             self._raise_if_cancelled()
-            call: Any = read(request, timeout=seconds)
+            call: Any = read(request, timeout=seconds, metadata=((MEMBER_ID_KEY, self._member_id),))
             self._call = call
 
         try:

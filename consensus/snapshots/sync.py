@@ -59,7 +59,7 @@ class SnapshotSync:
 
     `connect` opens a gRPC channel to a node by name, and this class closes the channel after use. Blocking work runs in
     threads. Work that touches the state runs through the caller's `in_thread` function. Assign to `link_delay` to
-    let drills interrupt downloads.
+    let drills interrupt downloads. `member_id` identifies this node to the senders.
     """
 
     def __init__(
@@ -69,12 +69,15 @@ class SnapshotSync:
         incoming: PartialSnapshot,
         cluster_id: str,
         connect: Callable[[str], grpc.Channel],
+        *,
+        member_id: str = "",
     ) -> None:
         self.link_delay: LinkDelay = no_delay
         self._log = log
         self._store = store
         self._incoming = incoming
         self._cluster_id = cluster_id
+        self._member_id = member_id
         self._connect = connect
         self._too_old_upto = 0  # Snapshots up to this index are known to predate the initial cluster version.
         self._needed = asyncio.Event()
@@ -88,6 +91,7 @@ class SnapshotSync:
         cluster_id: str,
         connect: Callable[[str], grpc.Channel],
         *,
+        member_id: str = "",
         free_bytes: int = 0,
     ) -> Self:
         """Open the snapshots in `directory`, which must be on the same file system as the state. This call blocks.
@@ -97,7 +101,7 @@ class SnapshotSync:
         """
         store = SnapshotStore.open(directory / "local", free_bytes=free_bytes)
         incoming = PartialSnapshot.open(directory / "incoming", free_bytes=free_bytes)
-        return cls(log, store, incoming, cluster_id, connect)
+        return cls(log, store, incoming, cluster_id, connect, member_id=member_id)
 
     def service(
         self,
@@ -173,7 +177,11 @@ class SnapshotSync:
 
     async def _fetch(self, sender: str, after: int) -> VerifiedSnapshot:
         fetcher = SnapshotFetcher(
-            self._incoming, self._cluster_id, after=after, is_cut=lambda: self.link_delay(sender) == CUT
+            self._incoming,
+            self._cluster_id,
+            after=after,
+            member_id=self._member_id,
+            is_cut=lambda: self.link_delay(sender) == CUT,
         )
         await download(fetcher, self._incoming, self._connect(sender))
 

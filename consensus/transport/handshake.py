@@ -4,8 +4,8 @@ A member's certificate contains one DNS name of the form `<member>.<cluster id>.
 identity. Other certificate fields and anything that the peer sends are not used for it.
 
 The handshake is sent as gRPC metadata when a stream is opened. It contains the protocol version, the cluster id, the
-incarnation of the peer's process, and the generation of the stream within that process. Raft and
-lease streams also carry the member id, which distinguishes a member from an earlier one with the same name.
+incarnation of the peer's process, and the generation of the stream within that process. Every call also carries
+the member id, which distinguishes a member from any other node with the same name.
 """
 
 from __future__ import annotations

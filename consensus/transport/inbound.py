@@ -80,12 +80,22 @@ class PeerAuthenticator:
     def authenticate(self, context: grpc.ServicerContext) -> CallingNode:
         """Return the calling member.
 
+        Two clusters that were created from one configuration have the same names and certificates, so the member id is
+        compared too. Release 0.10 requests snapshots without one.
+
         Raises:
-            StreamRejected: the certificate does not belong to another member of this cluster.
+            StreamRejected: the certificate or the member id does not belong to another member of this cluster.
         """
         caller = self.identify(context)
         if caller.name not in self.peers:
             raise StreamRejected(RejectReason.NOT_A_MEMBER, "the certificate does not belong to a cluster member")
+
+        membership = self.membership
+        if membership and caller.member_id and caller.member_id != membership.id_of(caller.name):
+            raise StreamRejected(
+                RejectReason.NOT_A_MEMBER,
+                f"{self.local_name} does not know the member id of {caller.name}, so they may be in different clusters",
+            )
         return caller
 
     def identify(self, context: grpc.ServicerContext) -> CallingNode:

@@ -37,6 +37,11 @@ class MemberView(Mapping[str, str]):
                 self._membership = self._reader.read(get_membership)
         return self._membership
 
+    def id_of(self, name: str) -> str:
+        """Return the id of the member with this name, or "" if it is unknown."""
+        membership = self.membership
+        return membership.id_of(name) if membership else ""
+
     def is_revoked(self, name: str, not_before: float) -> bool:
         """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""
         membership = self.membership

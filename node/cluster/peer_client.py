@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
+from node.cluster.membership import MemberView
 from node.config.schema import Config
 from node.pki.peer_tls import client_context
 from node.runtime.faults import FaultFile
@@ -11,8 +10,8 @@ from node.supervisor.handles import runtime_directory
 from replication.peers.client import PeerClient
 
 
-def create_peer_client(config: Config, members: Mapping[str, str]) -> PeerClient:
-    """Create a client for blob transfers and requests to `members`, usually a `MemberView`. The caller must close it.
+def create_peer_client(config: Config, members: MemberView) -> PeerClient:
+    """Create a client for blob transfers and requests to `members`. The caller must close it.
 
     Raises:
         ssl.SSLError, OSError: the TLS certificates cannot be loaded.
@@ -24,4 +23,5 @@ def create_peer_client(config: Config, members: Mapping[str, str]) -> PeerClient
         region=config.node.region,
         congestion_control=config.cluster.congestion_control,
         link_delay=FaultFile(runtime_directory(config)).link_delay,
+        member_id=members.id_of,
     )

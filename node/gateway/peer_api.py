@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from functools import partial
+from http import HTTPStatus
 
 import msgspec
 from starlette.responses import PlainTextResponse
@@ -15,6 +16,7 @@ from node.api.peer.salvage import with_salvage
 from node.api.peer.uploads import upload_tail_route
 from node.cluster.calls import MEMBER_CALLS
 from node.cluster.inventory_db import inventory_file
+from node.cluster.membership import MemberView
 from node.config.schema import Config, LimitsConfig
 from node.features.loaded import PEER_CALLS
 from node.gateway.assembly import Gateway, only_hook
@@ -29,6 +31,7 @@ from node.registry.durability.replica import COPY_CALLS
 from node.registry.intents.holder import INTENT_CALLS
 from node.resources.keys import KEY_CALLS, KeyFiles
 from replication.peers.client import UPLOADS_PATH
+from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
 MAX_CONNECTIONS = 4096
 
@@ -67,6 +70,7 @@ async def serve_peer_api(
     for hook in gateway.hooks:
         if hook.peer_middleware:
             app = hook.peer_middleware(app)
+    app = _with_recipient_check(app, cluster.members, config.node.name)
 
     serve_anonymous = only_hook(hook.serve_anonymous_peer for hook in gateway.hooks)
     server = HttpServer(
@@ -78,6 +82,26 @@ async def serve_peer_api(
     )
     await server.start(socket.socket(fileno=launch.peer_api_descriptor))
     return server
+
+
+def _with_recipient_check(app: ASGIApp, members: MemberView, own_name: str) -> ASGIApp:
+    """Refuse the requests that are meant for another member with this node's name, as Raft ignores such messages.
+
+    Two clusters that were created from one configuration differ only in their ids. Release 0.10 and a salvage name no
+    recipient. A node without a membership passes, so that it can report why it has not joined.
+    """
+    header_name = RECIPIENT_HEADER.encode()
+
+    async def check(scope: Scope, receive: Receive, send: Send) -> None:
+        recipient = dict(scope["headers"]).get(header_name)
+        membership = members.membership
+        if recipient and membership and recipient != membership.id_of(own_name).encode():
+            refusal = PlainTextResponse(WRONG_RECIPIENT, HTTPStatus.MISDIRECTED_REQUEST)
+            await refusal(scope, receive, send)
+        else:
+            await app(scope, receive, send)
+
+    return check
 
 
 def _with_store_check(app: ASGIApp, services: Services, health: HealthTable) -> ASGIApp:

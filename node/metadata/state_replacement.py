@@ -24,6 +24,7 @@ from consensus.db.reader import open_reader
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import DECODE_ERRORS, ConsensusError, SnapshotUnavailable
 from consensus.model.members import Membership
+from consensus.raft.identity import load_identity
 from consensus.raft.storage import RaftStorage
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, probe_sender
@@ -93,6 +94,7 @@ class StateReplacement:
 
         Raises:
             SnapshotUnavailable: they are not a majority of the voters.
+            LogError: the file with the member id is corrupt.
         """
         configured = self._config.cluster.addresses
         if membership:
@@ -125,8 +127,13 @@ class StateReplacement:
         free_bytes = SpaceLimit.SNAPSHOTS.bytes_for(self._config)
         incoming = await asyncio.to_thread(PartialSnapshot.open, directory, free_bytes=free_bytes)
         with closing(incoming):
+            member_id = await asyncio.to_thread(self._member_id)
             fetcher = SnapshotFetcher(
-                incoming, self._cluster_id, after=min_index - 1, is_cut=lambda: self._faults.link_delay(sender) == CUT
+                incoming,
+                self._cluster_id,
+                after=min_index - 1,
+                member_id=member_id,
+                is_cut=lambda: self._faults.link_delay(sender) == CUT,
             )
             await download(fetcher, incoming, self._connect(sender))
             snapshot = await asyncio.to_thread(incoming.verify, self._cluster_id)
@@ -150,7 +157,10 @@ class StateReplacement:
 
     def _probe(self, voter: str) -> str:
         with self._connect(voter) as channel:
-            return probe_sender(channel, PROBE_SECONDS)
+            return probe_sender(channel, PROBE_SECONDS, self._member_id())
+
+    def _member_id(self) -> str:
+        return load_identity(self._log_dir).id
 
     def _connect(self, voter: str) -> grpc.Channel:
         return service_channel(voter, self._addresses[voter], self._cluster_id, read_credentials(self._config))

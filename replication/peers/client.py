@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callab
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 from itertools import count
 from typing import Any
 
@@ -43,10 +44,12 @@ from replication.peers.messages import (
     BLOB_SENT,
     FAULTS_PATH,
     PROJECT_HEADER,
+    RECIPIENT_HEADER,
     REGION_HEADER,
     SIZE_HEADER,
     UPLOAD_PREFETCH_BLOCK_BYTES,
     UPLOAD_PREFETCH_STREAMS,
+    WRONG_RECIPIENT,
     BatchedBlob,
     BlobBatchRequest,
     PeerRequest,
@@ -112,6 +115,9 @@ class PeerClient:
     `region` is this node's region, which is sent with blob requests as their destination. `congestion_control` is the
     kernel's name for a TCP congestion control algorithm, or "" for the system default. If `tls` is callable, each
     request calls it, and uses only connections that were opened with the context that it returns.
+
+    `member_id` returns the id of the member with a name, or "" if it is unknown. A node that has that name and another
+    id counts as unreachable.
     """
 
     def __init__(
@@ -123,7 +129,9 @@ class PeerClient:
         region: str = "",
         congestion_control: str = "",
         link_delay: LinkDelay = no_delay,
+        member_id: Callable[[str], str] = lambda _: "",
     ) -> None:
+        self._member_id = member_id
         self._link_delay = link_delay
         self._addresses = addresses
         self._cluster_id = cluster_id
@@ -434,12 +442,18 @@ class PeerClient:
         url = URL(f"https://{address}{target}", encoded=True)
         name = f"{member}.{self._cluster_id}.meridian"
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
+        options["headers"] = list(options.get("headers", ()))
+        if recipient := self._member_id(member):
+            options["headers"].append((RECIPIENT_HEADER, recipient))
         if traceparent := tracing.traceparent():
-            options["headers"] = [*options.get("headers", ()), ("traceparent", traceparent)]
+            options["headers"].append(("traceparent", traceparent))
 
         with self._translate_errors(member):
             response = await self._session.request(method, url, server_hostname=name, allow_redirects=False, **options)
         try:
+            if response.status == HTTPStatus.MISDIRECTED_REQUEST:
+                self.directory.invalidate(member)
+                raise PeerUnreachable(f"{member}: {WRONG_RECIPIENT}")
             yield response
         finally:
             response.close()  # If the response was read to its end, this leaves the connection open for reuse.

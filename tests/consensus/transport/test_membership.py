@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,9 +12,11 @@ from typing import Any
 import grpc
 import pytest
 
+from consensus.errors import SnapshotRejected
 from consensus.leases import streams
 from consensus.model.members import Member, Membership
 from consensus.snapshots import service
+from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotStore
 from consensus.system import clock
 from consensus.transport.frames import encode, heartbeat_frame
@@ -103,6 +105,24 @@ def test_node_that_is_not_a_member_may_only_open_a_raft_stream(server: Transport
     with channel_to(server, "d") as channel:
         assert lease_stream(channel, iter(())).code() == DENIED
         assert b"does not belong to a cluster member" in snapshot_reply(channel)
+
+
+def test_member_of_another_cluster_with_the_same_names_gets_no_lease_or_snapshot(server: TransportMember) -> None:
+    server.transport.authenticator.membership = MEMBERS.with_member(Member("a", "other"))
+
+    with channel_to(server, "a") as channel:
+        assert lease_stream(channel, iter(())).code() == DENIED
+        assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, "id-a")
+        assert service.probe_sender(channel, TIMEOUT_SECONDS, "other") == ""
+        assert service.probe_sender(channel, TIMEOUT_SECONDS) == ""  # Release 0.10 sends no id.
+
+
+def test_snapshot_download_identifies_the_receiver(server: TransportMember, tmp_path: Path) -> None:
+    with closing(PartialSnapshot.open(tmp_path / "incoming")) as incoming, channel_to(server, "a") as channel:
+        fetcher = service.SnapshotFetcher(incoming, CLUSTER_ID, after=0, member_id="other")
+
+        with pytest.raises(SnapshotRejected, match="different clusters"):
+            fetcher.fetch([channel], seconds=TIMEOUT_SECONDS)
 
 
 @pytest.mark.parametrize(("reason", "status"), [("removed", REMOVED_STATUS), ("revoked", DENIED)])

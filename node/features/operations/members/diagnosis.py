@@ -26,6 +26,7 @@ from node.health.checks import Check
 from node.health.effects import faults
 from node.runtime.disk_space import SpaceLimit
 from node.schemas.status import CheckResult
+from replication.peers.messages import WRONG_RECIPIENT
 
 SLOW_SYNC_SECONDS = 0.05
 EXPIRY_WARNING_DAYS = 14
@@ -184,6 +185,11 @@ def _link_fix(link: PortProbe) -> str:
         return (
             f"The process on {target} is hung or stopped, or its machine is overloaded or waiting for a disk. "
             "Read the log of that node, and restart it if this lasts for a minute."
+        )
+    if link.problem == WRONG_RECIPIENT:
+        return (
+            f"Run `meridian cluster status` here and on {target}. If the cluster ids differ, see "
+            "docs/how-to/recover-a-node.md#a-node-is-in-another-cluster."
         )
     if link.problem == NOT_LISTENING:
         return f"Check that {target} is running, and that its listen.{link.port} serves this address. Read its log."

@@ -22,6 +22,7 @@ from node.config.schema import Config
 from node.pki.credentials import credential_paths
 from node.runtime.faults import ISOLATED
 from node.schemas.base import Schema
+from replication.peers.messages import RECIPIENT_HEADER, WRONG_RECIPIENT
 
 PROBE_SECONDS = 3.0
 
@@ -30,12 +31,7 @@ PORT_NAMES: dict[Port, str] = {"raft": "Raft", "peer_api": "peer API"}
 
 # With TLS 1.3, a client learns that its certificate was accepted only when the server sends data. The Raft port gets
 # the HTTP/2 connection preface with an empty SETTINGS frame (RFC 9113, section 3.4).
-_REQUESTS: dict[Port, bytes] = {
-    "raft": b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
-    "peer_api": (
-        b"GET /meridian/peer/v1/identity HTTP/1.1\r\nhost: peer\r\nmeridian-probe: 1\r\nconnection: close\r\n\r\n"
-    ),
-}
+_HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"
 _SETTINGS_FRAME_TYPE = b"\x04"
 _DATE = re.compile(rb"\r\ndate: ([ -~]+)\r\n", re.IGNORECASE)
 _NO_CHECK_TIME = 0x200000  # X509_V_FLAG_NO_CHECK_TIME of OpenSSL, for which Python has no name.
@@ -72,7 +68,7 @@ async def probe_members(
     config: Config, membership: Membership | None, link_delay: LinkDelay = no_delay
 ) -> tuple[PortProbe, ...]:
     """Connect to both ports of every other member, within PROBE_SECONDS."""
-    links = []
+    pending = []
     for member in known_members(config, membership):
         if member.name == config.node.name:
             continue
@@ -81,31 +77,40 @@ async def probe_members(
             "peer_api": reachable_address(member, member.peer_address, config.cluster.peer_api_addresses),
         }
         for port, address in addresses.items():
-            links.append(PortProbe(source=config.node.name, target=member.name, port=port, address=address))
-    probes = await asyncio.gather(*(_probe(config, link, link_delay) for link in links))
+            link = PortProbe(source=config.node.name, target=member.name, port=port, address=address)
+            pending.append(_probe(config, link, _request(port, member), link_delay))
+    probes = await asyncio.gather(*pending)
 
-    # gRPC completes the handshake on the Raft port of an isolated member, so only the peer API reveals the fault.
-    isolated = {probe.target for probe in probes if probe.problem == ISOLATED}
-    return tuple(replace(probe, problem=ISOLATED) if probe.target in isolated else probe for probe in probes)
+    # These faults affect both ports. gRPC still completes its handshake, so only the peer API reveals them.
+    faults = {probe.target: probe.problem for probe in probes if probe.problem in (ISOLATED, WRONG_RECIPIENT)}
+    return tuple(replace(probe, problem=faults.get(probe.target, probe.problem)) for probe in probes)
 
 
-async def _probe(config: Config, link: PortProbe, link_delay: LinkDelay) -> PortProbe:
+def _request(port: Port, member: Member) -> bytes:
+    if port == "raft":
+        return _HTTP2_PREFACE
+    headers = f"host: peer\r\nmeridian-probe: 1\r\n{RECIPIENT_HEADER}: {member.id}\r\nconnection: close\r\n"
+    return f"GET /meridian/peer/v1/identity HTTP/1.1\r\n{headers}\r\n".encode()
+
+
+async def _probe(config: Config, link: PortProbe, request: bytes, link_delay: LinkDelay) -> PortProbe:
     if link_delay(link.target) == CUT:
         return replace(link, problem=f"{link.source} is {ISOLATED}")
 
     connected = asyncio.Event()
     try:
         async with asyncio.timeout(PROBE_SECONDS):
-            return await _probe_port(config, link, connected)
+            return await _probe_port(config, link, request, connected)
     except TimeoutError:
         return replace(link, problem=SILENT if connected.is_set() else f"no response within {PROBE_SECONDS:g} s")
 
 
-async def _probe_port(config: Config, link: PortProbe, connected: asyncio.Event) -> PortProbe:
+async def _probe_port(config: Config, link: PortProbe, request: bytes, connected: asyncio.Event) -> PortProbe:
     started_ms = clock.wall_ms()
     response = b""
     try:
-        response = await _exchange(config, link, _tls_context(config, link.port, as_member=True), connected)
+        tls = _tls_context(config, link.port, as_member=True)
+        response = await _exchange(config, link, request, tls, connected)
         problem = _problem_in(response, link.port)
     except (OSError, ValueError) as error:
         problem = _describe_error(error)
@@ -113,14 +118,15 @@ async def _probe_port(config: Config, link: PortProbe, connected: asyncio.Event)
     if not response and connected.is_set() and link.port == "peer_api":
         # A wrong clock at either end makes the certificates invalid. A client without one can still read the time.
         with suppress(OSError, ValueError):
-            response = await _exchange(config, link, _tls_context(config, link.port, as_member=False), connected)
+            tls = _tls_context(config, link.port, as_member=False)
+            response = await _exchange(config, link, request, tls, connected)
     return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms))
 
 
 def _problem_in(response: bytes, port: Port) -> str:
     if not response:
         return _REFUSED
-    for refusal in (ISOLATED, FOREIGN):
+    for refusal in (ISOLATED, FOREIGN, WRONG_RECIPIENT):
         if refusal.encode() in response:
             return refusal
     is_wrong_protocol = port == "raft" and response[3:4] != _SETTINGS_FRAME_TYPE
@@ -168,13 +174,15 @@ def _tls_context(config: Config, port: Port, *, as_member: bool) -> ssl.SSLConte
     return context
 
 
-async def _exchange(config: Config, link: PortProbe, context: ssl.SSLContext, connected: asyncio.Event) -> bytes:
-    """Send the port's request, and return the start of the response. `connected` is set before the TLS handshake."""
+async def _exchange(
+    config: Config, link: PortProbe, request: bytes, context: ssl.SSLContext, connected: asyncio.Event
+) -> bytes:
+    """Send a request, and return the start of the response. `connected` is set before the TLS handshake."""
     reader, writer = await asyncio.open_connection(*split_address(link.address))
     connected.set()
     try:
         await writer.start_tls(context, server_hostname=dns_name(link.target, config.cluster.id))
-        writer.write(_REQUESTS[link.port])
+        writer.write(request)
         return await reader.read(4096)
     finally:
         writer.transport.abort()

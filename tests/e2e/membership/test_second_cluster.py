@@ -1,0 +1,72 @@
+"""Two clusters that were created from one configuration, because all nodes once started with empty volumes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from chaos.harness import oci
+from chaos.harness.cluster import ProcessCluster
+from consensus.db.damage import Damage, report_damage
+from tests.support.membership.checks import membership_of, push_tag, readiness, wait_for_voters
+from tests.support.nodes import running_cluster, wait_until_ready
+from tests.support.oci_client import push_image
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.timeout(300)
+
+MEMBERS = ("eu", "us", "ap")
+REPOSITORY = "durable/app"
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
+    """`ap` is back on its original volume, which has an image. `eu` and `us` still run the second cluster."""
+    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as running:
+        eu, us, ap = running.nodes.values()
+        with ap.client() as client:
+            push_image(client, "v1", REPOSITORY)
+        for node in (eu, us, ap):
+            node.kill()
+            node.data_dir.rename(node.directory / "original")
+
+        for node in (eu, us, ap):
+            node.start()
+        wait_until_ready(eu, us, ap)
+        wait_for_voters(running, *MEMBERS)
+        for number in range(50):  # A node installs only a snapshot that is ahead of its state.
+            push_tag(eu, f"v{number}")
+
+        ap.wipe()
+        (ap.directory / "original").rename(ap.data_dir)
+        ap.start()
+        yield running
+
+
+def test_node_of_another_cluster_counts_neither_as_a_copy_nor_as_a_voter(cluster: ProcessCluster) -> None:
+    eu, _, ap = cluster.nodes.values()
+    ap.wait_for("gateway_serving")
+    push_tag(eu, "after-the-election")
+    with eu.client() as client:
+        manifest = push_image(client, "v1", REPOSITORY)
+        eu.set_policy({"durability": [{"repositories": [REPOSITORY], "copies": 3}]})
+        response = oci.send(client, oci.put_manifest(REPOSITORY, "v2", manifest))
+
+    assert response.status_code == 503
+    assert "3 regions" in response.text
+
+    status = eu.api("/cluster/status").json()
+    (down,) = (row for row in status["members"] if not row["up"])
+    assert (down["member"], status["tolerated_failures"]) == ("ap", 0)
+    assert "another cluster" in down["reason"]
+
+
+def test_damaged_database_is_not_replaced_by_that_of_another_cluster(cluster: ProcessCluster) -> None:
+    ap = cluster["ap"]
+
+    report_damage(ap.data_dir / "state", Damage("test"))
+
+    eventually(lambda: "different clusters" in readiness(ap) or ap.count_events("state_repaired"))
+    assert membership_of(cluster, "ap").cluster_id != membership_of(cluster, "eu").cluster_id

@@ -36,6 +36,7 @@ from consensus.raft.identity import Fingerprint, RaftIdentity
 from consensus.raft.storage import to_entry
 from consensus.system import atomic_file
 from consensus.system.broadcast import Broadcast
+from consensus.transport.handshake import MemberIds
 from consensus.transport.port import LinkCallback, Message, ReceiveCallback, Transport
 
 ETCD_FILE = "etcd"
@@ -111,6 +112,8 @@ class ClusterLog:
         self._message_slots = threading.Semaphore(_MAX_QUEUED_MESSAGES)
         self._migration: Migration | None = None
         self._needs_snapshot = False
+        self._snapshot_requests = 0
+        self._is_installing_snapshot = False
         self._changed = Broadcast()
         self._failure: Exception | None = None
         self._engine: RaftLog | EtcdLog
@@ -134,6 +137,11 @@ class ClusterLog:
     def halted(self) -> MemberHalted | None:
         """The reason why the log has stopped, if an operator must intervene."""
         return self._engine.halted if isinstance(self._engine, RaftLog) else None
+
+    def own_ids(self) -> MemberIds:
+        """Return the ids of this node and of the cluster whose log it follows."""
+        membership = self._etcd_membership or self._committed
+        return MemberIds(self._settings.identity.member.id, membership.cluster_id if membership else "")
 
     def follow_cluster_version(self, cluster_version: Callable[[], int]) -> None:
         """Provide the cluster version of the state, on which adding members depends. It is called on any thread."""
@@ -211,7 +219,10 @@ class ClusterLog:
         while not (self._needs_snapshot and self._connected):
             await self._changed.wait()
         leader = self._engine.status.leader or ""
-        return leader if leader in self._connected else min(self._connected)
+        if leader in self._connected:
+            return leader
+        self._snapshot_requests += 1  # A node may refuse every request, so each attempt uses the next one.
+        return sorted(self._connected)[self._snapshot_requests % len(self._connected)]
 
     async def term_at(self, index: int) -> int | None:
         """Return the term of the entry at `index`. etcd does not need it, so its entries report the current term."""
@@ -220,6 +231,7 @@ class ClusterLog:
 
     async def expect_snapshot(self, base: tuple[int, int]) -> None:
         """Record durably that a snapshot is about to be installed (see `SnapshotTarget.expect_snapshot`)."""
+        self._is_installing_snapshot = True
         await self._call_raft(lambda raft: raft.expect_snapshot(base))
 
     async def apply_snapshot(self, base: tuple[int, int], membership: Membership | None = None) -> None:
@@ -227,6 +239,8 @@ class ClusterLog:
         self._position = max(self._position, base[0])
         self._needs_snapshot = False
         await self._call_raft(lambda raft: raft.apply_snapshot(base, membership))
+        self._committed = self._committed or membership
+        self._is_installing_snapshot = False
         self._changed.notify()
 
     async def close(self) -> None:
@@ -380,6 +394,8 @@ class ClusterLog:
 
         try:
             async for batch in self._engine.entries(after):
+                if self._etcd_membership and self._committed is None:
+                    return  # Another cluster may have added this empty node too, and have sent these entries.
                 target = self._cut_over
                 kept = tuple(entry for entry in batch if target is None or entry.index <= target.index)
                 if kept:
@@ -456,11 +472,16 @@ class ClusterLog:
             self._engine.links.receive(peer, message)
         elif message["type"] == "use_etcd" and self._cut_over is None:
             with suppress(InvalidCommand, KeyError, TypeError):
-                membership = Membership.decode(message["membership"])
-                own = self._settings.identity.member
-                if membership.uses_etcd and any(member.id == own.id for member in membership.members):
-                    self._etcd_membership = membership
-                    self._changed.notify()
+                self._on_use_etcd(Membership.decode(message["membership"]))
+
+    def _on_use_etcd(self, membership: Membership) -> None:
+        if self._is_installing_snapshot:  # The snapshot decides the cluster. The message is repeated after each hello.
+            return
+        own = self.own_ids()
+        is_member = any(member.id == own.member_id for member in membership.members)
+        if membership.uses_etcd and is_member and own.cluster_id in ("", membership.cluster_id):
+            self._etcd_membership = membership
+            self._changed.notify()
 
     def _call_soon(self, call: Callable[[], object]) -> None:
         with suppress(RuntimeError):  # The event loop is closed.

@@ -99,12 +99,14 @@ class MemberLinks:
 
     def send(self, peer: str, kind: str, **fields: object) -> bool:
         """Send a message in the current term. Return False if it was dropped."""
-        return self._transport.send(
-            peer, {"type": kind, "term": self._view.term.number, "from": self._local_id} | fields
-        )
+        sender = {"from": self._local_id, "cluster_id": self._view.membership.cluster_id}
+        return self._transport.send(peer, {"type": kind, "term": self._view.term.number, **sender, **fields})
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message from a node that has a valid certificate. Raft's other messages are ignored."""
+        if _cluster_of(message) not in ("", self._view.membership.cluster_id):
+            return
+
         member = self._view.membership.get(peer)
         is_member = member is not None and member.id == message.get("from")
         if is_member:
@@ -171,3 +173,11 @@ class MemberLinks:
                 yield WantedChange(name, reason="another node with this name is a running member")
             elif now - self._changed_at >= REPLACE_AFTER_SECONDS:
                 yield WantedChange(name, membership.without(name, replaced=True))
+
+
+def _cluster_of(message: Message) -> object:
+    """Return the id of the sender's cluster, or "" if the message has none."""
+    match message:
+        case {"cluster_id": cluster_id} | {"hello": {"cluster_id": cluster_id}}:
+            return cluster_id
+    return ""

@@ -156,7 +156,7 @@ class LeaseService:
             self._local_name, incarnation, replica=replica, log=log, io=self._ticker_io(), last_confirmed=last_confirmed
         )
         self._holder = self._ticker.holder
-        self._client = LeaseClient(connect, self._on_grantor_message, self._ticker.request_now, authenticator.member_id)
+        self._client = LeaseClient(connect, self._on_grantor_message, self._ticker.request_now, authenticator.own_ids)
 
     def handler(self) -> grpc.GenericRpcHandler[bytes, bytes]:
         """Return the gRPC handler through which other members request leases from this node."""

@@ -20,7 +20,7 @@ import grpc.aio
 from consensus.errors import ConsensusError, InvalidMessage
 from consensus.leases.messages import LeaseRequest, decode
 from consensus.system.backoff import Backoff
-from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
+from consensus.transport.handshake import MemberIds, StreamRejected
 from consensus.transport.inbound import CallingNode, PeerAuthenticator
 from consensus.transport.log_throttle import ThrottledLogger
 
@@ -88,9 +88,9 @@ class LeaseClient:
         connect: Callable[[str], grpc.aio.Channel],
         on_message: MessageCallback,
         on_connected: Callable[[], None],
-        member_id: str = "",
+        own_ids: Callable[[], MemberIds] = MemberIds,
     ) -> None:
-        self._metadata = ((MEMBER_ID_KEY, member_id),)
+        self._own_ids = own_ids
         self._connect = connect
         self._on_message = on_message
         self._on_connected = on_connected
@@ -140,7 +140,7 @@ class LeaseClient:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS) as self._timeout:
                 self._message_ready.clear()
-                call = channel.stream_stream(_PATH, None, None)(None, metadata=self._metadata)
+                call = channel.stream_stream(_PATH, None, None)(None, metadata=self._own_ids().metadata)
                 await call.initial_metadata()
                 connected = not call.done()
                 if connected:  # If the call has already failed, reading from it raises the reason.

@@ -121,6 +121,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         etcd: The etcd that orders the log, or that will after a migration.
         bootstrap_lists: For each bootstrap node, the names in its `cluster.members` (see `bootstrap`). An entry
             stays after its node is removed, because that node may start again.
+        original_id: The id that the cluster had before its first recovery, or "" if it has had no other id.
     """
 
     cluster_id: _Text
@@ -133,6 +134,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     actor: _Text = "system"
     etcd: EtcdTarget | None = None
     bootstrap_lists: dict[MemberName, tuple[MemberName, ...]] = {}  # noqa: RUF012
+    original_id: _Text = ""
 
     @property
     def uses_etcd(self) -> bool:
@@ -166,6 +168,10 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return the id of the member with this name, or "" if there is none."""
         member = self.get(name)
         return member.id if member else ""
+
+    def qualified_id(self, name: str) -> str:
+        """Return `<cluster id>/<member id>` for a name. Two clusters that add one empty node share its member id."""
+        return f"{self.cluster_id}/{self.id_of(name)}"
 
     def last_removed(self, name: str) -> RemovedMember | None:
         """Return the most recently removed member with this name, or None."""

@@ -31,7 +31,7 @@ from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import SnapshotReader, SnapshotStore
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
-from consensus.transport.handshake import MEMBER_ID_KEY, StreamRejected
+from consensus.transport.handshake import NO_IDS, MemberIds, StreamRejected
 
 SERVICE = "meridian.Snapshots"
 MAX_STREAMS = 4
@@ -145,13 +145,13 @@ def _chunks(reader: SnapshotReader, start: int) -> Iterator[bytes]:
         _logger.exception("snapshot_unreadable", extra={"snapshot": reader.metadata.name})
 
 
-def probe_sender(sender: grpc.Channel, seconds: float, member_id: str = "") -> str:
+def probe_sender(sender: grpc.Channel, seconds: float, own_ids: MemberIds = NO_IDS) -> str:
     """Return the reason why a node cannot send a snapshot, or "" if it is running and knows of no damage.
 
-    The call blocks for at most `seconds`. `member_id` is that of the caller.
+    The call blocks for at most `seconds`.
     """
     read = sender.unary_stream(f"/{SERVICE}/Read", None, None)
-    call: Any = read(b"", timeout=seconds, metadata=((MEMBER_ID_KEY, member_id),))
+    call: Any = read(b"", timeout=seconds, metadata=own_ids.metadata)
     try:
         header = next(iter(call), b"")
     except grpc.RpcError:
@@ -171,7 +171,7 @@ class SnapshotFetcher:
     """A client that downloads one snapshot into a `PartialSnapshot`.
 
     One thread calls `fetch`, and any other thread may call `cancel`. `is_cut` returning True also cancels it.
-    `member_id` is that of the receiver. A sender refuses the request if its cluster has no such member.
+    A sender refuses the request if `own_ids` are not those of a member of its cluster.
     """
 
     def __init__(
@@ -180,14 +180,14 @@ class SnapshotFetcher:
         cluster_id: str,
         *,
         after: int,
-        member_id: str = "",
+        own_ids: MemberIds = NO_IDS,
         stream_seconds: float = STREAM_SECONDS,
         is_cut: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_cut = is_cut
         self._partial = partial
         self._cluster_id = cluster_id
-        self._member_id = member_id
+        self._own_ids = own_ids
         self._after = after
         self._stream_seconds = min(stream_seconds, MAX_STREAM_SECONDS)
         self._cancelled = threading.Event()
@@ -241,7 +241,7 @@ class SnapshotFetcher:
         request = msgpack.packb((self._cluster_id, self._partial.name, self._partial.offset, self._after))
         with self._lock:
             self._raise_if_cancelled()
-            call: Any = read(request, timeout=seconds, metadata=((MEMBER_ID_KEY, self._member_id),))
+            call: Any = read(request, timeout=seconds, metadata=self._own_ids.metadata)
             self._call = call
 
         try:

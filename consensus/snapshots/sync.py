@@ -9,21 +9,25 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar, cast
 
 import grpc
 
+from consensus.db import files
 from consensus.db.snapshot import VerifiedSnapshot
-from consensus.errors import SnapshotError, SnapshotUnavailable, VersionTooOld
+from consensus.errors import SnapshotError, SnapshotRejected, SnapshotUnavailable, VersionTooOld
 from consensus.log.port import SnapshotTarget
 from consensus.model.members import Membership
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, SnapshotService
 from consensus.snapshots.store import SnapshotStore, SnapshotWriter
+from consensus.state.cluster import stored_membership
 from consensus.state.machine import StateMachine
 from consensus.transport.faults import CUT, LinkDelay, no_delay
+from consensus.transport.handshake import MemberIds
 
 STALL_SECONDS = 30.0  # After this time without progress, the log is asked again which node to fetch from.
 
@@ -54,12 +58,30 @@ async def download(fetcher: SnapshotFetcher, incoming: PartialSnapshot, sender: 
         sender.close()
 
 
+async def require_own_cluster(
+    snapshot: VerifiedSnapshot, incoming: PartialSnapshot, own_ids: Callable[[], MemberIds]
+) -> None:
+    """Discard a download and raise SnapshotRejected if its membership is that of another cluster.
+
+    The sender checks this too, unless it runs release 0.10 or this node had not joined a cluster yet.
+    """
+    membership = await asyncio.to_thread(_membership_in, snapshot)
+    if membership and own_ids().cluster_id not in ("", membership.cluster_id):
+        await asyncio.to_thread(incoming.discard)
+        raise SnapshotRejected(f"the snapshot belongs to another cluster, {membership.cluster_id}")
+
+
+def _membership_in(snapshot: VerifiedSnapshot) -> Membership | None:
+    with closing(files.open_immutable(snapshot.path)) as connection:
+        return stored_membership(connection)
+
+
 class SnapshotSync:
     """The coordinator that takes, fetches and installs one node's snapshots.
 
     `connect` opens a gRPC channel to a node by name, and this class closes the channel after use. Blocking work runs in
     threads. Work that touches the state runs through the caller's `in_thread` function. Assign to `link_delay` to
-    let drills interrupt downloads. `member_id` identifies this node to the senders.
+    let drills interrupt downloads. `own_ids` identifies this node to the senders.
     """
 
     def __init__(
@@ -70,14 +92,14 @@ class SnapshotSync:
         cluster_id: str,
         connect: Callable[[str], grpc.Channel],
         *,
-        member_id: str = "",
+        own_ids: Callable[[], MemberIds] = MemberIds,
     ) -> None:
         self.link_delay: LinkDelay = no_delay
         self._log = log
         self._store = store
         self._incoming = incoming
         self._cluster_id = cluster_id
-        self._member_id = member_id
+        self._own_ids = own_ids
         self._connect = connect
         self._too_old_upto = 0  # Snapshots up to this index are known to predate the initial cluster version.
         self._needed = asyncio.Event()
@@ -91,7 +113,7 @@ class SnapshotSync:
         cluster_id: str,
         connect: Callable[[str], grpc.Channel],
         *,
-        member_id: str = "",
+        own_ids: Callable[[], MemberIds] = MemberIds,
         free_bytes: int = 0,
     ) -> Self:
         """Open the snapshots in `directory`, which must be on the same file system as the state. This call blocks.
@@ -101,7 +123,7 @@ class SnapshotSync:
         """
         store = SnapshotStore.open(directory / "local", free_bytes=free_bytes)
         incoming = PartialSnapshot.open(directory / "incoming", free_bytes=free_bytes)
-        return cls(log, store, incoming, cluster_id, connect, member_id=member_id)
+        return cls(log, store, incoming, cluster_id, connect, own_ids=own_ids)
 
     def service(
         self,
@@ -147,7 +169,11 @@ class SnapshotSync:
 
         First the log records that a snapshot is about to be installed. Then `install_state` replaces the state and
         returns its membership. Finally the log restarts after the snapshot's last entry.
+
+        Raises:
+            SnapshotRejected: the snapshot belongs to another cluster. Nothing has changed.
         """
+        await require_own_cluster(snapshot, self._incoming, self._own_ids)
         base = (snapshot.metadata.applied, snapshot.metadata.term)
         await self._log.expect_snapshot(base)
         await self._log.apply_snapshot(base, await install_state(snapshot))
@@ -180,7 +206,7 @@ class SnapshotSync:
             self._incoming,
             self._cluster_id,
             after=after,
-            member_id=self._member_id,
+            own_ids=self._own_ids(),
             is_cut=lambda: self.link_delay(sender) == CUT,
         )
         await download(fetcher, self._incoming, self._connect(sender))

@@ -20,6 +20,7 @@ from consensus.errors import ConsensusError
 PROTOCOL = 2  # Members of different releases must be able to connect to each other.
 SUFFIX = ".meridian"
 MEMBER_ID_KEY = "meridian-member-id"
+MEMBER_OF_KEY = "meridian-member-of"
 
 _KEYS = ("meridian-protocol", "meridian-cluster", "meridian-incarnation", "meridian-generation")
 _NUMBER = re.compile(r"[0-9]{1,19}", re.ASCII)
@@ -79,6 +80,27 @@ def member_from_certificate(names: Iterable[bytes], cluster_id: str) -> str:
     if member_cluster_id != cluster_id:
         raise StreamRejected(RejectReason.OTHER_CLUSTER, "the certificate belongs to another cluster")
     return member
+
+
+@dataclass(frozen=True, slots=True)
+class MemberIds:
+    """The ids with which a node requests a lease or a snapshot. An id is "" if it is unknown.
+
+    Two clusters that were created from one configuration have the same names and certificates. They can even have a
+    member id in common, because an empty node asks both to add it. `cluster_id` is that of the node's membership, and
+    not the one in its certificate.
+    """
+
+    member_id: str = ""
+    cluster_id: str = ""
+
+    @property
+    def metadata(self) -> tuple[tuple[str, str], ...]:
+        """The ids encoded as gRPC metadata."""
+        return (MEMBER_ID_KEY, self.member_id), (MEMBER_OF_KEY, self.cluster_id)
+
+
+NO_IDS = MemberIds()
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,9 @@ from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay, no_delay
 from consensus.transport.frames import decode, heartbeat_frame, is_heartbeat
 from consensus.transport.handshake import (
     MEMBER_ID_KEY,
+    MEMBER_OF_KEY,
     Handshake,
+    MemberIds,
     RejectReason,
     StreamRejected,
     member_from_certificate,
@@ -77,24 +79,30 @@ class PeerAuthenticator:
     membership: Membership | None = None
     link_delay: LinkDelay = no_delay
 
-    def authenticate(self, context: grpc.ServicerContext) -> CallingNode:
-        """Return the calling member.
+    def own_ids(self) -> MemberIds:
+        """Return the ids with which this node calls the others."""
+        membership = self.membership
+        return MemberIds(self.member_id, membership.cluster_id if membership else "")
 
-        Two clusters that were created from one configuration have the same names and certificates, so the member id is
-        compared too. Release 0.10 requests snapshots without one.
+    def authenticate(self, context: grpc.ServicerContext) -> CallingNode:
+        """Return the calling member. Those of its `MemberIds` that it has sent must match the membership.
 
         Raises:
-            StreamRejected: the certificate or the member id does not belong to another member of this cluster.
+            StreamRejected: the certificate or an id does not belong to another member of this cluster.
         """
         caller = self.identify(context)
         if caller.name not in self.peers:
             raise StreamRejected(RejectReason.NOT_A_MEMBER, "the certificate does not belong to a cluster member")
 
         membership = self.membership
-        if membership and caller.member_id and caller.member_id != membership.id_of(caller.name):
+        if membership is None:
+            return caller
+        is_same_member = caller.member_id in ("", membership.id_of(caller.name))
+        is_same_cluster = _metadata_value(context, MEMBER_OF_KEY) in ("", membership.cluster_id)
+        if not is_same_member or not is_same_cluster:
             raise StreamRejected(
                 RejectReason.NOT_A_MEMBER,
-                f"{self.local_name} does not know the member id of {caller.name}, so they may be in different clusters",
+                f"{self.local_name} knows {caller.name} by other ids, so they may be in different clusters",
             )
         return caller
 
@@ -106,7 +114,7 @@ class PeerAuthenticator:
         """
         auth: dict[str, Any] = dict(context.auth_context())
         name = member_from_certificate(auth.get("x509_subject_alternative_name", ()), self.cluster_id)
-        member_id = next((str(value) for key, value in context.invocation_metadata() if key == MEMBER_ID_KEY), "")
+        member_id = _metadata_value(context, MEMBER_ID_KEY)
         certificate = x509.load_pem_x509_certificate(auth["x509_pem_cert"][0])
         caller = CallingNode(name, member_id[:64], certificate.not_valid_before_utc.timestamp())
         self.check(caller)
@@ -139,6 +147,10 @@ class PeerAuthenticator:
             raise StreamRejected(
                 RejectReason.REVOKED, f"this certificate was revoked when {caller.name} was removed from the cluster"
             )
+
+
+def _metadata_value(context: grpc.ServicerContext, name: str) -> str:
+    return next((str(value) for key, value in context.invocation_metadata() if key == name), "")
 
 
 class PeerStream:

@@ -37,10 +37,10 @@ class MemberView(Mapping[str, str]):
                 self._membership = self._reader.read(get_membership)
         return self._membership
 
-    def id_of(self, name: str) -> str:
-        """Return the id of the member with this name, or "" if it is unknown."""
+    def qualified_id(self, name: str) -> str:
+        """Return `Membership.qualified_id` for a name, or "" if no membership is recorded."""
         membership = self.membership
-        return membership.id_of(name) if membership else ""
+        return membership.qualified_id(name) if membership else ""
 
     def is_revoked(self, name: str, not_before: float) -> bool:
         """Return whether a certificate for `name` that became valid at Unix time `not_before` is revoked."""

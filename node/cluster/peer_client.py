@@ -23,5 +23,5 @@ def create_peer_client(config: Config, members: MemberView) -> PeerClient:
         region=config.node.region,
         congestion_control=config.cluster.congestion_control,
         link_delay=FaultFile(runtime_directory(config)).link_delay,
-        member_id=members.id_of,
+        qualified_id=members.qualified_id,
     )

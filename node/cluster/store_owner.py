@@ -44,14 +44,20 @@ log = logging.getLogger(__name__)
 
 
 class StoreOwner(msgspec.Struct, frozen=True):
-    """The generated ids of a cluster, and of its current and former members."""
+    """The generated ids of a cluster, and of its current and former members. See `Membership` for `original_id`."""
 
     cluster_id: str
     member_ids: frozenset[str] = frozenset()
+    original_id: str = ""
 
     def shares_history_with(self, other: StoreOwner) -> bool:
-        """Return whether both have had the same member. A recovery changes the cluster's id, but keeps those ids."""
-        return not self.member_ids.isdisjoint(other.member_ids)
+        """Return whether both began as one cluster, and have had the same member. A recovery changes neither fact.
+
+        Neither is enough alone. Two restores can have the same id, and two clusters can both add one empty node.
+        """
+        has_same_origin = (self.original_id or self.cluster_id) == (other.original_id or other.cluster_id)
+        is_related = has_same_origin or self.cluster_id == other.cluster_id  # Release 0.10 drops `original_id`.
+        return is_related and not self.member_ids.isdisjoint(other.member_ids)
 
 
 class _LogFacts(msgspec.Struct, frozen=True):
@@ -228,6 +234,6 @@ def _log_facts(txn: ReadTxn, store: StoreId) -> _LogFacts:
     if membership is None:  # A state that has blobs but no membership is from a release that recorded no stores.
         return _LogFacts(knows_store=bool(recorded_blobs(txn, store, after=0, limit=1)))
     members = [*membership.members, *(removed.member for removed in membership.removed)]
-    cluster = StoreOwner(membership.cluster_id, frozenset(member.id for member in members))
+    cluster = StoreOwner(membership.cluster_id, frozenset(member.id for member in members), membership.original_id)
     is_member_store = any(record.store == store for record in member_stores(txn))
     return _LogFacts(cluster, knows_store=is_member_store or txn.has_store(store))

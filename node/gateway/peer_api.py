@@ -94,8 +94,8 @@ def _with_recipient_check(app: ASGIApp, members: MemberView, own_name: str) -> A
 
     async def check(scope: Scope, receive: Receive, send: Send) -> None:
         recipient = dict(scope["headers"]).get(header_name)
-        membership = members.membership
-        if recipient and membership and recipient != membership.id_of(own_name).encode():
+        own_id = members.qualified_id(own_name).encode()
+        if recipient and own_id and recipient != own_id:
             refusal = PlainTextResponse(WRONG_RECIPIENT, HTTPStatus.MISDIRECTED_REQUEST)
             await refusal(scope, receive, send)
         else:

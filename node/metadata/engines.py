@@ -211,7 +211,12 @@ def _open_member(config: Config, identity: NodeIdentity, link_delay: LinkDelay) 
     snapshots = config.data / "snapshots"
     free_bytes = SpaceLimit.SNAPSHOTS.bytes_for(config)
     snapshot_sync = SnapshotSync.open(
-        cluster_log, snapshots, identity.cluster_id, transport.channel, member_id=stored.id, free_bytes=free_bytes
+        cluster_log,
+        snapshots,
+        identity.cluster_id,
+        transport.channel,
+        own_ids=cluster_log.own_ids,
+        free_bytes=free_bytes,
     )
     snapshot_sync.link_delay = link_delay
     service = snapshot_sync.service(

@@ -143,6 +143,8 @@ def _apply_log(directory: Path, state: StateMachine, *, is_raft: bool) -> None:
 def _first_membership(membership: Membership, founder: Member, identity: NodeIdentity) -> Membership:
     now_ms = clock.wall_ms()
     cluster_id = entropy.token_bytes(16).hex() if identity.member else identity.cluster_id
+    if cluster_id != membership.cluster_id:
+        membership = replace(membership, original_id=membership.original_id or membership.cluster_id)
     for member in membership.members:
         membership = membership.without(member.name, revoke_ms=0 if member.name == founder.name else now_ms)
     return replace(membership.with_member(founder), cluster_id=cluster_id, terms=(), time_ms=now_ms, actor="operator")

@@ -28,10 +28,11 @@ from consensus.raft.identity import load_identity
 from consensus.raft.storage import RaftStorage
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, probe_sender
-from consensus.snapshots.sync import download
+from consensus.snapshots.sync import download, require_own_cluster
 from consensus.state.cluster import stored_membership
 from consensus.transport.faults import CUT
 from consensus.transport.grpc import service_channel
+from consensus.transport.handshake import MemberIds
 from node.config.addresses import reachable_address
 from node.metadata.engines import read_credentials
 from node.runtime.damaged_copies import keep_copy
@@ -61,6 +62,7 @@ class StateReplacement:
         self._commit_counter = spec.open_commit_counter() or CommitCounter()
         self._faults = FaultFile(Path(spec.runtime))
         self._addresses = spec.config.cluster.addresses
+        self._own_ids = MemberIds()
 
     def position_in_state(self) -> Position:
         """Return the applied index and the membership of the damaged database, as far as they are readable."""
@@ -96,6 +98,9 @@ class StateReplacement:
             SnapshotUnavailable: they are not a majority of the voters.
             LogError: the file with the member id is corrupt.
         """
+        identity = await asyncio.to_thread(load_identity, self._log_dir)
+        self._own_ids = MemberIds(identity.id, membership.cluster_id if membership else "")
+
         configured = self._config.cluster.addresses
         if membership:
             voters = membership.voters
@@ -127,16 +132,16 @@ class StateReplacement:
         free_bytes = SpaceLimit.SNAPSHOTS.bytes_for(self._config)
         incoming = await asyncio.to_thread(PartialSnapshot.open, directory, free_bytes=free_bytes)
         with closing(incoming):
-            member_id = await asyncio.to_thread(self._member_id)
             fetcher = SnapshotFetcher(
                 incoming,
                 self._cluster_id,
                 after=min_index - 1,
-                member_id=member_id,
+                own_ids=self._own_ids,
                 is_cut=lambda: self._faults.link_delay(sender) == CUT,
             )
             await download(fetcher, incoming, self._connect(sender))
             snapshot = await asyncio.to_thread(incoming.verify, self._cluster_id)
+            await require_own_cluster(snapshot, incoming, lambda: self._own_ids)
             copy = await asyncio.to_thread(self.install, snapshot)
             await asyncio.to_thread(incoming.discard)
         return snapshot.metadata.applied, copy
@@ -157,10 +162,7 @@ class StateReplacement:
 
     def _probe(self, voter: str) -> str:
         with self._connect(voter) as channel:
-            return probe_sender(channel, PROBE_SECONDS, self._member_id())
-
-    def _member_id(self) -> str:
-        return load_identity(self._log_dir).id
+            return probe_sender(channel, PROBE_SECONDS, self._own_ids)
 
     def _connect(self, voter: str) -> grpc.Channel:
         return service_channel(voter, self._addresses[voter], self._cluster_id, read_credentials(self._config))

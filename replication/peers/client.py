@@ -116,8 +116,8 @@ class PeerClient:
     kernel's name for a TCP congestion control algorithm, or "" for the system default. If `tls` is callable, each
     request calls it, and uses only connections that were opened with the context that it returns.
 
-    `member_id` returns the id of the member with a name, or "" if it is unknown. A node that has that name and another
-    id counts as unreachable.
+    `qualified_id` returns the cluster and member ids for a name, or "" if they are unknown. A node that has that name
+    and other ids counts as unreachable.
     """
 
     def __init__(
@@ -129,9 +129,9 @@ class PeerClient:
         region: str = "",
         congestion_control: str = "",
         link_delay: LinkDelay = no_delay,
-        member_id: Callable[[str], str] = lambda _: "",
+        qualified_id: Callable[[str], str] = lambda _: "",
     ) -> None:
-        self._member_id = member_id
+        self._qualified_id = qualified_id
         self._link_delay = link_delay
         self._addresses = addresses
         self._cluster_id = cluster_id
@@ -443,7 +443,7 @@ class PeerClient:
         name = f"{member}.{self._cluster_id}.meridian"
         options["ssl"] = self._tls() if callable(self._tls) else self._tls
         options["headers"] = list(options.get("headers", ()))
-        if recipient := self._member_id(member):
+        if recipient := self._qualified_id(member):
             options["headers"].append((RECIPIENT_HEADER, recipient))
         if traceparent := tracing.traceparent():
             options["headers"].append(("traceparent", traceparent))

@@ -10,8 +10,8 @@ import msgspec
 
 FAULTS_PATH = "/meridian/peer/v1/faults/"  # The faults of drills do not affect the calls below this path.
 REGION_HEADER = "meridian-region"  # The region of the member that sends a request.
-RECIPIENT_HEADER = "meridian-recipient"  # The id of the member for which a request is meant.
-WRONG_RECIPIENT = "the node at this address has another member id: it is still joining, or is in another cluster"
+RECIPIENT_HEADER = "meridian-recipient"  # The qualified id of the member for which a request is meant.
+WRONG_RECIPIENT = "the node at this address is in another cluster, or is still joining"
 PROJECT_HEADER = "meridian-project"  # The project for which a blob is requested, if it is only one.
 SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received so far.
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.

@@ -1,4 +1,4 @@
-"""Tests of how a `ClusterLog` on Raft treats an append while there is no leader."""
+"""Tests of how a `ClusterLog` on Raft treats an append while there is no leader, and a request to use etcd."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,7 +9,7 @@ import pytest
 from consensus import cluster_log
 from consensus.cluster_log import ClusterLog, ClusterLogSettings
 from consensus.errors import LogUnavailable
-from consensus.model.members import Member
+from consensus.model.members import EtcdTarget, Member, Membership
 from consensus.raft.identity import RaftIdentity, load_identity
 from tests.support.raft.engines import NAMES, until_usable
 from tests.support.raft.memory_network import InMemoryNetwork
@@ -72,3 +72,15 @@ async def test_waiting_append_fails_when_the_quorum_is_lost(
     await logs.pop(other).close()
     with pytest.raises(LogUnavailable):
         await append
+
+
+async def test_member_does_not_follow_another_cluster_to_etcd(logs: dict[str, ClusterLog]) -> None:
+    name, sender, _ = logs
+    own_ids = logs[name].own_ids()
+    target = EtcdTarget("log", ("http://127.0.0.1:1",), "/meridian", index=100, term=1)
+    other = Membership("other", 1, (Member(name, own_ids.member_id),), etcd=target)
+
+    logs[name]._receive(sender, {"type": "use_etcd", "membership": other.encode()})
+
+    await logs[name].append(b"entry")
+    assert logs[name].own_ids() == own_ids

@@ -4,15 +4,18 @@ import asyncio
 import itertools
 import shutil
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from consensus.db import files
 from consensus.db.snapshot import SnapshotMeta, VerifiedSnapshot, verify
-from consensus.errors import LogUnavailable, VersionTooOld
-from consensus.log.port import SnapshotTarget
+from consensus.errors import LogUnavailable, SnapshotRejected, VersionTooOld
+from consensus.log.port import Entry, SnapshotTarget
+from consensus.model.members import Membership
 from consensus.proposer import Proposer
 from consensus.raft import engine
 from consensus.raft.engine import RaftLog
@@ -22,6 +25,7 @@ from consensus.snapshots.sync import SnapshotSync
 from consensus.state.commands import ResultStatus
 from consensus.state.machine import StateMachine
 from consensus.transport.grpc import DeferredHandlers, GrpcTransport
+from consensus.transport.handshake import MemberIds
 from tests.support.consensus.commands import record
 from tests.support.raft.relay import TcpRelay
 from tests.support.raft.transports import CLUSTER_ID, SLOW_HEARTBEAT_SECONDS, credentials_of
@@ -315,3 +319,17 @@ async def test_requests_during_a_snapshot_do_not_trigger_another(tmp_path: Path)
     await asyncio.wait([task])
     snapshot_sync.close()
     state.close()
+
+
+async def test_snapshot_of_another_cluster_with_the_same_certificates_is_not_installed(tmp_path: Path) -> None:
+    with closing(StateMachine.open(tmp_path / "state", CLUSTER_ID)) as state:
+        state.apply([Entry(2, Membership("other", 1, ()).encode(), is_membership=True)])
+        state.checkpoint()
+    snapshot = Mock(path=files.current(tmp_path / "state"))
+    log = AsyncMock()
+    own_ids = MemberIds("member", "own")
+    snapshot_sync = SnapshotSync.open(log, tmp_path / "snapshots", CLUSTER_ID, pytest.fail, own_ids=lambda: own_ids)
+
+    with closing(snapshot_sync), pytest.raises(SnapshotRejected, match="another cluster"):
+        await snapshot_sync.install(snapshot, AsyncMock())
+    assert not log.mock_calls

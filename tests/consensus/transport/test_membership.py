@@ -21,7 +21,7 @@ from consensus.snapshots.store import SnapshotStore
 from consensus.system import clock
 from consensus.transport.frames import encode, heartbeat_frame
 from consensus.transport.grpc import DeferredHandlers
-from consensus.transport.handshake import MEMBER_ID_KEY, dns_name
+from consensus.transport.handshake import MEMBER_ID_KEY, MemberIds, dns_name
 from consensus.transport.outbound import REMOVED_STATUS
 from node.pki.ca import CertificateAuthority
 from tests.support.raft.hostile_peers import TIMEOUT_SECONDS, hello_metadata, raw_stream
@@ -112,14 +112,15 @@ def test_member_of_another_cluster_with_the_same_names_gets_no_lease_or_snapshot
 
     with channel_to(server, "a") as channel:
         assert lease_stream(channel, iter(())).code() == DENIED
-        assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, "id-a")
-        assert service.probe_sender(channel, TIMEOUT_SECONDS, "other") == ""
+        assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("id-a"))
+        assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("other", "second"))
+        assert service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("other", "cluster")) == ""
         assert service.probe_sender(channel, TIMEOUT_SECONDS) == ""  # Release 0.10 sends no id.
 
 
 def test_snapshot_download_identifies_the_receiver(server: TransportMember, tmp_path: Path) -> None:
     with closing(PartialSnapshot.open(tmp_path / "incoming")) as incoming, channel_to(server, "a") as channel:
-        fetcher = service.SnapshotFetcher(incoming, CLUSTER_ID, after=0, member_id="other")
+        fetcher = service.SnapshotFetcher(incoming, CLUSTER_ID, after=0, own_ids=MemberIds("other"))
 
         with pytest.raises(SnapshotRejected, match="different clusters"):
             fetcher.fetch([channel], seconds=TIMEOUT_SECONDS)

@@ -10,8 +10,10 @@ import pytest
 from chaos.harness import oci
 from chaos.harness.cluster import ProcessCluster
 from consensus.db.damage import Damage, report_damage
-from tests.support.membership.checks import membership_of, push_tag, readiness, wait_for_voters
-from tests.support.nodes import running_cluster, wait_until_ready
+from tests.support.cli import fails
+from tests.support.membership.checks import membership_of, push_tag, readiness
+from tests.support.membership.second_cluster import split_into_two_clusters
+from tests.support.nodes import running_cluster
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
@@ -25,23 +27,9 @@ REPOSITORY = "durable/app"
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """`ap` is back on its original volume, which has an image. `eu` and `us` still run the second cluster."""
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as running:
-        eu, us, ap = running.nodes.values()
-        with ap.client() as client:
+        with running["ap"].client() as client:
             push_image(client, "v1", REPOSITORY)
-        for node in (eu, us, ap):
-            node.kill()
-            node.data_dir.rename(node.directory / "original")
-
-        for node in (eu, us, ap):
-            node.start()
-        wait_until_ready(eu, us, ap)
-        wait_for_voters(running, *MEMBERS)
-        for number in range(50):  # A node installs only a snapshot that is ahead of its state.
-            push_tag(eu, f"v{number}")
-
-        ap.wipe()
-        (ap.directory / "original").rename(ap.data_dir)
-        ap.start()
+        split_into_two_clusters(running)
         yield running
 
 
@@ -63,10 +51,14 @@ def test_node_of_another_cluster_counts_neither_as_a_copy_nor_as_a_voter(cluster
     assert "another cluster" in down["reason"]
 
 
-def test_damaged_database_is_not_replaced_by_that_of_another_cluster(cluster: ProcessCluster) -> None:
+def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salvage(cluster: ProcessCluster) -> None:
     ap = cluster["ap"]
 
     report_damage(ap.data_dir / "state", Damage("test"))
 
     eventually(lambda: "different clusters" in readiness(ap) or ap.count_events("state_repaired"))
     assert membership_of(cluster, "ap").cluster_id != membership_of(cluster, "eu").cluster_id
+
+    push_tag(cluster["eu"], "after-the-election")
+    refusal = fails(ap.directory, 1, "cluster", "salvage", "--replay", "--config", str(ap.config_file))
+    assert "no event in common" in refusal

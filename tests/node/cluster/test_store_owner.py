@@ -62,6 +62,16 @@ async def test_configured_id_does_not_open_the_store_of_another_cluster(store: F
         assert guard.refusal() == refusal
 
 
+def test_node_that_two_clusters_have_added_does_not_make_them_one() -> None:
+    first = StoreOwner("first", frozenset({"a", "both"}))
+    second = StoreOwner("second", frozenset({"b", "both"}))
+    recovered = StoreOwner("recovered", first.member_ids | {"c"}, original_id="first")
+
+    assert first.shares_history_with(recovered)
+    assert not second.shares_history_with(first)
+    assert not second.shares_history_with(recovered)
+
+
 async def test_only_one_cluster_keeps_a_new_store(
     store: FilesystemStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,14 +128,14 @@ def salvage(
         raise click.ClickException(f"{source or config.data} has no state: give --from-dir a directory in previous/")
 
     try:
-        writes = asyncio.run(
+        address, writes = asyncio.run(
             _salvage(config, source or config.data, server, replay=replay, as_new_pushes=as_new_pushes)
         )
     except (SalvageError, IdentityError, StoreError, httpx.HTTPError, httpx.InvalidURL, sqlite3.Error) as error:
         raise click.ClickException(str(error) or repr(error)) from error
 
     if as_json:
-        show_json({"writes": writes})
+        show_json({"server": address, "writes": writes})
     elif writes:
         _show_writes(writes)
     elif not source and (earlier := sorted((config.data / PREVIOUS_DIRECTORY).glob("*/state"))):
@@ -143,6 +143,8 @@ def salvage(
         click.echo(f"its log from before the last rejoin was not checked: add --from-dir {earlier[-1].parent}")
     else:
         click.echo("the cluster has all of this member's writes")
+    if not as_json:
+        click.echo(f"this member was compared with the one at {address}")
 
     has_failed = any(write.status in ("conflict", "failed") for write in writes)
     click.get_current_context().exit(1 if has_failed else 0)
@@ -157,7 +159,8 @@ def _show_writes(writes: Sequence[Write]) -> None:
 
 async def _salvage(
     config: Config, source: Path, server: str | None, *, replay: bool, as_new_pushes: bool
-) -> list[Write]:
+) -> tuple[str, list[Write]]:
+    """Return the URL of the member that was used, and the writes."""
     from consensus.state.cluster import get_membership
     from consensus.state.view import StateReader
     from node.features.operations.divergence.salvage import Salvage
@@ -175,7 +178,13 @@ async def _salvage(
         txn = stack.enter_context(reader.snapshot())
         http = await _connect(config, get_membership(txn), server, stack)
         blobs = await open_store(config, identity, stack)
-        return await Salvage(txn, blobs, http, kinds=resource_kinds(), replay=replay, as_new_pushes=as_new_pushes).run()
+        comparison = Salvage(txn, blobs, http, kinds=resource_kinds(), replay=replay, as_new_pushes=as_new_pushes)
+        if not server and not await comparison.has_common_history():
+            raise click.ClickException(
+                f"the node at {http.base_url} has no event in common with this member, so it is in another cluster. "
+                "Choose the member to write to with --server"
+            )
+        return str(http.base_url), await comparison.run()
 
 
 async def _connect(

@@ -104,6 +104,10 @@ class Salvage:
         self._missing_limits: dict[str, ResourceDocument] = {}  # This member's resources that were not replayed.
         self._listed: dict[str, list[ResourceDocument]] = {}  # The cluster's resources by kind, after their replay.
 
+    async def has_common_history(self) -> bool:
+        """Return whether the cluster has any of this member's events, or the member has none. Raises as `run` does."""
+        return events.latest_cursor(self._txn) == 0 or await self._last_common_cursor() > 0
+
     async def run(self) -> list[Write]:
         """Return the writes that this member made after the histories parted, each with its outcome.
 

@@ -76,9 +76,10 @@ async def probe_members(
             "raft": reachable_address(member, member.raft_address, config.cluster.addresses),
             "peer_api": reachable_address(member, member.peer_address, config.cluster.peer_api_addresses),
         }
+        recipient = membership.qualified_id(member.name) if membership else ""
         for port, address in addresses.items():
             link = PortProbe(source=config.node.name, target=member.name, port=port, address=address)
-            pending.append(_probe(config, link, _request(port, member), link_delay))
+            pending.append(_probe(config, link, _request(port, recipient), link_delay))
     probes = await asyncio.gather(*pending)
 
     # These faults affect both ports. gRPC still completes its handshake, so only the peer API reveals them.
@@ -86,10 +87,10 @@ async def probe_members(
     return tuple(replace(probe, problem=faults.get(probe.target, probe.problem)) for probe in probes)
 
 
-def _request(port: Port, member: Member) -> bytes:
+def _request(port: Port, recipient: str) -> bytes:
     if port == "raft":
         return _HTTP2_PREFACE
-    headers = f"host: peer\r\nmeridian-probe: 1\r\n{RECIPIENT_HEADER}: {member.id}\r\nconnection: close\r\n"
+    headers = f"host: peer\r\nmeridian-probe: 1\r\n{RECIPIENT_HEADER}: {recipient}\r\nconnection: close\r\n"
     return f"GET /meridian/peer/v1/identity HTTP/1.1\r\n{headers}\r\n".encode()
 
 

@@ -217,6 +217,8 @@ def _describe_loss(config: Config, state: StateMachine, others: list[Member]) ->
     click.echo(f"Members that will be removed: {names}")
 
     membership = state.membership()
+    if membership:
+        click.echo(f"The log is that of cluster {membership.cluster_id}. Compare indexes only within one cluster.")
     if membership and membership.etcd:
         click.echo(f"The old cluster's keys in etcd are under {membership.etcd.root}. Delete them afterwards.")
 

@@ -65,10 +65,14 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RemovedMember(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A former member. If it is `replaced`, the next node that joins under its name takes over its role."""
+    """A former member. If it is `replaced`, the next node that joins under its name takes over its role.
+
+    `cluster_id` is the id that the cluster had at the removal. Release 0.10 does not record it.
+    """
 
     member: Member
     replaced: bool = False
+    cluster_id: _Text = ""
 
 
 class TermStart(msgspec.Struct, frozen=True, array_like=True):
@@ -218,7 +222,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         If `revoke_ms` is the current Unix time in milliseconds, all certificates that exist for its name are revoked.
         With `forget_bootstrap`, its entry in `bootstrap_lists` is deleted.
         """
-        removed = [RemovedMember(member, replaced) for member in self.members if member.name == name]
+        removed = [RemovedMember(member, replaced, self.cluster_id) for member in self.members if member.name == name]
         revoked = {name: max(revoke_ms // 1000, self.revoked.get(name, 0)) + 1} if revoke_ms else {}
         return replace(
             self,

@@ -100,6 +100,7 @@ class RaftBase(SyncObjAdapter):
         self._membership_changed_at = float("-inf")  # When the version of the membership last changed, on `boottime`.
         self._send = send
         self._requester_ids: dict[str, str] = {}
+        self._first_cluster_id = ""
         self._timing = timing
         self._random_fraction = random_fraction
         self._last_leader_contact = float("-inf")  # When the last message from a leader arrived.
@@ -150,10 +151,17 @@ class RaftBase(SyncObjAdapter):
         if "to" not in message:
             is_accepted = self.has_fixed_voters and peer in self.peers
         else:
-            is_accepted = message["to"] == self.identity.member.id
+            is_accepted = message["to"] == self.identity.member.id and self._accepts_cluster(message)
         if is_accepted and "from" in message:
             self._requester_ids[peer] = str(message["from"])
         return is_accepted
+
+    def _accepts_cluster(self, message: Message) -> bool:
+        """Two clusters can both add an empty node. It belongs to the first one that sends it a message."""
+        cluster_id = str(message.get("cluster_id", ""))  # Release 0.10 and nodes without a membership send none.
+        self._first_cluster_id = self._first_cluster_id or cluster_id
+        own_cluster_id = self.membership.cluster_id if self.membership else self._first_cluster_id
+        return cluster_id in ("", own_cluster_id)
 
     def send(self, peer: str, message: Message) -> bool:
         """Send a message with the ids of its sender and its recipient. Return False if it was dropped."""
@@ -164,6 +172,8 @@ class RaftBase(SyncObjAdapter):
             message = message | {"from": own_id}
             if recipient:
                 message["to"] = recipient
+            if self.membership:
+                message["cluster_id"] = self.membership.cluster_id
         return self._send(peer, message)
 
     def history(self) -> Message:

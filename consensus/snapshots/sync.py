@@ -170,10 +170,15 @@ class SnapshotSync:
         First the log records that a snapshot is about to be installed. Then `install_state` replaces the state and
         returns its membership. Finally the log restarts after the snapshot's last entry.
 
-        Raises:
-            SnapshotRejected: the snapshot belongs to another cluster. Nothing has changed.
+        A snapshot of another cluster is discarded instead.
         """
-        await require_own_cluster(snapshot, self._incoming, self._own_ids)
+        try:
+            await require_own_cluster(snapshot, self._incoming, self._own_ids)
+        except SnapshotRejected as error:
+            _logger.warning("snapshot_fetch_failed", extra={"reason": str(error)})
+            await asyncio.sleep(_RETRY_SECONDS)
+            return
+
         base = (snapshot.metadata.applied, snapshot.metadata.term)
         await self._log.expect_snapshot(base)
         await self._log.apply_snapshot(base, await install_state(snapshot))

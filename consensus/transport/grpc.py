@@ -139,7 +139,7 @@ class GrpcTransport:
             cluster_id=cluster_id,
             incarnation=incarnation,
             heartbeat_seconds=heartbeat_seconds,
-            member_id=member_id,
+            own_ids=self.authenticator.own_ids,
             generations=count(1),
             on_removed=on_removed,
             link_delay=link_delay,

@@ -84,7 +84,7 @@ def member_from_certificate(names: Iterable[bytes], cluster_id: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class MemberIds:
-    """The ids with which a node requests a lease or a snapshot. An id is "" if it is unknown.
+    """The ids with which a node calls another one. An id is "" if it is unknown.
 
     Two clusters that were created from one configuration have the same names and certificates. They can even have a
     member id in common, because an empty node asks both to add it. `cluster_id` is that of the node's membership, and

@@ -265,7 +265,16 @@ class InboundStreams:
                 peer=peer,
                 address=context.peer(),
             )
+            if error.reason is RejectReason.REMOVED:
+                context.set_trailing_metadata(((MEMBER_OF_KEY, self._former_cluster_id(context)),))
             context.abort(_STATUS.get(error.reason, grpc.StatusCode.PERMISSION_DENIED), str(error))
+
+    def _former_cluster_id(self, context: grpc.ServicerContext) -> str:
+        """Return the id of the cluster from which the caller was removed, or "" if it is unknown."""
+        membership = self._authenticator.membership
+        removals = membership.removed if membership else ()
+        member_id = _metadata_value(context, MEMBER_ID_KEY)
+        return next((removed.cluster_id for removed in removals if removed.member.id == member_id), "")
 
     def _attach(self, caller: CallingNode, context: grpc.ServicerContext) -> tuple[PeerStream, ReceiveCallback]:
         handshake = Handshake.parse(context.invocation_metadata(), self._authenticator.cluster_id)

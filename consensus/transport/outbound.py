@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
+from typing import Any
 
 import grpc
 
@@ -25,7 +26,7 @@ from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.transport.faults import CUT, POLL_SECONDS, LinkDelay, no_delay
 from consensus.transport.frames import heartbeat_frame, is_heartbeat
-from consensus.transport.handshake import MEMBER_ID_KEY, Handshake, StreamRejected
+from consensus.transport.handshake import MEMBER_OF_KEY, Handshake, MemberIds, StreamRejected
 from consensus.transport.log_throttle import ThrottledLogger
 
 SERVICE = "meridian.Raft"
@@ -60,7 +61,7 @@ class LinkConfig:
     cluster_id: str
     incarnation: int
     heartbeat_seconds: float
-    member_id: str = ""
+    own_ids: Callable[[], MemberIds] = MemberIds
     generations: Iterator[int] = field(default_factory=lambda: count(1))
     on_removed: Callable[[str], None] = lambda _: None
     link_delay: LinkDelay = no_delay
@@ -271,7 +272,7 @@ class OutboundLink:
         channel = self._config.open_channel()
         try:
             stream = channel.stream_stream(f"/{SERVICE}/{STREAM}", None, None)
-            call = stream(attempt.frames(), metadata=(*handshake.metadata, (MEMBER_ID_KEY, self._config.member_id)))
+            call = stream(attempt.frames(), metadata=(*handshake.metadata, *self._config.own_ids().metadata))
             attempt.set_cancel(call.cancel)
             for frame in call:
                 if attempt.up:
@@ -311,10 +312,17 @@ class OutboundLink:
                 self._on_link_change(self._config.peer, False)
         attempt.end()
 
+    def _concerns_another_cluster(self, removal: grpc.RpcError) -> bool:
+        """Return whether this node was removed from a cluster that had added it too, but that it has not joined."""
+        trailers: Any = removal.trailing_metadata() or ()
+        removed_from = dict(trailers).get(MEMBER_OF_KEY)
+        own_cluster_id = self._config.own_ids().cluster_id
+        return bool(removed_from and own_cluster_id) and removed_from != own_cluster_id
+
     def _log_rpc_error(self, error: grpc.RpcError, attempt: _Attempt) -> None:
         code = error.code().name if isinstance(error, grpc.Call) else "UNKNOWN"
         detail = (error.details() or "")[:500] if isinstance(error, grpc.Call) else ""
-        if code == REMOVED_STATUS.name:
+        if code == REMOVED_STATUS.name and not self._concerns_another_cluster(error):
             self._config.on_removed(f"{self._config.peer} reports that {detail}")
         if attempt.timed_out:
             code = "TIMEOUT"

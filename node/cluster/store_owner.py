@@ -55,9 +55,8 @@ class StoreOwner(msgspec.Struct, frozen=True):
 
         Neither is enough alone. Two restores can have the same id, and two clusters can both add one empty node.
         """
-        has_same_origin = (self.original_id or self.cluster_id) == (other.original_id or other.cluster_id)
-        is_related = has_same_origin or self.cluster_id == other.cluster_id  # Release 0.10 drops `original_id`.
-        return is_related and not self.member_ids.isdisjoint(other.member_ids)
+        common_ids = {self.cluster_id, self.original_id} & {other.cluster_id, other.original_id}
+        return any(common_ids) and not self.member_ids.isdisjoint(other.member_ids)
 
 
 class _LogFacts(msgspec.Struct, frozen=True):

@@ -73,12 +73,16 @@ async def serve_peer_api(
     app = _with_recipient_check(app, cluster.members, config.node.name)
 
     serve_anonymous = only_hook(hook.serve_anonymous_peer for hook in gateway.hooks)
+    anonymous_app = None
+    if serve_anonymous:
+        anonymous_app = _with_recipient_check(partial(serve_anonymous, services), cluster.members, config.node.name)
+
     server = HttpServer(
         app,
         _limits(config),
         tls=server_context(config),
         verify_peer=PeerVerifier(config.cluster.id, cluster.members, cluster.members.is_revoked),
-        anonymous_app=partial(serve_anonymous, services) if serve_anonymous else None,
+        anonymous_app=anonymous_app,
     )
     await server.start(socket.socket(fileno=launch.peer_api_descriptor))
     return server

@@ -307,3 +307,19 @@ def test_wiped_bootstrap_node_without_configured_peers_creates_no_second_cluster
 
         cluster.isolate("a")
         assert not cluster.run(30, lambda: not wiped.is_empty)
+
+
+def test_node_accepts_messages_from_only_one_cluster(tmp_path: Path) -> None:
+    with simulated_cluster(tmp_path, bootstrap="a") as cluster:
+        cluster.wait_for_roles()
+        cluster.isolate("c")
+        empty = cluster.restore("c", None).core
+        member = core(cluster, "b")
+
+        def accepts(node: RaftCore, cluster_id: str) -> bool:
+            message = {"type": "append_entries", "to": node.identity.member.id, "cluster_id": cluster_id}
+            return node.accepts("a", message)
+
+        assert not accepts(member, "second")
+        assert accepts(member, membership(cluster, "b").cluster_id)
+        assert [accepts(empty, cluster_id) for cluster_id in ("first", "second", "first")] == [True, False, True]

@@ -26,6 +26,7 @@ from consensus.transport.outbound import REMOVED_STATUS
 from node.pki.ca import CertificateAuthority
 from tests.support.raft.hostile_peers import TIMEOUT_SECONDS, hello_metadata, raw_stream
 from tests.support.raft.transports import CLUSTER_ID, TransportMember, credentials_of
+from tests.support.waiting import eventually
 
 MEMBERS = Membership("cluster", 1, (Member("a", "id-a"), Member("b", "id-b")))
 ID = ((MEMBER_ID_KEY, "id-a"),)
@@ -147,6 +148,23 @@ def test_former_member_is_refused_by_every_service(
         assert reason.encode() in snapshot_reply(channel)
     with raw_stream(address, keys, hello_metadata(2) + ID) as raft:
         assert raft.wait_for_status() == status
+
+
+@pytest.mark.parametrize(("joined", "is_told"), [("cluster", True), ("second", False)])
+def test_removal_applies_only_to_the_cluster_that_the_node_has_joined(
+    server: TransportMember, caplog: pytest.LogCaptureFixture, joined: str, is_told: bool
+) -> None:
+    recovered = Membership("recovered", 3, (), MEMBERS.without("a").removed)
+    server.transport.authenticator.membership = recovered
+    reasons: list[str] = []
+    client = TransportMember("a", {"b": server.transport.address}, member_id="id-a", on_removed=reasons.append)
+    client.transport.authenticator.membership = Membership(joined, 1, MEMBERS.members)
+
+    with closing(client.transport):
+        client.start()
+        eventually(lambda: any(getattr(record, "status", "") == REMOVED_STATUS.name for record in caplog.records))
+
+    assert bool(reasons) == is_told
 
 
 def test_removed_member_is_told_so(server: TransportMember) -> None:

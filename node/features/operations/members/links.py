@@ -121,6 +121,8 @@ async def _probe_port(config: Config, link: PortProbe, request: bytes, connected
         with suppress(OSError, ValueError):
             tls = _tls_context(config, link.port, as_member=False)
             response = await _exchange(config, link, request, tls, connected)
+        if WRONG_RECIPIENT.encode() in response:  # Another cluster need not accept this member's certificate.
+            problem = WRONG_RECIPIENT
     return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms))
 
 

@@ -36,6 +36,7 @@ from node.schemas.base import NoArguments, Schema
 from node.schemas.replication import MemberLeases
 from node.schemas.status import CheckResult
 from node.supervisor.handles import runtime_directory
+from replication.peers.messages import WRONG_RECIPIENT
 
 Role = Literal["leader", "voter", "learner", "joining", "leaving", "standalone", "unknown"]
 
@@ -290,6 +291,8 @@ def member_row(
         reason = report.log_problem
     if isinstance(replies.leases, UnreachableMember):  # It may still be voting, if only its peer API is unreachable.
         probes = [link for link in links if link.target == name and link.port == "raft"]
+        # A prober without a membership cannot recognize a node of another cluster.
+        probes = [link for link in probes if link.problem == WRONG_RECIPIENT] or probes
         is_up = any(not link.problem for link in probes)
         reason = f"cannot reach {probes[0].address}: {probes[0].problem}" if probes else reason
 

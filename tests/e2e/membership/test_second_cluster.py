@@ -47,8 +47,12 @@ def test_node_of_another_cluster_counts_neither_as_a_copy_nor_as_a_voter(cluster
 
     status = eu.api("/cluster/status").json()
     (down,) = (row for row in status["members"] if not row["up"])
-    assert (down["member"], status["tolerated_failures"]) == ("ap", 0)
+    assert down["member"] == "ap"
     assert "another cluster" in down["reason"]
+
+    # Two voters are up. Raft needs both for a quorum, and with etcd one is enough.
+    spare_voters = {"raft": 0, "etcd": 1}
+    assert status["tolerated_failures"] == spare_voters[status["engine"]]
 
 
 def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salvage(cluster: ProcessCluster) -> None:

@@ -70,6 +70,7 @@ class RaftBase(SyncObjAdapter):
         cluster_version: Returns the cluster version of this node's state.
         last_round_at: When this node last sent or accepted a round of AppendEntries, on `boottime`. It starts at the
             start of the process, because the previous process may have done so until then.
+        ignored_cluster_id: The id of another cluster that has added this node too, or "".
         predecessors_silent_since: See `LeaderProof`. It describes this node's latest election.
     """
 
@@ -95,6 +96,7 @@ class RaftBase(SyncObjAdapter):
         self.positions: dict[str, Position] = {}
         self.cluster_version: Callable[[], int] = lambda: 0
         self.last_round_at = boottime()
+        self.ignored_cluster_id = ""
         self.predecessors_silent_since: float | None = None
         self._boottime = boottime
         self._membership_changed_at = float("-inf")  # When the version of the membership last changed, on `boottime`.
@@ -161,7 +163,10 @@ class RaftBase(SyncObjAdapter):
         cluster_id = str(message.get("cluster_id", ""))  # Release 0.10 and nodes without a membership send none.
         self._first_cluster_id = self._first_cluster_id or cluster_id
         own_cluster_id = self.membership.cluster_id if self.membership else self._first_cluster_id
-        return cluster_id in ("", own_cluster_id)
+        is_accepted = cluster_id in ("", own_cluster_id)
+        if not is_accepted:
+            self.ignored_cluster_id = cluster_id
+        return is_accepted
 
     def send(self, peer: str, message: Message) -> bool:
         """Send a message with the ids of its sender and its recipient. Return False if it was dropped."""

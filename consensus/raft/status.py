@@ -54,6 +54,11 @@ def describe_joining(core: RaftCore, committed: Membership | None) -> str:
     member = committed.get(core.local_name) if committed else None
     if member and member.id == core.identity.member.id:
         return "this learner is catching up before it becomes a voter" if member.promote else ""
+    if core.ignored_cluster_id:
+        return (
+            f"two clusters have added this node, and it ignores the one with the id {core.ignored_cluster_id}: "
+            "see docs/how-to/recover-a-node.md#a-node-is-in-another-cluster"
+        )
     if not core.is_empty:
         return "this node is receiving the log as a new member"
     if core.would_bootstrap_alone and core.storage.has_seen_a_cluster:

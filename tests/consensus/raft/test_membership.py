@@ -20,6 +20,7 @@ from consensus.model.members import Membership
 from consensus.raft.core import RaftCore
 from consensus.raft.membership import NAME_REUSE_SECONDS
 from consensus.raft.pysyncobj_pin import RaftRole
+from consensus.raft.status import describe_joining
 from consensus.transport.port import Message
 from tests.support.raft.simulated_cluster import SimulatedCluster, simulated_cluster
 
@@ -323,3 +324,4 @@ def test_node_accepts_messages_from_only_one_cluster(tmp_path: Path) -> None:
         assert not accepts(member, "second")
         assert accepts(member, membership(cluster, "b").cluster_id)
         assert [accepts(empty, cluster_id) for cluster_id in ("first", "second", "first")] == [True, False, True]
+        assert "ignores the one with the id second" in describe_joining(empty, None)

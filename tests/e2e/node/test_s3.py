@@ -189,12 +189,15 @@ def test_several_ranges_and_ollama_are_served_without_a_redirect(tmp_path: Path,
         config = msgspec.structs.replace(s3_config, endpoint=proxy.endpoint, redirects=True)
         with running_node(tmp_path, gateways=1, settings=node_settings(config)) as node, node.client() as client:
             digest = push_blob(client, content)
-            assert pull(client, digest).status_code == 307
+            redirect = pull(client, digest)
+            assert redirect.status_code == 307
+            object_path = httpx.URL(redirect.headers["location"]).path
 
             def bucket_requests(ranges: list[range]) -> list[str]:
                 proxy.ranges.clear()
                 check_parts(pull(client, digest, **range_header(ranges)), content, ranges)
-                return proxy.ranges
+                # The health probe of the store reads other objects in the background.
+                return [header for path, header in proxy.ranges if path == object_path]
 
             distant = [range(2 * MIB, 2 * MIB + 100), range(100), range(MIB, MIB + 1)]
             assert bucket_requests(distant) == [range_header([part])["range"] for part in distant]

@@ -27,7 +27,7 @@ class FaultyS3Proxy:
     Each request waits for `delay_seconds`. Response dates are `ahead_seconds` in the future.
 
     `sent_bytes` counts the bytes of request bodies, and `dropped_requests` counts the dropped requests. `ranges` has
-    the Range header of each request that has one.
+    the path and the Range header of each request that has one.
     """
 
     def __init__(self, server: str) -> None:
@@ -40,7 +40,7 @@ class FaultyS3Proxy:
         self.drop_path = ""
         self.sent_bytes = 0
         self.dropped_requests = 0
-        self.ranges: list[str] = []
+        self.ranges: list[tuple[str, str]] = []
         self._server = server
 
     async def forward(self, request: web.Request) -> web.StreamResponse:
@@ -52,7 +52,8 @@ class FaultyS3Proxy:
         content = await request.read()
         await asyncio.sleep(self.delay_seconds)
         self.sent_bytes += len(content)
-        self.ranges += request.headers.getall("Range", ())
+        if "Range" in request.headers:
+            self.ranges.append((request.path, request.headers["Range"]))
         if self.busy_requests:
             self.busy_requests -= 1
             return web.Response(status=503, body=SLOW_DOWN_BODY, content_type="application/xml")

@@ -236,6 +236,39 @@ def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repe
     assert set(eu.data_dir.glob("keys/*")) > old_keys
 
 
+@pytest.mark.slow
+def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_removal(machine: Machines) -> None:
+    eu, us = map(machine, ("eu", "us"))
+    setup = read_runbook("set-up-a-cluster.md")
+    launch(eu, setup, "cluster create")
+    wait_ready(eu)
+    launch(us, setup, "cluster join", eu.api("/cluster/tokens", {"role": "learner"}).json()["tokens"][0])
+    wait_ready(us)
+
+    us.stop()
+    (wrong_address,) = free_addresses(1)
+    settings = us.config_file.read_text()
+    us.config_file.write_text(settings.replace(f'"{config_of(us).listen.peer_api}"', f'"{wrong_address}"'))
+    assert config_of(us).listen.peer_api == wrong_address
+    us.prefix = KILL_ON_PARENT_EXIT
+    us.start()
+    wait_ready(us)
+
+    assert "us-1 is responding" in fails(eu.directory, 1, "cluster", "replace", "us-1")
+    assert "us-1" in roles(eu)
+
+    eu.api("/cluster/members/us-1", {"lease": False}).raise_for_status()
+    eu.api("/cluster/members/us-1/removal", {"force": True}).raise_for_status()
+    (token,) = eu.api("/cluster/replacements", {"member": "us-1"}).json()["tokens"]
+    new = machine("us-new")
+    launch(new, read_runbook("manage-members.md", "Replace a member"), "cluster join", token)
+    wait_ready(new)
+    with closing(StateReader(new.data_dir / "state")) as reader:
+        membership = reader.read(get_membership)
+    assert membership
+    assert {member.name: member.lease for member in membership.members} == {"eu-1": True, "us-1": False}
+
+
 def _rotate(eu: NodeProcess, us: NodeProcess, ap: NodeProcess) -> None:
     old, old_tls = read_certificate(config_of(eu)).issuer, client_context(config_of(us))()
     ap.stop()

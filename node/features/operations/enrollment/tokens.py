@@ -29,17 +29,17 @@ from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
-from node.cluster.client import UnreachableMember
 from node.config.addresses import member_addresses, member_entry
 from node.errors import Conflict, InvalidRequest, SecretUnavailable
-from node.features.operations.enrollment.authority import Authority, member_trust, require_authority
+from node.features.operations.enrollment.authority import Authority, require_authority
 from node.features.operations.members.removal import declare_lost, latest_member, revoke_access
+from node.features.operations.members.status import get_cluster_status
 from node.management.operation import operation
 from node.management.services import Services
 from node.pki.ca import RENEWED_VALIDITY_DAYS, CertificateAuthorityError, valid_from
 from node.pki.certificates import fingerprint
 from node.schemas.api import ApiRequest, Time
-from node.schemas.base import NoArguments, Schema
+from node.schemas.base import Schema
 from node.telemetry.logs import timestamp
 
 KIND = "JoinToken"  # An internal kind, which the API does not expose. The name of a resource is the hash of the secret.
@@ -171,8 +171,8 @@ async def replace_member(services: Services, request: ReplaceRequest) -> Replace
 
     member = latest_member(state.membership, name)
     is_current = member in state.membership.members
-    if is_current and await _is_responding(services, name):
-        raise Conflict(f"{name} is responding: stop it first, or remove it with `meridian cluster remove {name}`")
+    if is_current:
+        await _require_stopped(services, name)
 
     # These steps are repeated for a removed member, because an earlier request may not have completed them.
     membership = await declare_lost(services, state.membership, name, replaced=True)
@@ -187,11 +187,13 @@ async def replace_member(services: Services, request: ReplaceRequest) -> Replace
     return Replacement(created.tokens, created.expires, tuple(warnings))
 
 
-async def _is_responding(services: Services, member: str) -> bool:
-    if member == services.config.node.name:
-        return True
-    reply = await services.cluster.call(member, member_trust, NoArguments())
-    return not isinstance(reply, UnreachableMember)
+async def _require_stopped(services: Services, name: str) -> None:
+    status = await get_cluster_status.handler(services, ApiRequest())
+    if status.is_responding(name):
+        raise Conflict(
+            f"{name} is responding, and may have the only copy of some blobs: run `meridian cluster remove {name}` "
+            "to copy them, and then repeat this command. See docs/how-to/manage-members.md#replace-a-member"
+        )
 
 
 async def _settled_authority(services: Services) -> Authority:

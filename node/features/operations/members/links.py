@@ -47,6 +47,8 @@ class PortProbe(Schema, frozen=True):
         problem: The reason why the connection failed. Empty if it worked.
         skew_seconds: How far the target's clock is ahead of the source's, to within about a second. Only the peer API
             reports its time.
+        responded: Whether a node with the target's certificate responded, even if there is a problem. Release 0.10
+            does not report it.
     """
 
     source: str
@@ -55,6 +57,7 @@ class PortProbe(Schema, frozen=True):
     address: str
     problem: str = ""
     skew_seconds: float = 0.0
+    responded: bool = False
 
 
 def known_members(config: Config, membership: Membership | None) -> list[Member]:
@@ -123,7 +126,7 @@ async def _probe_port(config: Config, link: PortProbe, request: bytes, connected
             response = await _exchange(config, link, request, tls, connected)
         if WRONG_RECIPIENT.encode() in response:  # Another cluster need not accept this member's certificate.
             problem = WRONG_RECIPIENT
-    return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms))
+    return replace(link, problem=problem, skew_seconds=_skew_seconds(response, started_ms), responded=bool(response))
 
 
 def _problem_in(response: bytes, port: Port) -> str:

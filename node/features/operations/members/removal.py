@@ -206,7 +206,10 @@ def _without_lost_member(
     # The takeover by an empty node removes a member as `replaced`, and revokes nothing.
     removed = membership.last_removed(name)
     if membership.get(name) is None and removed and not removed.replaced:
-        return membership
+        if not replaced:
+            return membership
+        removals = [replace(other, replaced=True) if other == removed else other for other in membership.removed]
+        membership = replace(membership, removed=tuple(removals))
     return membership.without(name, replaced=replaced, revoke_ms=clock.cluster_ms(), forget_bootstrap=forget_bootstrap)
 
 

@@ -35,3 +35,14 @@ def test_retried_removal_keeps_a_node_that_joined_after_the_revocation(observed:
     joined = _without_lost_member(observed, "ap", observed).with_member(Member("ap", "new"))
 
     assert _without_lost_member(observed, "ap", joined) is joined
+
+
+def test_replacement_after_a_removal_passes_on_the_role_and_revokes_again() -> None:
+    removed = _without_lost_member(PAIR, "ap", PAIR)
+    assert _without_lost_member(removed, "ap", removed) is removed
+
+    replaced = _without_lost_member(removed, "ap", removed, replaced=True)
+
+    assert replaced.removed == TAKEN_OVER.removed
+    assert replaced.revoked["ap"] > removed.revoked["ap"]
+    assert replaced.version == removed.version + 1

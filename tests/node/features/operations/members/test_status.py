@@ -9,8 +9,9 @@ import pytest
 
 from consensus.model.members import Member, Membership
 from node.cluster.client import UnreachableMember
-from node.features.operations.members.links import Port, PortProbe
+from node.features.operations.members.links import NOT_LISTENING, SILENT, Port, PortProbe
 from node.features.operations.members.status import (
+    ClusterStatus,
     MemberInspection,
     MemberRow,
     Replies,
@@ -22,6 +23,7 @@ from node.features.operations.members.upgrade import MemberVersion
 from node.management.services import Services
 from node.schemas.leases import LeaseReport
 from node.schemas.replication import MemberLeases
+from replication.peers.messages import WRONG_RECIPIENT
 from tests.support.management import managed_node
 
 
@@ -97,6 +99,35 @@ def test_only_voters_that_are_up_count_towards_the_quorum() -> None:
     ]
     rows = [MemberRow(member="", region=region, role="voter", voter=voter, up=up) for region, voter, up in layout]
     assert [spare_voters(rows, 3, without=region) for region in (None, "eu", "us", "ap", "sa")] == [1, -1, 0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("probe", "is_responding"),
+    [
+        (link("eu", "ap", "raft"), True),
+        (link("us", "ap"), True),
+        (msgspec.structs.replace(link("us", "ap", problem=WRONG_RECIPIENT), responded=True), True),
+        (link("us", "ap", problem=SILENT), False),
+        (link("eu", "us"), False),
+    ],
+)
+def test_member_is_responding_if_any_probe_got_a_response(probe: PortProbe, is_responding: bool) -> None:
+    gone = UnreachableMember("ap", "", "timeout")
+    everyone = [replies("eu", 9), Replies(gone, gone, gone)]
+    links = (link("eu", "ap", problem=NOT_LISTENING), probe)
+    status = ClusterStatus(
+        cluster_id="id",
+        cluster_version=11,
+        reported_by="eu",
+        has_quorum=True,
+        tolerated_failures=0,
+        survives_region_loss={},
+        members=tuple(member_row(None, reply, everyone, links) for reply in everyone),
+        links=links,
+    )
+
+    assert status.is_responding("ap") == is_responding
+    assert status.is_responding("eu")
 
 
 async def test_standalone_node_reports_itself(tmp_path: Path) -> None:

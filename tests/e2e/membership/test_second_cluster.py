@@ -10,10 +10,11 @@ import pytest
 from chaos.harness import oci
 from chaos.harness.cluster import ProcessCluster
 from consensus.db.damage import Damage, report_damage
-from tests.support.cli import fails
-from tests.support.membership.checks import membership_of, push_tag, readiness
+from node.runtime.alarm import read_alarm
+from tests.support.cli import fails, succeeds
+from tests.support.membership.checks import membership_of, push_tag, read_tag, readiness, wait_for_voters
 from tests.support.membership.second_cluster import split_into_two_clusters
-from tests.support.nodes import running_cluster
+from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
@@ -49,6 +50,7 @@ def test_node_of_another_cluster_counts_neither_as_a_copy_nor_as_a_voter(cluster
     (down,) = (row for row in status["members"] if not row["up"])
     assert down["member"] == "ap"
     assert "another cluster" in down["reason"]
+    assert any(link["responded"] for link in status["links"] if (link["target"], link["port"]) == ("ap", "peer_api"))
 
     # Two voters are up. Raft needs both for a quorum, and with etcd one is enough.
     spare_voters = {"raft": 0, "etcd": 1}
@@ -66,3 +68,31 @@ def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salv
     push_tag(cluster["eu"], "after-the-election")
     refusal = fails(ap.directory, 1, "cluster", "salvage", "--replay", "--config", str(ap.config_file))
     assert "no event in common" in refusal
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_removed", [False, True], ids=["member", "removed"])
+def test_node_that_joined_the_second_cluster_rejoins_the_original(cluster: ProcessCluster, is_removed: bool) -> None:
+    eu, us, ap = cluster.nodes.values()
+    original_id = membership_of(cluster, "ap").cluster_id
+    ap.wipe()
+    ap.start_and_wait()
+    assert wait_for_voters(cluster, *MEMBERS).cluster_id != original_id
+    if is_removed:
+        eu.api("/cluster/members/ap/removal", {"force": True}).raise_for_status()
+        eventually(lambda: read_alarm(ap.data_dir))
+
+    cluster.kill(MEMBERS)
+    for node in (eu, us):
+        node.wipe()
+        (node.directory / "original").rename(node.data_dir)
+        node.start()
+    succeeds(ap.directory, "cluster", "rejoin", "--yes")
+    ap.start()
+    wait_until_ready(eu, us, ap)
+
+    assert wait_for_voters(cluster, *MEMBERS).cluster_id == original_id
+    assert read_tag(ap, "v0") is None  # Only the second cluster had this tag.
+    with ap.client() as client:
+        assert client.get(f"/v2/{REPOSITORY}/manifests/v1").status_code == 200
+        push_image(client, "v2", REPOSITORY)

@@ -148,8 +148,9 @@ def token(client: ApiClient, count: int, role: Any, ttl: int, as_json: bool) -> 
 def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     """Remove a lost member, and create a token for its replacement.
 
-    MEMBER must not be running, and the other voters must have a quorum. Its certificate is revoked, and its blobs are
-    declared lost. The node that joins with the token takes over its name, region and role.
+    The certificate of MEMBER is revoked, and its blobs are declared lost. If it is still running, first run `meridian
+    cluster remove`, which copies them. The other voters must have a quorum. The node that joins with the token takes
+    over the member's name, region and role.
 
     Each run replaces the key that signs login tokens, so users must log in again.
 

@@ -146,7 +146,7 @@
 - text: A five-node cluster passed an hour of mixed workloads and faults.
   measurements:
     - file: docs/development/testing.md
-      quote: "seed 4 passed an hour on the embedded Raft with 46,690 calls"
+      quote: "seed 4 passed an hour on the embedded Raft with 44,189 calls"
 
 - text: A real WAN, real hardware failures, and runs that last for days.
   exempt: not tried

@@ -1,20 +1,20 @@
 """Settings shared by all tests: tiers, random seeds and the handling of skips.
 
-Every test belongs to one tier. The closest `fast`, `e2e` or `chaos` marker decides. Without a marker, the test's
-directory decides.
+Every test has the marker of one tier. A test that is not marked `e2e`, `slow` or `deploy` gets the tier of its
+directory. Without a path and without `-m`, pytest runs the fast tier.
 
 Environment variables:
-    MERIDIAN_SEED: unset for the fixed inputs of the gating tiers, `random` for fresh inputs, or the number that an
-        earlier run printed in its header, to repeat that run.
+    MERIDIAN_SEED: unset for fixed inputs, `random` for fresh inputs, or the number that an earlier run printed in its
+        header, to repeat that run.
     MERIDIAN_TEST_ENGINE: `etcd` runs the clusters of the e2e tests on etcd in place of the embedded Raft.
     MERIDIAN_REQUIRE_CLIENTS: `1` turns every skip into a failure. CI sets it, because nothing may be missing there.
 """
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
-import platform
 import secrets
 import signal
 from collections.abc import Generator, Iterator
@@ -26,11 +26,9 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 
-from tests.runner.exclusive import machine_lock
-from tests.runner.memory_directories import MEMORY_DIRECTORY, can_use_memory
-from tests.runner.node_logs import warnings_since
-from tests.runner.recording import register_plugins
-from tests.runner.scheduling import GroupScheduling, move_long_groups_first
+from tests.support.plugins.exclusive import machine_lock
+from tests.support.plugins.memory_directories import MEMORY_DIRECTORY, can_use_memory
+from tests.support.plugins.node_logs import warnings_since
 
 if TYPE_CHECKING:
     from bench.harness.s3_server import SeaweedServer
@@ -55,41 +53,66 @@ hypothesis.settings.load_profile("meridian")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 STRICT = os.environ.get("MERIDIAN_REQUIRE_CLIENTS") == "1"
-TIERS = ("fast", "e2e", "slow", "chaos", "identity", "deploy", "security", "etcd")
-TIER_OF_DIRECTORY = {"clients": "e2e", "bench": "slow"} | {name: name for name in TIERS if name not in {"fast", "slow"}}
+ON_ETCD = os.environ.get("MERIDIAN_TEST_ENGINE") == "etcd"
+
+TESTS = Path(__file__).parent
+SLOWER_TIERS = ("e2e", "slow", "deploy")
+# The closest of these directories gives a test its default tier. All other tests are fast.
+TIER_OF_DIRECTORY = {
+    TESTS / "bench": "slow",
+    TESTS / "chaos": "slow",
+    TESTS / "chaos/drills": "fast",
+    TESTS / "clients": "e2e",
+    TESTS / "deploy": "deploy",
+    TESTS / "differential": "e2e",
+    TESTS / "e2e": "e2e",
+    TESTS / "etcd": "slow",
+    TESTS / "identity": "slow",
+    TESTS / "security": "slow",
+}
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     if SEED and config.option.hypothesis_seed is None:
         config.option.hypothesis_seed = str(SEED)
-
-    engine = os.environ.get("MERIDIAN_TEST_ENGINE", "raft")
-    register_plugins(config, f"Python {platform.python_version()}, default engine {engine}, seed {SEED or 'fixed'}")
+    if not config.option.markexpr and not config.option.file_or_dir:
+        config.option.markexpr = "fast"
 
 
 def pytest_report_header() -> str:
     return f"seed: MERIDIAN_SEED={SEED}" if SEED else "seed: fixed"
 
 
-def _tier(item: pytest.Item) -> str:
-    marked = next((marker.name for marker in item.iter_markers() if marker.name in TIERS), None)
-    return marked or TIER_OF_DIRECTORY.get(item.path.relative_to(Path(__file__).parent).parts[0], "fast")
+@functools.cache
+def _default_tier(path: Path) -> str:
+    for directory in (path, *path.parents):
+        if directory in TIER_OF_DIRECTORY:
+            return TIER_OF_DIRECTORY[directory]
+    return "fast"
 
 
-@pytest.hookimpl(trylast=True)
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keep the fast tier from importing the directories of the other tiers, whose packages may not be installed."""
+    if config.option.markexpr != "fast" or _default_tier(collection_path) == "fast":
+        return None
+    fast_directories = [directory for directory, tier in TIER_OF_DIRECTORY.items() if tier == "fast"]
+    return None if any(collection_path in directory.parents for directory in fast_directories) else True
+
+
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep only the tests of the tier that `--tier` names, and order them for parallel workers."""
-    if tier := config.getoption("--tier"):
-        config.hook.pytest_deselected(items=[item for item in items if not _belongs_to_tier(item, tier)])
-        items[:] = [item for item in items if _belongs_to_tier(item, tier)]
-    if hasattr(config, "workerinput"):
-        move_long_groups_first(items)
+    """Give each test the marker of its tier, before `-m` selects the tests."""
+    for item in items:
+        tiers = {marker.name for marker in item.iter_markers() if marker.name in SLOWER_TIERS}
+        if len(tiers) > 1:
+            raise pytest.UsageError(f"{item.nodeid} has the markers of several tiers: {', '.join(sorted(tiers))}")
+        if not tiers:
+            item.add_marker(_default_tier(item.path))
 
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> GroupScheduling | None:
-    return GroupScheduling(config, log) if config.option.dist == "loadfile" else None
+    if ON_ETCD:
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("raft_only")])
+        items[:] = [item for item in items if not item.get_closest_marker("raft_only")]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -102,20 +125,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
-
-
-def _belongs_to_tier(item: pytest.Item, tier: str) -> bool:
-    """Return whether the test runs in `tier`. With a fresh seed, property tests also run in the chaos tier."""
-    if tier == "ci":
-        is_smoke_test = _tier(item) == "chaos" and item.get_closest_marker("smoke") is not None
-        return _tier(item) in ("fast", "e2e") or is_smoke_test
-    return _tier(item) == tier or (tier == "chaos" and bool(SEED) and item.get_closest_marker("hypothesis") is not None)
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--tier", choices=(*TIERS, "ci"), help="run only the tests of this tier, or those of CI")
-    parser.addoption("--record", type=Path, metavar="DIR", help="record the results in this state of `make test-all`")
-    parser.addoption("--resume", type=Path, metavar="FILE", help="list the tests in FILE, and omit recorded passes")
 
 
 def _forbid_skip(report: pytest.TestReport | pytest.CollectReport) -> None:
@@ -156,7 +165,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 @pytest.fixture
 def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """The test's own directory. If it is in memory, it is deleted even after a failure."""
-    if _tier(request.node) == "fast" and can_use_memory(request.node.nodeid, request.fixturenames):
+    if request.node.get_closest_marker("fast") and can_use_memory(request.node.nodeid, request.fixturenames):
         with TemporaryDirectory(prefix="meridian-test-", dir=MEMORY_DIRECTORY, ignore_cleanup_errors=True) as directory:
             yield Path(directory)
     else:

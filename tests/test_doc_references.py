@@ -16,7 +16,6 @@ CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 RELATIVE_LINK = re.compile(r"\]\((?!\w+:)([^)\s]+)\)")
 PAGE_PATH = re.compile(r"(?<![\w/])docs/[\w/-]+\.md(?:#[\w-]+)?")
 RUNBOOK_CALL = re.compile(r'runbook\("([\w-]+\.md)"(?:, "([^"]+)")?\)')
-FILES_WITH_INVENTED_PAGES = {"tests/test_tidy.py"}
 
 
 @functools.cache
@@ -42,8 +41,7 @@ def test_links_in_markdown_files_resolve() -> None:
 
 
 def test_pages_that_the_code_names_exist() -> None:
-    sources = [source for source in text_files() if source.name not in FILES_WITH_INVENTED_PAGES]
-    paths = [(source.name, path) for source in sources for path in PAGE_PATH.findall(source.text)]
+    paths = [(source.name, path) for source in text_files() for path in PAGE_PATH.findall(source.text)]
     assert paths
     broken = [f"{name}: {path}" for name, path in paths if not _resolves(path, ROOT / "README.md")]
     assert not broken, "\n".join(broken)

@@ -55,7 +55,6 @@ def copied_tree(tmp_path: Path) -> Path:
     return tmp_path / "tree"
 
 
-@pytest.mark.chaos
 def test_base_with_the_current_keys_is_accepted_and_starts(copied_tree: Path, tmp_path: Path) -> None:
     base = revisions.meridian_from_tree("base", copied_tree)
     revisions.check_base(base, "v1", tmp_path)

@@ -54,7 +54,6 @@ def test_failed_server_start_reports_the_log(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.chaos
 def test_wrk_measures_reads_and_fails_on_error_responses(tmp_path: Path) -> None:
     for name in ("nginx", "wrk"):
         try:

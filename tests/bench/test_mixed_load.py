@@ -31,7 +31,6 @@ def test_cpu_time_is_attributed_to_the_process_that_used_it(tmp_path: Path, monk
     assert seconds[cpu_usage.METADATA_SERVERS] == 0
 
 
-@pytest.mark.chaos
 @pytest.mark.skipif(not shutil.which("wrk"), reason="wrk is not installed")
 def test_reads_are_measured_in_each_region_during_pushes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mixed_load, "TAGS", 10)

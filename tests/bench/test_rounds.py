@@ -31,7 +31,6 @@ def test_harness_starts_meridian_and_measures_a_case(tmp_path: Path, monkeypatch
     assert results.versions["meridian"] != "unknown"
 
 
-@pytest.mark.chaos
 def test_round_continues_after_a_failed_load(tmp_path: Path) -> None:
     try:
         [program(name) for name in ("nginx", "wrk", "skopeo")]
@@ -51,7 +50,6 @@ def test_round_continues_after_a_failed_load(tmp_path: Path) -> None:
     assert list(results.versions) == ["meridian", "nginx"]
 
 
-@pytest.mark.chaos
 def test_tls_case_needs_a_server_that_checks_the_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         program("wrk")
@@ -69,7 +67,6 @@ def test_tls_case_needs_a_server_that_checks_the_token(tmp_path: Path, monkeypat
             case.prepare(server)
 
 
-@pytest.mark.chaos
 def test_whole_pulls_and_tag_lists_need_valid_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         [program(name) for name in ("go", "wrk")]
@@ -86,7 +83,6 @@ def test_whole_pulls_and_tag_lists_need_valid_credentials(tmp_path: Path, monkey
             whole_pull.run(replace(server, account=("robot+bench", "wrong")), 0)
 
 
-@pytest.mark.chaos
 def test_tag_listing_follows_every_page(tmp_path: Path) -> None:
     with meridian(tmp_path) as server, closing(load.connect(server.address)) as connection:
         dataset.store_image(server)

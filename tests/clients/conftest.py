@@ -18,6 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from tests.runner.scheduling import group_of
 
 from bench.harness.servers import RunningServer, meridian
 from chaos.harness.access import create_robot, create_user
@@ -28,7 +29,6 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.layouts import Layout
 from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import Workspace
-from tests.runner.scheduling import group_of
 from tests.support.certificates import make_certificate
 from tests.support.regions import IsolatedRegions, isolated_regions
 

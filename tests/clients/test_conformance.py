@@ -11,7 +11,6 @@ from tests.clients.security import Security
 pytestmark = pytest.mark.timeout(300)  # Long enough for a busy machine.
 
 
-@pytest.mark.e2e
 def test_oci_conformance_suite_passes(registry: str, security: Security | None, tmp_path: Path) -> None:
     if not PROGRAM.exists():
         pytest.skip("the OCI conformance program is not installed")

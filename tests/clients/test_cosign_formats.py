@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from chaos.harness.images import digest_of
@@ -36,7 +35,6 @@ def comparable(layer: Evidence, repository: str) -> str:
     return json.dumps([layer.media_type, annotations, document], sort_keys=True).replace(repository, "")
 
 
-@pytest.mark.e2e
 def test_cosign_writes_what_the_builders_write(single_node: str, tmp_path: Path) -> None:
     key, program, repository = SigningKey(), find_program("cosign"), f"{single_node}/team/app"
     (tmp_path / "key.pem").write_bytes(key.private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))

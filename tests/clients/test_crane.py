@@ -36,7 +36,6 @@ def index_digest(workspace: Workspace, images: Layout, target: str, tmp_path: Pa
 
 
 @pytest.mark.usefixtures("login")
-@pytest.mark.e2e
 def test_push_and_pull_of_all_platforms(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:

@@ -36,7 +36,6 @@ def copy(workspace: Workspace, source: str, destination: str, *options: str) -> 
     return result.stderr
 
 
-@pytest.mark.e2e
 def test_pulled_image_is_identical_to_pushed_image(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
 ) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from deploy.helm.meridian.files import rollout
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 Response = tuple[int, str]
 NOT_READY = {"/livez": (200, "ok"), "/readyz": (503, "no leader")}

@@ -26,7 +26,7 @@ def test_tflint() -> None:
     run("tflint", "--recursive", f"--config={TERRAFORM / '.tflint.hcl'}", cwd=TERRAFORM)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_readme_describes_every_input_and_output() -> None:
     source = (TERRAFORM / "variables.tf").read_text() + (TERRAFORM / "outputs.tf").read_text()
     names, readme = re.findall(r'^(?:variable|output) "(\w+)"', source, re.MULTILINE), TERRAFORM / "README.md"

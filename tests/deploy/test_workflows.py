@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-
 from tests.runner.__main__ import TIERS
+
 from tests.support.deploy.tools import ROOT, run, run_unchecked, tool
 
 pytestmark = pytest.mark.e2e

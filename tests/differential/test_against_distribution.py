@@ -22,8 +22,6 @@ from tests.differential.documented import RULES, documented_entries
 from tests.support.nodes import running_node
 from tests.support.seeds import SEED
 
-pytestmark = pytest.mark.e2e
-
 OTHER_BINARY = os.environ.get("MERIDIAN_DISTRIBUTION")
 DISTRIBUTION = replace(
     servers.DISTRIBUTION_3,

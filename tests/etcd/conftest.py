@@ -1,4 +1,4 @@
-"""Fixtures that run a real etcd. `make test-etcd` runs this directory."""
+"""Fixtures that run a real etcd."""
 
 from __future__ import annotations
 

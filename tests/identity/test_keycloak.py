@@ -17,7 +17,7 @@ from tests.support.cli import MERIDIAN, clean_environment, succeeds
 from tests.support.identity.keycloak import Keycloak, running_keycloak, sign_in
 from tests.support.identity.node import create_personal_token, may_push, node_for_providers, request_token
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The tests of `make test-security`, which use real advisories, signature vectors, scanners and packages."""
+"""Fixtures for the tests that use real advisories, signature vectors, scanners and packages."""
 
 import json
 import lzma

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-# 0 in the gating tiers. `make test-chaos` draws a fresh value and prints it in the header of its report.
+# 0 by default. With MERIDIAN_SEED=random, pytest draws a fresh value and prints it in the header of its report.
 SEED = int(os.environ.get("MERIDIAN_SEED") or 0)
 
 

@@ -9,7 +9,7 @@ from chaos.checkers.operations import Operation
 from chaos.checkers.suite import check_history
 from tests.support.histories import digest, get, operation, page, put
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 A, B = digest(1), digest(2)
 

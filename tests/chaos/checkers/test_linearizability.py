@@ -150,14 +150,14 @@ INVALID_LIST_HISTORIES: dict[str, list[Operation]] = {
 
 
 @pytest.mark.parametrize("name", VALID_TAG_HISTORIES)
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_valid_tag_history_is_accepted(name: str) -> None:
     assert linearizability_verdicts(VALID_TAG_HISTORIES[name])[TAG] is Verdict.VALID
     assert check_history(VALID_TAG_HISTORIES[name]) == []
 
 
 @pytest.mark.parametrize("name", INVALID_TAG_HISTORIES)
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_invalid_tag_history_is_reported(name: str) -> None:
     assert linearizability_verdicts(INVALID_TAG_HISTORIES[name])[TAG] is Verdict.INVALID
     (finding,) = (each for each in check_history(INVALID_TAG_HISTORIES[name]) if each.subject == TAG)
@@ -165,21 +165,21 @@ def test_invalid_tag_history_is_reported(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", VALID_LIST_HISTORIES)
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_valid_list_history_is_accepted(name: str) -> None:
     assert linearizability_verdicts(VALID_LIST_HISTORIES[name])[LIST] is Verdict.VALID
     assert check_history(VALID_LIST_HISTORIES[name]) == []
 
 
 @pytest.mark.parametrize("name", INVALID_LIST_HISTORIES)
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_invalid_list_history_is_reported(name: str) -> None:
     assert linearizability_verdicts(INVALID_LIST_HISTORIES[name])[LIST] is Verdict.INVALID
     (finding,) = check_history(INVALID_LIST_HISTORIES[name])
     assert (finding.anomaly, finding.subject) == ("non-linearizable", LIST)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_undecided_search_is_reported_as_finding() -> None:
     history = [put(number, 0, 100, number) for number in range(12)]
     history += [get(20 + number, 101 + 2 * number, 102 + 2 * number, number % 2) for number in range(3)]
@@ -189,7 +189,7 @@ def test_undecided_search_is_reported_as_finding() -> None:
     assert linearizability_verdicts(history)[TAG] is Verdict.INVALID
 
 
-@pytest.mark.smoke
+@pytest.mark.e2e
 def test_counterexample_contains_only_conflicting_operations() -> None:
     history = list(valid_history(Random(5), count=150, indeterminate_probability=0.05, tags=("a",)))
     end = max(each.end or 0 for each in history)
@@ -200,7 +200,7 @@ def test_counterexample_contains_only_conflicting_operations() -> None:
     assert {each.number for each in finding.operations} <= {1000, 1001, 1002}
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 @given(st.integers(0, 2**32), st.integers(1, 60), st.floats(0, 0.5))
 @settings(max_examples=examples(200))
 def test_generated_valid_histories_are_accepted(seed: int, count: int, indeterminate_probability: float) -> None:

@@ -12,7 +12,7 @@ from chaos.checkers.finding import Finding
 from chaos.checkers.operations import InvalidHistory
 from tests.support.histories import digest, get, page, put, valid_history
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 def test_history_round_trips_through_file(tmp_path: Path) -> None:

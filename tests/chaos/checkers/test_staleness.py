@@ -9,7 +9,7 @@ from chaos.checkers.operations import Operation
 from chaos.checkers.suite import check_history
 from tests.support.histories import get, page, put
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 WRITES = [put(1, 0, 1, 1), put(2, 2, 3, 2), put(3, 4, 5, 3)]
 

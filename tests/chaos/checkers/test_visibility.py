@@ -15,7 +15,7 @@ from chaos.checkers.visibility import check_visibility
 from tests.support.histories import delete, digest, get, put, valid_history, with_altered_response
 from tests.support.seeds import examples
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize(

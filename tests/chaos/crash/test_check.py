@@ -8,7 +8,7 @@ from chaos.crash.check import find_violations, reset_history
 from chaos.crash.observe import Observations, ObservedRead
 from chaos.harness.history import PendingUpload, RegisterKey, Swap, Write, WriteHistory, lost_updates, possible_values
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 TAG = RegisterKey("tag", "library/one", "latest")
 A, B, C = (f"sha256:{letter * 64}" for letter in "abc")

@@ -45,7 +45,7 @@ async def test_acknowledged_writes_survive_outage_in_every_region(tmp_path: Path
     await _run_and_check(plan, tmp_path)
 
 
-@pytest.mark.smoke
+@pytest.mark.e2e
 async def test_acknowledged_writes_survive_one_leader_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This variant runs in CI, so it allows a slow election. The longer campaigns check the election time."""
     monkeypatch.setattr("chaos.crash.cluster.MAX_ELECTION_SECONDS", TIMEOUT_SECONDS)

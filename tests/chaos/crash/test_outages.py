@@ -19,7 +19,7 @@ from chaos.crash.outages import (
 from chaos.harness.history import RegisterKey, WriteHistory
 from consensus.leases import LEASE_SECONDS
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 NAMES = ("eu", "us", "ap")
 TAG = RegisterKey("tag", "library/one", "latest")

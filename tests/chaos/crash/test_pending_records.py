@@ -140,7 +140,7 @@ def has_intent(node: NodeProcess) -> bool:
 
 
 @pytest.mark.parametrize(
-    "lossy", [pytest.param(False, id="kill", marks=pytest.mark.smoke), pytest.param(True, id="power", marks=needs_fuse)]
+    "lossy", [pytest.param(False, id="kill", marks=pytest.mark.e2e), pytest.param(True, id="power", marks=needs_fuse)]
 )
 def test_acknowledged_blob_survives_a_crash_before_its_record(tmp_path: Path, lossy: bool) -> None:
     with intent_cluster(tmp_path, lossy=lossy) as cluster:

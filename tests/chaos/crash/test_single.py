@@ -28,7 +28,7 @@ needs_fuse = pytest.mark.skipif(bool(fuse_unavailable_reason()), reason=f"FUSE: 
         pytest.param(
             CrashPlan(rounds=4, seed=SEED + 2, min_writes=11, max_delay_seconds=0.8, lossy=True),
             id="power",
-            marks=[needs_fuse, pytest.mark.smoke],
+            marks=[needs_fuse, pytest.mark.e2e],
         ),
     ],
 )
@@ -52,7 +52,7 @@ async def test_removing_wal_fsync_is_detected(tmp_path: Path) -> None:
     assert result.power_cut_failure
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_every_fsync_call_can_be_mutated() -> None:
     removals = find_fsyncs(ROOT)
     assert {each.path.partition("/")[0] for each in removals} >= {"consensus", "node"}
@@ -61,7 +61,7 @@ def test_every_fsync_call_can_be_mutated() -> None:
     assert all((ROOT / package).is_dir() for package in PACKAGES)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_every_fsync_call_has_a_power_cut_scenario() -> None:
     assert [str(each) for each in find_fsyncs(ROOT) if not scenarios_covering(each.path)] == []
 

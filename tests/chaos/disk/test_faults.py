@@ -4,7 +4,7 @@ import pytest
 
 from chaos.disk.faults import Fault
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize(("operation", "error"), [("unknown", "EIO"), ("write", "EUNKNOWN")])

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from chaos.disk.volume import SECTOR_BYTES, DirectoryInode, FileInode, Inode, Volume
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 def _file(volume: Volume, path: str, content: bytes = b"") -> FileInode:

@@ -23,8 +23,6 @@ from chaos.drills.targets import Target
 from node.client.api import ApiClient
 from node.features.operations.drills.schemas import DrillFault, DrillObjective, DrillSummary
 
-pytestmark = pytest.mark.fast
-
 TARGET = {"kind": "lab", "name": "a", "cluster_id": "1", "release": "1.0", "routing": "DNS"}
 NO_CLIENT: Any = None
 

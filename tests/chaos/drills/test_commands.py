@@ -12,8 +12,6 @@ import pytest
 from chaos.drills.targets import run_command
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.fast
-
 
 async def test_command_that_exits_during_an_abort_causes_no_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

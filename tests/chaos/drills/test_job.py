@@ -14,8 +14,6 @@ from node.features.operations.drills.start import SCENARIOS
 from node.pki.ca import CertificateAuthority
 from node.pki.tls import tls_context
 
-pytestmark = pytest.mark.fast
-
 
 def test_api_offers_exactly_the_built_in_live_drills() -> None:
     drills = map(load_drill, built_in_files().values())

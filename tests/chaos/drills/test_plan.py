@@ -15,8 +15,6 @@ from node.features.operations.regions.api import RegionList
 from node.features.placement.copies.api import BlobSafety, MemberBlobs
 from node.schemas.status import CheckResult
 
-pytestmark = pytest.mark.fast
-
 
 def cluster(*voters: str, learners: tuple[str, ...] = ()) -> ClusterStatus:
     """Return a healthy cluster with one member for each region name. The first one is the leader."""

@@ -19,8 +19,6 @@ from chaos.drills.routing import ClientSite, Route, RoutedClient
 from chaos.drills.spec import Fault
 from chaos.harness.images import digest_of
 
-pytestmark = pytest.mark.fast
-
 Handler = Callable[[web.BaseRequest], Awaitable[web.Response]]
 
 

@@ -14,8 +14,6 @@ import pytest
 from chaos.drills import routing
 from chaos.drills.routing import ClientSite, DnsAnswer, DnsCache, RoutedClient
 
-pytestmark = pytest.mark.fast
-
 
 class Nameserver(asyncio.DatagramProtocol):
     """Answers every query with `address` and a TTL of 10 s."""

@@ -11,8 +11,6 @@ from click.testing import CliRunner
 from chaos.drills.cli import list_drills
 from chaos.drills.spec import InvalidDrill, built_in_files, find_drill, load_drill, with_overrides
 
-pytestmark = pytest.mark.fast
-
 
 def test_built_in_drills_are_valid_and_only_three_are_destructive() -> None:
     drills = {name: load_drill(path) for name, path in built_in_files().items()}

@@ -9,8 +9,6 @@ from chaos.drills.probes import Attempt
 from chaos.drills.timeline import Timeline
 from node.features.operations.drills.schemas import MAX_EVENTS
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("interval_seconds", [1, 3, 21])
 def test_outages_do_not_depend_on_when_they_are_observed(interval_seconds: int) -> None:

@@ -7,7 +7,7 @@ from chaos.harness import oci
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
 from chaos.harness.history import WriteHistory
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 def test_upload_keeps_the_query_of_its_location() -> None:

@@ -28,7 +28,7 @@ while child.poll() is None:
 """
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_process_tree_is_complete_while_threads_start_and_exit() -> None:
     with subprocess.Popen([sys.executable, "-c", THREAD_CHURN_SCRIPT], stdout=subprocess.PIPE) as process:
         try:
@@ -42,7 +42,7 @@ def test_process_tree_is_complete_while_threads_start_and_exit() -> None:
     assert descendants(process.pid) == []
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_kill_racing_with_stop_and_restart_leaves_new_process_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.ports import _reserve, free_addresses, free_base_port, free_ports
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 RESERVE = "import sys; from chaos.harness.ports import _reserve; _reserve([0], [int(sys.argv[1])])"
 

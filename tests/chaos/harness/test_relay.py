@@ -12,7 +12,7 @@ import pytest
 from chaos.network.control import Links, LinkShape
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 FORWARD, REVERSE = ("a", "b"), ("b", "a")
 SILENCE_SECONDS = 0.1

@@ -11,7 +11,7 @@ import pytest
 from chaos.histories.faults import FAULT_KINDS, LEADER, NETWORK_FAULTS, Injection, draw_faults, run_injection
 from tests.support.virtual_time import on_virtual_time
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 NAMES = ("eu", "us", "ap")
 

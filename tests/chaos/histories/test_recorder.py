@@ -14,7 +14,7 @@ from chaos.harness.images import Descriptor
 from chaos.harness.ports import free_addresses
 from chaos.histories.recorder import HistoryClient, HistoryRecorder, RequestNotSent
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 DIGEST = images.digest_of(b"one")
 IMAGE = images.image_manifest([Descriptor(DIGEST, 3)], Random(1))

@@ -38,7 +38,7 @@ ONE_TAG = HistoryWorkload(
         pytest.param(
             HistoryPlan(SEED + 4, seconds=10, fault_kinds=(*NETWORK_FAULTS, *PROCESS_FAULTS)),
             id="network-and-processes",
-            marks=pytest.mark.smoke,
+            marks=pytest.mark.e2e,
         ),
         pytest.param(
             HistoryPlan(SEED + 3, seconds=15, fault_kinds=("disk-full",)),
@@ -87,7 +87,7 @@ def test_porcupine_agrees_on_history_with_anomalies(
     assert porcupine_verdicts.items() <= verdicts.items()
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 @pytest.mark.parametrize(("value", "status"), [(1, 0), (2, 1)], ids=["valid", "unwritten-value"])
 def test_check_option_rechecks_saved_history(tmp_path: Path, value: int, status: int) -> None:
     path = tmp_path / "history.jsonl"
@@ -97,7 +97,7 @@ def test_check_option_rechecks_saved_history(tmp_path: Path, value: int, status:
     assert ("unwritten-value: tag app:a" in result.output) == bool(status)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_check_option_rejects_malformed_history(tmp_path: Path) -> None:
     (tmp_path / "history.jsonl").write_text("no")
     result = CliRunner().invoke(histories_command, ["--check", str(tmp_path / "history.jsonl")])

@@ -13,7 +13,7 @@ from chaos.drills.spec import built_in_files
 from tests.support.cli import MERIDIAN, clean_environment, meridian
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(600)]
 
 # What another member must report about each partial failure.
 DIAGNOSES = {

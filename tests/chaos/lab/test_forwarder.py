@@ -290,14 +290,14 @@ def test_source_compiles_without_warnings(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_missing_compiler_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ForwarderError, match=r"`cc` was not found.*--loopback"):
         compile_forwarder(tmp_path)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_failing_compiler_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "cc").write_text("#!/bin/sh\necho no headers >&2\nexit 1\n")
     (tmp_path / "cc").chmod(0o755)

@@ -239,7 +239,7 @@ async def test_failed_start_leaves_nothing_behind(tmp_path: Path, monkeypatch: p
     assert not lab_pids(lab_id)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_up_refuses_directory_with_unrelated_files(cli: LabCli) -> None:
     cli.work.mkdir()
     (cli.work / "thesis.txt").write_text("unrelated")
@@ -248,21 +248,21 @@ def test_up_refuses_directory_with_unrelated_files(cli: LabCli) -> None:
     assert [path.name for path in cli.work.iterdir()] == ["thesis.txt"]
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_up_rejects_invalid_topology_before_creating_directory(cli: LabCli) -> None:
     cli.topology.write_text("regions = []")
     assert "expected 2 to 7" in cli.fail("up", "--topology", str(cli.topology))
     assert not cli.work.exists()
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_topology_command_prints_default_topology() -> None:
     completed = click.testing.CliRunner().invoke(command, ["topology"])
     assert completed.output == DEFAULT_TOPOLOGY.read_text()
 
 
 @pytest.mark.parametrize("verb", ["up", "down", "status", "set", "run", "topology", "kill", "stop", "start", "wipe"])
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_every_command_has_help(verb: str) -> None:
     completed = click.testing.CliRunner().invoke(command, [verb, "--help"])
     assert completed.exit_code == 0

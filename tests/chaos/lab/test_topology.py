@@ -9,7 +9,7 @@ import pytest
 from chaos.lab.errors import TopologyError
 from chaos.lab.topology import LinkChange, LinkSettings, load_topology, parse_topology
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 TWO_REGIONS = 'regions = ["eu", "us"]\n'
 

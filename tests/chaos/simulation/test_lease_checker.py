@@ -9,7 +9,7 @@ from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import Command, CommandResult, DeleteTag, PutManifest, ResultStatus
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 APP, LATEST = RepositoryName("app"), Tag("latest")
 KEY = ReadKey("tag", "app", "latest")

@@ -41,21 +41,21 @@ def first_migrating_seed() -> int:
     return next(seed for seed in count(1) if draw(seed, engine=ETCD).migration_seconds)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_plan_lists_all_lease_scenarios_and_faults() -> None:
     assert set(plan.LEASE_SCENARIOS) == set(LEASE_SCENARIOS)
     assert set(plan.FAILOVER_SCENARIOS) == set(FAILOVER_SCENARIOS)
     assert set(plan.LEASE_FAULTS) <= set(LEASE_FAULTS) <= {*plan.LEASE_FAULTS, *plan.ETCD_FAULTS}
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_one_seed_in_four_uses_leases_on_either_engine() -> None:
     plans = [each for seed in range(400) if (each := draw(seed)).leases]
     assert len(plans) == 100
     assert {each.engine for each in plans} == set(ENGINES)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 @pytest.mark.parametrize("engine", ENGINES)
 def test_invariants_hold_for_fixed_seed_with_leases(engine: str) -> None:
     outcome = run(2, leases=True, engine=engine)
@@ -63,7 +63,7 @@ def test_invariants_hold_for_fixed_seed_with_leases(engine: str) -> None:
     assert outcome.lease_reads
 
 
-@pytest.mark.smoke
+@pytest.mark.e2e
 def test_invariants_hold_across_a_migration() -> None:
     outcome = run(first_migrating_seed(), engine=ETCD)
     assert outcome.invariant is None, f"{outcome.invariant}: {outcome.detail}"
@@ -100,7 +100,7 @@ def test_votes_shorten_the_wait_in_a_run_with_membership_changes() -> None:
     assert outcome.membership_changes
 
 
-@pytest.mark.smoke
+@pytest.mark.e2e
 @pytest.mark.parametrize("rule", sorted(_SMOKE_RULES))
 def test_sample_of_disabled_lease_rules_is_detected(rule: str) -> None:
     assert run_mutation(1, MAX_SEEDS, rule).outcome.invariant is not None

@@ -32,7 +32,7 @@ _SMOKE_GUARDS = {"one membership change at a time", "learners do not count towar
 @pytest.mark.parametrize(
     ("first_seed", "seed_count", "leases", "jobs"),
     [
-        pytest.param(1, 5, False, 1, id="smoke", marks=pytest.mark.smoke),
+        pytest.param(1, 5, False, 1, id="smoke", marks=pytest.mark.e2e),
         pytest.param(3, 4, True, 1, id="leases"),
         pytest.param(1_000 * (1 + SEED), 100, False, os.cpu_count() or 1, id="campaign"),
     ],
@@ -49,7 +49,7 @@ def test_invariants_hold_while_members_change(first_seed: int, seed_count: int, 
     assert sum(each.lost_quorums for each in outcomes) <= seed_count / 2
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
     """A step just before a heartbeat is due postpones that heartbeat until the next step."""
     timing = RaftTiming(0.1, 0.4, 0.8)
@@ -68,7 +68,7 @@ def test_idle_leader_does_not_miss_heartbeats_after_the_faults() -> None:
         assert longest_silence() < timing.check_quorum_timeout
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_learner_that_caught_up_from_a_snapshot_may_be_promoted() -> None:
     """The learner has acknowledged no entry, but its snapshot covers the last change of the membership."""
     voter = Member("a", "id-a", voter=True)
@@ -88,7 +88,7 @@ def test_learner_that_caught_up_from_a_snapshot_may_be_promoted() -> None:
     checker.members.on_new_entry(promotion, prev_term=1)
 
 
-@pytest.mark.fast
+@pytest.mark.e2e
 def test_mutations_apply_to_the_current_source() -> None:
     for guard in MEMBERSHIP_GUARDS:
         with disable_membership_guard(guard):
@@ -98,7 +98,7 @@ def test_mutations_apply_to_the_current_source() -> None:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "guard",
-    [pytest.param(name, marks=pytest.mark.smoke if name in _SMOKE_GUARDS else ()) for name in MEMBERSHIP_GUARDS],
+    [pytest.param(name, marks=pytest.mark.e2e if name in _SMOKE_GUARDS else ()) for name in MEMBERSHIP_GUARDS],
 )
 def test_disabled_guard_is_detected(guard: str) -> None:
     seeds = chain([KNOWN_DETECTING_SEEDS[guard]] if guard in KNOWN_DETECTING_SEEDS else [], range(1, MAX_SEEDS))

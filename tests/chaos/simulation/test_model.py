@@ -16,7 +16,7 @@ from consensus.state.commands import (
 )
 from tests.support.content import numbered_digest
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 APP = RepositoryName("app")
 LATEST, TAGS = ReadKey("tag", "app", "latest"), ReadKey("tags", "app")

@@ -28,8 +28,7 @@ FIRST_CAMPAIGN_SEED = 1_000 * (1 + SEED)
 @pytest.mark.parametrize(
     ("first_seed", "seed_count", "jobs"),
     [
-        pytest.param(1, 4, 1, id="fast", marks=pytest.mark.fast),
-        pytest.param(5, 12, 1, id="smoke", marks=pytest.mark.smoke),
+        pytest.param(1, 16, 1, id="smoke", marks=pytest.mark.e2e),
         pytest.param(FIRST_CAMPAIGN_SEED, SEEDS, os.cpu_count() or 1, id="campaign"),
     ],
 )
@@ -46,7 +45,7 @@ def test_invariants_hold_under_random_faults(first_seed: int, seed_count: int, j
     assert sum(each.terms for each in outcomes) > 2 * seed_count
 
 
-@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.smoke), 2, 8])  # 3 and 8 change members.
+@pytest.mark.parametrize("seed", [pytest.param(3, marks=pytest.mark.e2e), 2, 8])  # 3 and 8 change members.
 def test_trace_is_independent_of_hash_seed(seed: int) -> None:
     script = "from chaos.simulation.plan import draw\nfrom chaos.simulation.world import simulate\n"
     script += f"print(simulate(draw({seed}), with_digest=True).digest)"
@@ -67,7 +66,7 @@ def _seeds_needed(removed: str, max_seeds: int) -> int:
     [
         "only conflicting entries are truncated",
         "term and vote are persisted",
-        pytest.param("pre-vote", marks=pytest.mark.smoke),
+        pytest.param("pre-vote", marks=pytest.mark.e2e),
         "a leader without a quorum steps down",
     ],
 )
@@ -80,10 +79,10 @@ def test_disabled_guard_is_detected(guard: str) -> None:
     ("scenario", "removed"),
     [
         pytest.param(
-            "figure_eight", "only entries of the current term are committed by counting", marks=pytest.mark.smoke
+            "figure_eight", "only entries of the current term are committed by counting", marks=pytest.mark.e2e
         ),
         ("two_leaders", "queued acknowledgements of older terms are dropped"),
-        pytest.param("stale_round", "the confirmation round starts after the read", marks=pytest.mark.smoke),
+        pytest.param("stale_round", "the confirmation round starts after the read", marks=pytest.mark.e2e),
         ("interrupted_truncation", "consensus/log/wal.py: Wal.truncate: disk.sync_data(self._active_fd)"),
         ("full_disk", "consensus/log/wal.py: Wal._undo_failed_write: disk.sync_data(self._active_fd)"),
     ],
@@ -99,7 +98,7 @@ def test_skipped_wal_fsync_is_detected() -> None:
     assert _seeds_needed(removed, 20)
 
 
-@pytest.mark.smoke
+@pytest.mark.e2e
 def test_guard_is_restored_after_mutated_run() -> None:
     removed = "only conflicting entries are truncated"
     seed = next(seed for seed in range(1, 40) if run(seed, removed=removed).invariant is not None)

@@ -13,7 +13,7 @@ from chaos.system.history import FaultPeriod
 from chaos.system.monitor import check_log_line
 from chaos.system.scenario import LONG_LIVED_MEMBERS
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 MIB = 1 << 20
 STEPS = range(300)

@@ -16,7 +16,7 @@ from chaos.system.coverage import REQUIRED, count_effects, missing_effects
 from chaos.system.history import Call, CallKind, Event, FaultPeriod, SystemHistory
 from chaos.system.scenario import APP, BASE, BATCH, CACHE, HELD, PRODUCTION, RENAMED, STAGING, VAULT
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.e2e
 
 
 class Script:

@@ -109,7 +109,7 @@ def test_current_file_naming_a_missing_database_is_rejected(directory: Path, sta
             state_reader.applied()
 
 
-@pytest.mark.parametrize("installs", [3, pytest.param(15, marks=pytest.mark.chaos)])
+@pytest.mark.parametrize("installs", [3, pytest.param(15, marks=pytest.mark.slow)])
 def test_readers_never_fail_or_go_back_during_snapshot_installs(
     tmp_path: Path, directory: Path, state: StateMachine, installs: int
 ) -> None:

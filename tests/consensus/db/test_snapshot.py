@@ -41,7 +41,7 @@ def hash_of(path: Path) -> tuple[int, str]:
 # Taking
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.chaos) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_backup_during_writes_matches_the_state_at_its_last_step(
     tmp_path: Path, state: StateMachine, seed: int
 ) -> None:

@@ -55,7 +55,7 @@ class ClusterOwningLog(RaftLog):
 class TestThreeMembers(LogSuite):
     """The log suite on the member `a` of a three-member cluster, as the leader and as a follower."""
 
-    @pytest.fixture(params=[pytest.param("a", id="leader", marks=pytest.mark.chaos), pytest.param("b", id="follower")])
+    @pytest.fixture(params=[pytest.param("a", id="leader", marks=pytest.mark.slow), pytest.param("b", id="follower")])
     def open_log(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> OpenLog:
         # The suite appends thousands of entries at once and the members share one interpreter, so a busy machine can
         # exceed the default timeout. A lost proposal still fails the test.

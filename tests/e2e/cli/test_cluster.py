@@ -15,8 +15,6 @@ from node.pki.ca import MEMBER_VALIDITY_DAYS
 from node.pki.credentials import check_credentials
 from tests.support.cli import fails, meridian, read_files, succeeds
 
-pytestmark = pytest.mark.fast
-
 MEMBERS = ("eu-1=10.0.0.1:5200", "us-1=us.example.org:5200", "ap-1=[2001:db8::1]:5200")
 
 

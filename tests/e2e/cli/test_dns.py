@@ -187,7 +187,6 @@ def test_check_reports_each_problem(cluster: Cluster) -> None:
     assert set(cluster.problems()) == {"/healthz returned 503"}
 
 
-@pytest.mark.fast
 @pytest.mark.parametrize(
     ("option", "message"),
     [

@@ -207,7 +207,7 @@ def test_watch_redraws_on_a_terminal(regions: IsolatedRegions) -> None:
     os.close(controller)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_status_and_wait_report_an_unreachable_region(regions: IsolatedRegions) -> None:
     push_image(regions.clients[US], "gone")
     digest = layer_of("gone")
@@ -236,7 +236,7 @@ def relayed_pair(tmp_path: Path) -> Iterator[ProcessCluster]:
         yield cluster
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: ProcessCluster) -> None:
     eu, us = relayed_pair["eu"], relayed_pair["us"]
     with eu.client() as client:
@@ -266,7 +266,7 @@ def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: Process
         assert b"us [us]: team/app:slow is complete: 1 blobs, 32.0 MiB" in waiting.stdout.read()
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
@@ -336,7 +336,6 @@ def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
         assert len(result.stderr.splitlines()) == 1
 
 
-@pytest.mark.fast
 def test_durations_sizes_and_images_are_parsed_and_formatted() -> None:
     assert [Duration()(text) for text in ("90", "1.5s", "5m", "1h")] == [90, 1.5, 300, 3600]
     assert [format_size(count) for count in (0, 1023, 1536, 5 * 1024**2, 2 * 1024**4, 3000 * 1024**4)] == [

@@ -119,7 +119,6 @@ def test_tutorial_works_as_written(tmp_path: Path) -> None:
             assert not missing_lines(sample, printed), f"{command}\n{printed}"
 
 
-@pytest.mark.fast
 def test_samples_may_differ_only_in_numbers_spacing_and_omissions() -> None:
     output = "v1   sha256:0123456789abcdef  1.5 MiB  admitted"
     assert not missing_lines("v1 sha256:fedcba98... 20 B ...", output)

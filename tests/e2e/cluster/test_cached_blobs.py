@@ -66,7 +66,7 @@ def test_cached_copy_is_pulled_after_origin_dies(members: ThreeMembers) -> None:
     assert members.can_pull("ap", digest)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_cached_copy_is_found_before_it_was_advertised(members: ThreeMembers) -> None:
     for _ in range(3):
         digest = members.push(os.urandom(MIB))
@@ -91,7 +91,7 @@ def test_pull_fails_over_to_cached_copy_mid_transfer(members: ThreeMembers) -> N
     assert received + b"".join(chunks) == content
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_pull_fails_over_to_copy_cached_after_it_began(members: ThreeMembers) -> None:
     content = os.urandom(SIZE)
     digest = members.push(content)
@@ -104,7 +104,7 @@ def test_pull_fails_over_to_copy_cached_after_it_began(members: ThreeMembers) ->
     assert received + b"".join(chunks) == content
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_pull_without_cached_copy_returns_503_until_origin_is_back(members: ThreeMembers) -> None:
     digest = members.push(os.urandom(MIB))
     members["eu"].kill()
@@ -118,7 +118,7 @@ def test_pull_without_cached_copy_returns_503_until_origin_is_back(members: Thre
     eventually(lambda: members.can_pull("ap", digest))
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_cached_copies_are_advertised_again_after_replicator_kills(members: ThreeMembers) -> None:
     digests = [members.push(os.urandom(1000)) for _ in range(8)]
     for number, digest in enumerate(digests):
@@ -137,7 +137,7 @@ def test_cached_copies_are_advertised_again_after_replicator_kills(members: Thre
     eventually(lambda: members.advertised_count("us", "ap") == len(digests))
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_deleted_copy_is_no_longer_advertised(members: ThreeMembers) -> None:
     content = os.urandom(MIB)
     digest = members.push(content)

@@ -216,7 +216,7 @@ def test_gateway_serves_only_stale_reads_after_its_lease_expires(regions: Isolat
     eventually(lambda: all(map(holds_lease, leases(regions))))
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_reads_stay_linearizable_across_metadata_server_kills(regions: IsolatedRegions) -> None:
     local, remote = follower(regions), regions.leader()
     stopping = threading.Event()

@@ -98,7 +98,7 @@ def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> 
     assert not elsewhere & blobs_at(us)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     with eu.client() as at_eu, ap.client() as at_ap:
@@ -117,7 +117,7 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
             eventually(lambda: at_ap.patch(location, content=b"through ap").status_code == 403)  # noqa: B023
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
@@ -154,7 +154,7 @@ def received_bytes(node: NodeProcess) -> int:
     return sum(each["received_bytes"] for each in replication_status(node)["transfers"])
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_replication_resumes_after_replicator_and_node_kills(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]
@@ -224,7 +224,7 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
     assert not any((ap.data_dir / "downloads").iterdir())
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) -> None:
     settings = {name: {"gc.grace_seconds": 10} for name in ("eu", "us", "ap")}  # New blobs are kept for this long.

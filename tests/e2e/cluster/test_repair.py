@@ -81,7 +81,7 @@ def test_missing_and_corrupt_blobs_are_refetched_or_reported_lost(cluster: Proce
         assert client.get(f"/v2/team/app/blobs/{lost}").content == contents[2]
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_deleted_blob_directory_is_refilled(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]

@@ -85,7 +85,7 @@ def test_regions_fetch_across_buckets_and_members_share_one(cluster: ProcessClus
     assert len(digests_in(buckets["eu"])) == 4
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_blobs_lost_from_a_bucket_are_refetched(tmp_path: Path, buckets: Buckets) -> None:
     with cluster_with_buckets(tmp_path, buckets, "eu", "us") as cluster:
         digest = push_blob_to(cluster["eu"], os.urandom(PART_BYTES + 7))
@@ -106,7 +106,7 @@ def test_blobs_lost_from_a_bucket_are_refetched(tmp_path: Path, buckets: Buckets
         eventually(lambda: digest in digests_in(buckets["eu"]))
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_blob_is_fetched_only_once_while_bucket_writes_fail(
     tmp_path: Path, buckets: Buckets, s3_server: SeaweedServer
 ) -> None:

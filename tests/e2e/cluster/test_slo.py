@@ -65,7 +65,7 @@ def test_late_image_is_counted_and_reported(cluster: ProcessCluster) -> None:
         eventually(lambda: backlog()["age_seconds"] == backlog()["eta_seconds"] == 0)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_image_delayed_by_a_frozen_region_counts_as_late(tmp_path: Path) -> None:
     """A policy change during the freeze must not reset the count."""
     rule = RULE | {"deadline_seconds": 5}

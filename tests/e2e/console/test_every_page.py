@@ -99,7 +99,6 @@ PATHS = {
 }
 
 
-@pytest.mark.fast
 def test_list_of_paths_covers_every_page() -> None:
     paths = ["/login", *(urlsplit(each).path for each in PATHS.values())]
     templates = {each.path for each in CONSOLE.pages if each.method == "GET"}

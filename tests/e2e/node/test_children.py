@@ -47,7 +47,6 @@ def fork_server(directory: Path, source: str) -> Iterator[ForkServer]:
         server.close()
 
 
-@pytest.mark.fast
 def test_backoff_doubles_up_to_maximum_and_resets_after_healthy_run() -> None:
     backoff = RestartBackoff(SHORT_BACKOFF)
     assert [backoff.next_delay(0) for _ in range(4)] == [0.05, 0.1, 0.2, 0.2]

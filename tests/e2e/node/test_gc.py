@@ -75,7 +75,6 @@ class FakePeerClocks:
         return await ClockSkewCheck(self, self.times_ms).is_in_sync()
 
 
-@pytest.mark.fast
 async def test_node_with_skewed_clock_collects_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """By this node's clock, a blob that was marked a moment ago would be a day old."""
     monkeypatch.setattr(controller, "MAX_ROUND_SECONDS", 0.05)
@@ -91,7 +90,6 @@ async def test_node_with_skewed_clock_collects_nothing(tmp_path: Path, monkeypat
             await until(lambda: not fixture.has(digest))
 
 
-@pytest.mark.fast
 async def test_clock_check_requires_a_majority() -> None:
     now_ms = clock.wall_ms()
     assert await FakePeerClocks().is_in_sync()
@@ -100,7 +98,6 @@ async def test_clock_check_requires_a_majority() -> None:
     assert not await FakePeerClocks(us=None).is_in_sync()
 
 
-@pytest.mark.fast
 async def test_grace_period_covers_the_durability_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Blobs are kept for as long as the policy lets a push wait for copies, even if gc.grace_seconds is shorter."""
     now_ms = clock.wall_ms()
@@ -140,7 +137,6 @@ class UnavailableStore(FilesystemStore):
         raise StoreUnavailable("no response")
 
 
-@pytest.mark.fast
 async def test_store_outage_fails_the_round_without_per_blob_errors(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -155,7 +151,6 @@ async def test_store_outage_fails_the_round_without_per_blob_errors(
     assert logged == {("gc_failed", "no response")}
 
 
-@pytest.mark.fast
 async def test_restored_log_is_detected_before_the_first_round(tmp_path: Path) -> None:
     """Later, clients would push the lost content again, and the log would grow past the checkpoint."""
     async with store_with_log(tmp_path) as fixture:
@@ -224,7 +219,7 @@ def test_unreferenced_blobs_are_removed(node: NodeProcess) -> None:
             assert client.get(f"/v2/team/app/blobs/{blob}").status_code == 200
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_restoring_an_older_log_does_not_delete_newer_blobs(node: NodeProcess) -> None:
     """The operator may still find a newer backup that references them."""
     data, backup = node.data_dir, node.directory / "backup"
@@ -317,7 +312,7 @@ def push_unreferenced(node: NodeProcess, numbers: Iterator[int]) -> None:
                     number = next(numbers, None)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.timeout(120 + 2 * SECONDS + BLOBS / 50)
 def test_referenced_blobs_survive_concurrent_pushes_deletes_and_kills(node: NodeProcess) -> None:
     stop, pushers = threading.Event(), [Pusher(node, seed) for seed in range(6)]

@@ -56,7 +56,6 @@ def strict_document() -> dict[str, Any]:
     return content
 
 
-@pytest.mark.fast
 def test_document_is_valid_and_internally_consistent() -> None:
     content = strict_document()
     assert content["openapi"] == "3.1.0"
@@ -75,7 +74,6 @@ def test_document_is_valid_and_internally_consistent() -> None:
             assert sorted(in_path) == sorted(re.findall(r"\{(\w+)\}", path))
 
 
-@pytest.mark.fast
 def test_every_operation_documents_the_responses_of_the_http_server() -> None:
     rejections = {value for value in vars(head).values() if isinstance(value, head.Rejection)}
     rejections.remove(head.CONNECT_UNSUPPORTED)  # No operation has this method.
@@ -85,7 +83,6 @@ def test_every_operation_documents_the_responses_of_the_http_server() -> None:
             assert statuses <= set(operation["responses"]), operation["operationId"]
 
 
-@pytest.mark.fast
 def test_the_longest_documented_parameters_fit_in_a_url() -> None:
     for path, methods in strict_document()["paths"].items():
         for operation in methods.values():

@@ -77,7 +77,7 @@ def test_chunked_upload_can_use_any_gateway(tmp_path: Path, s3_config: S3Config)
             assert pull(client, digest_of(content)).content == content
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_s3_outage_returns_503_and_upload_can_be_retried(
     tmp_path: Path, s3_server: SeaweedServer, s3_config: S3Config
 ) -> None:
@@ -101,7 +101,7 @@ def test_s3_outage_returns_503_and_upload_can_be_retried(
             assert pull(client, digest_of(content)).content == content
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_commits_stalled_by_s3_outage_do_not_block_new_uploads(
     tmp_path: Path, s3_server: SeaweedServer, s3_config: S3Config
 ) -> None:
@@ -129,7 +129,7 @@ def test_commits_stalled_by_s3_outage_do_not_block_new_uploads(
             assert {each.result() for each in commits} == {503}
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 def test_node_started_during_s3_outage_serves_manifests(
     tmp_path: Path, s3_server: SeaweedServer, s3_config: S3Config
 ) -> None:

@@ -21,8 +21,6 @@ from tests.support.storage.file_stores import FileStores, flip_bit
 from tests.support.storage.suite import pull, push, stored_digests
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.fast
-
 RATE = 1 << 40
 SIZES = (0, 1, 4096, 4097, MIB - 1, MIB, 2 * MIB + 77)
 

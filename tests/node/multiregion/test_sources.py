@@ -61,7 +61,7 @@ def fault_cases(faults: Sequence[Fault], offsets: dict[str, int], *, fast: int) 
             fault,
             offsets[name],
             id=f"{fault.__name__}-{name}",
-            marks=() if (fault, name) in diagonal else pytest.mark.chaos,
+            marks=() if (fault, name) in diagonal else pytest.mark.slow,
         )
         for fault, name in product(faults, names)
     ]
@@ -212,7 +212,7 @@ async def flip_bit_and_stall(request: RangeRequest, content: bytes, at: int) -> 
 
 @on_uvloop
 @pytest.mark.parametrize(
-    "at", [PIECE + 7, *(pytest.param(at, marks=pytest.mark.chaos) for at in (PIECE - 101, 3 * PIECE + 7))]
+    "at", [PIECE + 7, *(pytest.param(at, marks=pytest.mark.slow) for at in (PIECE - 101, 3 * PIECE + 7))]
 )
 async def test_pull_recovers_from_corruption_that_cannot_be_attributed(
     cluster: InProcessCluster, at: int, monkeypatch: pytest.MonkeyPatch

@@ -15,7 +15,7 @@ from tests.support.content import MIB, noise, typed_digest
 from tests.support.storage.file_stores import FileStores
 from tests.support.storage.suite import Stores, pull, push, stored_digests
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.slow
 
 CONTENT = noise(2 * MIB + 100)
 DIGEST = typed_digest(CONTENT)

@@ -14,7 +14,7 @@ from tests.support.content import MIB, noise, typed_digest
 from tests.support.storage.file_stores import FileStores
 from tests.support.storage.suite import Stores, pull, push, stored_digests
 
-pytestmark = pytest.mark.chaos
+pytestmark = pytest.mark.slow
 
 DISK_BYTES = 16 * MIB
 

@@ -159,7 +159,7 @@ async def test_readers_see_only_correct_bytes(tmp_path: Path, seed: int, honest:
     await check_random_faults(tmp_path, seed, honest)
 
 
-@pytest.mark.chaos
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.parametrize("honest", [1, 0])
 async def test_readers_see_only_correct_bytes_in_real_time(tmp_path: Path, seed: int, honest: int) -> None:

@@ -36,6 +36,7 @@ USERNAME = "admin"
 PASSWORD = "Harbor12345"
 API = "/api/v2.0"
 NEVER = "0001-01-01T00:00:00.000Z"
+REPLICATION_AGENT = "harbor-registry-client"
 
 _BASIC = "Basic " + base64.b64encode(f"{USERNAME}:{PASSWORD}".encode()).decode()
 _ids = count(2)
@@ -159,6 +160,16 @@ class FakeHarbor:
         artifact["accessories"] = [*(artifact["accessories"] or ()), listed]
         return accessory
 
+    def pull_times(self) -> dict[str, str]:
+        """Return the pull times that are set, by REPOSITORY@DIGEST for artifacts and by REPOSITORY:TAG for tags."""
+        times = {}
+        for repository, artifacts in self.artifacts.items():
+            for digest, artifact in artifacts.items():
+                times[f"{repository}@{digest}"] = artifact["pull_time"]
+                for tag in artifact["tags"] or ():
+                    times[f"{repository}:{tag['name']}"] = tag["pull_time"]
+        return {name: time for name, time in times.items() if time != NEVER}
+
     async def handle(self, request: web.BaseRequest) -> web.Response:
         path = request.raw_path.partition("?")[0]
         self.requests.append(request.raw_path)
@@ -205,6 +216,8 @@ class FakeHarbor:
                 return [
                     artifact | hidden for artifact in self.artifacts.get(f"{name}/{unquote(repository)}", {}).values()
                 ]
+            case ["projects", name, "repositories", repository, "artifacts", reference]:
+                return self._artifact(f"{name}/{unquote(repository)}", reference)
             case ["projects", _, "preheat", "policies"] | ["labels"]:
                 return []
             case ["projects", number, *rest] if number in by_id:
@@ -235,6 +248,35 @@ class FakeHarbor:
             "/configurations": {"oidc_auto_onboard": {"value": self.auto_onboard, "editable": True}},
         }.get(path)
 
+    def _artifact(self, repository: str, reference: str) -> Json | None:
+        """Return any artifact, including the accessories and the children of indexes, which the lists leave out."""
+        manifest = self._manifest(repository, reference)
+        if manifest is None:
+            return None
+        return self.artifacts[repository].get(manifest.digest, {"digest": str(manifest.digest)})
+
+    def _manifest(self, repository: str, reference: str) -> RemoteManifest | None:
+        if repository not in self.artifacts:
+            return None
+        tags = self.images.tagged[RepositoryName(repository)]
+        digest = Digest.parse(reference) if ":" in reference else tags.get(Tag(reference))
+        return self.images.manifests.get(digest) if digest else None
+
+    def _record_pull(self, repository: str, reference: str, pulled: Digest) -> None:
+        """Set the pull time of an artifact, of the tag by which it was pulled, and of the indexes that contain it.
+
+        See `syncFlushPullTime` in Harbor's src/controller/event/handler/internal/artifact.go.
+        """
+        now = timestamp(clock.wall_ms())
+        for digest, artifact in self.artifacts[repository].items():
+            manifest = self.images.manifests.get(digest)
+            is_parent = manifest is not None and pulled in manifest.parsed.facts.manifests
+            if digest == pulled or is_parent:
+                artifact["pull_time"] = now
+            for tag in artifact["tags"] or ():
+                if digest == pulled and tag["name"] == reference:
+                    tag["pull_time"] = now
+
     async def _registry(self, request: web.BaseRequest, path: str) -> web.Response:
         """Serve pulls as a release without the referrers API does. The catalog is closed."""
         if request.headers.get("Authorization") != "Bearer issued" or path == "/v2/_catalog":
@@ -254,9 +296,12 @@ class FakeHarbor:
         if match[2] == "blobs":
             return web.Response(body=self.images.blobs[Digest.parse(match[3])])
 
-        manifest = await self.images.manifest(repository, Digest.parse(match[3]) if ":" in match[3] else Tag(match[3]))
+        manifest = self._manifest(match[1], match[3])
         if manifest is None:
             return _error(404)
+        # This is the condition of `getManifest` in Harbor's src/server/registry/manifest.go.
+        if request.method != "HEAD" and request.headers.get("User-Agent") != REPLICATION_AGENT:
+            self._record_pull(match[1], match[3], manifest.digest)
         headers = {"Content-Type": manifest.media_type, "Docker-Content-Digest": str(manifest.digest)}
         return web.Response(body=manifest.content, headers=headers)
 

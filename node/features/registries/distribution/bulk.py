@@ -9,6 +9,7 @@ from functools import partial
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
+from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model import globs
@@ -68,6 +69,7 @@ class CopyReport(msgspec.Struct, frozen=True):
 
     Attributes:
         tags: The number of tags for each action.
+        manifests: The number of manifests. It and the next three fields are None if the run compared only tags.
         not_attempted: The work that was left after an outage.
         undated_tags: The tags without a usable time, as REPOSITORY:TAG. A dry run finds only those of earlier runs.
         empty_repositories: The repositories of the catalog for which the source has no tags, or no list of tags.
@@ -77,10 +79,10 @@ class CopyReport(msgspec.Struct, frozen=True):
     dry_run: bool
     repositories: int
     tags: dict[str, int]
-    manifests: int
-    copied_blobs: int
-    mounted_blobs: int
-    copied_bytes: int
+    manifests: int | None
+    copied_blobs: int | None
+    mounted_blobs: int | None
+    copied_bytes: int | None
     verified_tags: int
     verified_manifests: int
     not_attempted: int
@@ -252,7 +254,7 @@ class BulkCopy:
         undated = [_Name(repository, tag) for repository, tag in self._dating.undated_tags()]
         actions = Counter(str(result.action) for result in self._tags.values())
         totals = self.copier.totals
-        return CopyReport(
+        report = CopyReport(
             dry_run=self.copier.dry_run,
             repositories=len({image.repository for image in self._images}),
             tags={action: actions[action] for action in ("created", "moved", "unchanged", "kept")},
@@ -272,6 +274,9 @@ class BulkCopy:
             undated_tags=sorted(str(name) for name in undated if name in self._tags),
             empty_repositories=sorted(self._empty),
         )
+        if self.copier.compare_only_tags:
+            return replace(report, manifests=None, copied_blobs=None, mounted_blobs=None, copied_bytes=None)
+        return report
 
 
 def _copy_order(image: _Name) -> tuple[bool, str, RepositoryName]:

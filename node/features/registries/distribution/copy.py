@@ -148,8 +148,9 @@ class ImageCopier:
 
     A copier remembers the source's tag lists and the target's blobs, so create a new one for each run or batch. It has
     at most `concurrency` operations in progress, and tries each up to `attempts` times. With `keep_tags`, it does not
-    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing. If the copy of
-    an attachment fails, `may_skip` decides whether the image is tagged without it, and must then report that.
+    move a tag that exists in the target. With `dry_run`, it reads no blobs and writes nothing. With
+    `compare_only_tags`, it reads no manifests either, and so finds no descendants or attachments. If the copy of an
+    attachment fails, `may_skip` decides whether the image is tagged without it, and must then report that.
     """
 
     def __init__(
@@ -161,6 +162,7 @@ class ImageCopier:
         attempts: int = 1,
         keep_tags: bool = False,
         dry_run: bool = False,
+        compare_only_tags: bool = False,
         may_skip: Callable[[Digest, CopyError], bool] | None = None,
     ) -> None:
         self.source = source
@@ -168,6 +170,7 @@ class ImageCopier:
         self.totals = CopyTotals()
         self.keep_tags = keep_tags
         self.dry_run = dry_run
+        self.compare_only_tags = compare_only_tags
         self._attempts = attempts
         self._may_skip = may_skip
         self._unlisted: set[RepositoryName] = set()
@@ -254,7 +257,8 @@ class ImageCopier:
     ) -> None:
         planned = await run_all(self._plan_tag(image, tag, digest) for tag in tags)
         image.tags.update(zip(tags, planned, strict=True))
-        if tags and all(plan.action == "kept" for plan in planned):
+        are_all_kept = bool(tags) and all(plan.action == "kept" for plan in planned)
+        if are_all_kept or self.compare_only_tags:
             return
 
         changed = [tag for tag in tags if image.tags[tag].action in ("created", "moved")]

@@ -40,6 +40,11 @@ MAX_SMALL_BODY_BYTES = 64 * 1024  # Of a token or an error.
 ECR_SECONDS = 3600.0  # ECR's passwords last for twelve hours.
 CATALOG_SCOPE = "registry:catalog:*"
 
+# Harbor counts the GET of a manifest as a pull, on which its retention depends, unless the request has exactly the
+# User-Agent of Harbor's own replication (src/server/registry/manifest.go in goharbor/harbor). Imports and mirrors send
+# it to every registry, because any of them may be Harbor. A cache does not, because its reads are pulls.
+REPLICATION_HEADERS = {"User-Agent": "harbor-registry-client"}
+
 _REDIRECTS = (301, 302, 303, 307, 308)
 _REDIRECTS_WITH_BODY = (307, 308)
 _SCHEME_OR_PARAMETER = re.compile(r'([\w-]+)(\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,]*)))?')

@@ -104,6 +104,13 @@ def _without_nulls(value: Any) -> Any:
     return value
 
 
+def _artifacts_path(repository: RepositoryName) -> str:
+    project, _, name = repository.value.partition("/")
+    # Harbor decodes the path once before it finds the route, so a slash in the name is encoded twice.
+    encoded_name = quote(quote(name, safe=""), safe="")
+    return f"/projects/{project}/repositories/{encoded_name}/artifacts"
+
+
 class _Contents:
     """The artifacts of a repository. Raises InvalidName for an invalid digest."""
 
@@ -173,10 +180,7 @@ class HarborImages(RegistryClient):
         return is_artifact or await self.resolve(repository, digest) is not None  # It may be part of an index.
 
     async def _read_contents(self, repository: RepositoryName) -> _Contents:
-        project, _, name = repository.value.partition("/")
-        # Harbor decodes the path once before it finds the route, so a slash in the name is encoded twice.
-        encoded_name = quote(quote(name, safe=""), safe="")
-        path = f"/projects/{project}/repositories/{encoded_name}/artifacts"
+        path = _artifacts_path(repository)
         try:
             artifacts = await self.api.get_all(path, HarborArtifact, sort="id", with_tag="true", with_accessory="true")
             return _Contents(artifacts)
@@ -198,9 +202,24 @@ class HarborImages(RegistryClient):
         return [RecordedTag(age) for age in self._contents_of(repository).tags.values()]
 
     async def resolve(self, repository: RepositoryName, reference: Reference) -> Digest | None:
-        """Return the digest of a manifest. For a tag, it is the one whose push time is known, even if it has moved."""
+        """Return the digest of a manifest, without a request for the manifest itself.
+
+        For a tag, it is the one whose push time is known, even if the tag has moved. Harbor's API is asked about what
+        its lists leave out, such as the tags of accessories and the children of indexes.
+        """
         age = self._contents_of(repository).tags.get(str(reference))
-        return Digest.from_bytes(age.digest) if age else await super().resolve(repository, reference)
+        if age:
+            return Digest.from_bytes(age.digest)
+
+        try:
+            artifact = await self.api.get(f"{_artifacts_path(repository)}/{reference}", HarborArtifact)
+            return Digest.parse(artifact.digest)
+        except RemoteError as error:
+            if error.status == 404:
+                return None
+            raise
+        except InvalidName as error:
+            raise RemoteError(f"has an artifact with an {error}"[:400]) from None
 
     async def referrers(self, repository: RepositoryName, subject: Digest) -> list[Digest] | None:
         """Return the referrers and the accessories of a manifest. Harbor has a referrers API since release 2.8."""

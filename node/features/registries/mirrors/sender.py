@@ -26,7 +26,12 @@ from consensus.system.tasks import run_all
 from consensus.system.turns import Turns
 from node.errors import ImageRefused, MemberUnreachable, RegionDenied, RegistryError, TooLarge
 from node.features.registries.distribution.copy import CopyError
-from node.features.registries.distribution.session import RegistrySession, RemoteError, guarded_client
+from node.features.registries.distribution.session import (
+    REPLICATION_HEADERS,
+    RegistrySession,
+    RemoteError,
+    guarded_client,
+)
 from node.features.registries.mirrors import queries
 from node.features.registries.mirrors.kinds import MIRROR, Mirror
 from node.features.registries.mirrors.plan import ImageSkipped, MirroredTag, changed_tags, tag_page
@@ -134,7 +139,8 @@ class MirrorSender:
         self._compare_at = 0.0
 
         async with guarded_client(self._context.config, spec) as http:
-            target = MirrorTarget(self._context, spec, RegistrySession(http, spec, {MIRROR_HEADER: "1"}))
+            session = RegistrySession(http, spec, {MIRROR_HEADER: "1", **REPLICATION_HEADERS})
+            target = MirrorTarget(self._context, spec, session)
             copying = [
                 self._copy_queued(target, self._changed, self._unchecked, self._retries)
                 for _ in range(CONCURRENT_IMAGES - 1)

@@ -31,7 +31,7 @@ from node.features.registries.distribution.layout import (
     writing_layout,
 )
 from node.features.registries.distribution.push import RegistryWriter
-from node.features.registries.distribution.session import RegistrySession, RemoteError
+from node.features.registries.distribution.session import REPLICATION_HEADERS, RegistrySession, RemoteError
 from node.features.registries.distribution.spec import RemoteRegistry
 from node.features.registries.harbor.client import API_PATH, HarborApi, HarborImages
 from node.features.registries.harbor.migration import HarborImport, HarborReport
@@ -106,7 +106,7 @@ def run_import(
                     reader = LayoutReader(source, trust_lists=options.trust_lists)
                 else:
                     http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
-                    session = RegistrySession(http, source)
+                    session = RegistrySession(http, source, REPLICATION_HEADERS)
                     open_reader = partial(HarborImages, HarborApi(http, source)) if harbor else RegistryClient
                     reader = open_reader(
                         session,
@@ -226,6 +226,7 @@ async def _copy(
         attempts=ATTEMPTS,
         keep_tags=options.keep_existing_tags,
         dry_run=options.dry_run,
+        compare_only_tags=options.dry_run and isinstance(source, HarborImages),
     )
 
     patterns = options.repositories
@@ -353,14 +354,13 @@ def _show_report(report: CopyReport) -> None:
     else:
         outcome = f"verified:     {tags} and {manifests} have the source's digests"
 
-    size = format_size(report.copied_bytes)
+    if report.copied_bytes is None:
+        blobs = "unknown, because this dry run read no manifests"
+    else:
+        blobs = f"{report.copied_blobs} copied ({format_size(report.copied_bytes)}), {report.mounted_blobs} mounted"
+
     tag_actions = ", ".join(f"{count} {action}" for action, count in report.tags.items())
-    click.echo(
-        f"repositories: {report.repositories}\n"
-        f"tags:         {tag_actions}\n"
-        f"blobs:        {report.copied_blobs} copied ({size}), {report.mounted_blobs} mounted\n"
-        f"{outcome}"
-    )
+    click.echo(f"repositories: {report.repositories}\ntags:         {tag_actions}\nblobs:        {blobs}\n{outcome}")
     if report.unconfirmed_lists:
         _warn_of_unconfirmed_lists(report.unconfirmed_lists)
     if report.empty_repositories:

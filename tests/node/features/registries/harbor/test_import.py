@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import stat
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.access import binding
+from consensus.model.names import RepositoryName, Tag
 from node.client.api import ApiClient
 from node.features.registries.distribution.push import referrers_tag
 from node.features.registries.harbor import client, model
@@ -18,10 +20,11 @@ from node.features.registries.harbor.draft import owner_for
 from node.features.registries.harbor.migration import existing_resources
 from tests.support.distribution import servers
 from tests.support.distribution.imitation import imitation
+from tests.support.distribution.memory import registry_writer
 from tests.support.distribution.profiles import Profile
 from tests.support.harbor.commands import command, omitted, written
 from tests.support.harbor.commands import harbor as harbor
-from tests.support.harbor.server import FakeHarbor, fake_harbor, member, robot, rule, webhook
+from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor, member, robot, rule, webhook
 from tests.support.lifecycle.retention import Repo
 from tests.support.management import document
 from tests.support.scripted_server import ScriptedServer
@@ -63,6 +66,38 @@ async def test_images_keep_their_push_times_and_accessories(
     removed = {tag for tag, decision in (await repo.decisions()).items() if decision.startswith("remove")}
     assert {tag for tag in removed if ":" not in tag} == {"build-9", "build-10"}
     assert "0 created, 0 moved, 7 unchanged" in await terminal.run(command(harbor))
+
+
+async def test_neither_a_dry_run_nor_a_copy_counts_as_a_pull(terminal: Terminal, harbor: FakeHarbor) -> None:
+    harbor.project("team")
+    platform = harbor.images.image("", b"layer")
+    index = harbor.push("team/app", "v1", image=harbor.images.index("", platform))
+    signature = harbor.images.image(f"team/app:{referrers_tag(index.digest)}.sig", b"signature")
+    harbor.attach("team/app", index, signature)
+    harbor.push("team/app")
+
+    plain_import = f"import {harbor.url} --source-username {USERNAME} --repository team/app"
+    await terminal.run(f"{plain_import} --dry-run")
+    await terminal.run(plain_import)
+    assert harbor.pull_times() == {}
+
+    # This run also has to find out that the platform and the signature in Meridian are Harbor's.
+    harbor.push("team/app", "v2")
+    harbor.requests.clear()
+    planned = await terminal.json(command(harbor, "--dry-run"))
+    assert planned["tags"] == {"created": 1, "moved": 0, "unchanged": 2, "kept": 0}
+    assert (planned["manifests"], planned["copied_bytes"]) == (None, None)
+    assert "blobs:        unknown" in await terminal.run(command(harbor, "--dry-run"))
+    assert [path for path in harbor.requests if re.search("/(manifests|referrers|blobs)/", path)] == []
+
+    copied = await terminal.json(command(harbor))
+    assert copied["tags"] == planned["tags"]
+    await terminal.run(command(harbor))
+    assert harbor.pull_times() == {}
+
+    async with registry_writer(harbor.url.removeprefix("http://"), username=USERNAME, password=PASSWORD) as registry:
+        await registry.manifest(RepositoryName("team/app"), Tag("v1"))
+    assert harbor.pull_times().keys() == {"team/app:v1", f"team/app@{index.digest}"}
 
 
 async def test_settings_become_resources_that_apply_accepts(terminal: Terminal, harbor: FakeHarbor) -> None:

@@ -112,7 +112,7 @@ def measure_pulls(lab: Lab, client: RegionClientProcess) -> list[str]:
     _upload(
         lab, "large/app", [SyntheticBlob.create(f"large {number}", LARGE_BLOB_BYTES) for number in range(LARGE_BLOBS)]
     )
-    _apply(lab, "ResidencyRule", "large", {"repositories": ["large/**"], "regions": ["ap"]})
+    _apply(lab, "ResidencyRule", "large", {"repositories": ["large/**"], "denied_regions": ["ap"]})
 
     def pull() -> float:
         result = client.call("pull_concurrently", seed=seeds.pop(), size_bytes=LAYER_BYTES, clients=1)

@@ -27,7 +27,6 @@ MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
 MAX_REGIONS = 32
-REGION_LISTS_VERSION = 11  # The cluster version that added `allowed_regions` and `denied_regions`.
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
@@ -125,41 +124,29 @@ class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
     allowed_regions: Annotated[
         Regions,
         Meta(description="The only regions that may store and serve the blobs. Regions added later are denied."),
-        since(REGION_LISTS_VERSION),
     ] = ()
     denied_regions: Annotated[
         Regions,
         Meta(description="The regions that must not store or serve the blobs. Regions added later are allowed."),
-        since(REGION_LISTS_VERSION),
-    ] = ()
-    regions: Annotated[
-        Regions,
-        Meta(description="The older name of `denied_regions`.", extra_json_schema={"deprecated": True}),
-        Meta(title="Denied regions (older field)"),
     ] = ()
 
     def __post_init__(self) -> None:
-        given = [name for name in ("allowed_regions", "denied_regions", "regions") if getattr(self, name)]
-        if not given:
+        if not self.named_regions:
             raise ValueError("allowed_regions or denied_regions must list at least one region")
-        if len(given) > 1:
-            raise ValueError(f"{given[1]} cannot be combined with {given[0]}; keep one of them")
-
-    def needed_version(self) -> int:
-        """See `ResourceSpec.needed_version`."""
-        return 0 if self.regions else REGION_LISTS_VERSION
+        if self.allowed_regions and self.denied_regions:
+            raise ValueError("denied_regions cannot be combined with allowed_regions; keep one of them")
 
     @property
     def named_regions(self) -> tuple[str, ...]:
         """The regions that the rule lists, whether it allows or denies them."""
-        return self.allowed_regions or self.denied_regions or self.regions
+        return self.allowed_regions or self.denied_regions
 
     @cached_property
     def denied(self) -> DeniedRegions:
         """The regions that the rule denies. All decisions use this value, and not the fields."""
         if self.allowed_regions:
             return DeniedRegions.all_except(self.allowed_regions)
-        return DeniedRegions.only(self.named_regions)
+        return DeniedRegions.only(self.denied_regions)
 
 
 class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):

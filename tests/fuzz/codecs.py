@@ -77,7 +77,7 @@ from tests.support.gateway.node import image, index
 
 POLICY = ReplicationPolicy(
     rules=(ReplicationRule(name="all", repositories=("**",), regions=("us",)),),
-    residency=(ResidencyRule(repositories=("team/**",), regions=("ap",)),),
+    residency=(ResidencyRule(repositories=("team/**",), denied_regions=("ap",)),),
     limits=(BandwidthLimit(bytes_per_second=MIN_BYTES_PER_SECOND, sources=("eu",)),),
     durability=(DurabilityRule(repositories=("**",), copies=2),),
 )

@@ -58,7 +58,7 @@ def policy_for(placement: Mapping[str, Sequence[str]]) -> dict[str, Any]:
             for name, regions in placement.items()
         ],
         "residency": [
-            {"repositories": [name], "regions": denied}
+            {"repositories": [name], "denied_regions": denied}
             for name, regions in placement.items()
             if (denied := sorted(set(REGIONS) - set(regions)))
         ],

@@ -77,7 +77,7 @@ def test_whole_policy_from_a_peer_has_valid_names_and_a_limited_size(rules: list
 )
 def test_pattern_that_matches_no_valid_name_is_rejected(pattern: str) -> None:
     with pytest.raises(InvalidPolicy, match="matching regex"):
-        parsed(residency=[{"repositories": [pattern], "regions": ["ap"]}])
+        parsed(residency=[{"repositories": [pattern], "denied_regions": ["ap"]}])
 
 
 @settings(max_examples=examples(100))
@@ -87,7 +87,7 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         start, stop = sorted(data.draw(st.tuples(*[st.integers(0, len(name))] * 2)))
         name = f"{name[:start]}*{name[stop:]}"
     if len(name) <= 255:
-        parsed(residency=[{"repositories": [name], "regions": ["ap"]}])
+        parsed(residency=[{"repositories": [name], "denied_regions": ["ap"]}])
 
 
 @pytest.mark.parametrize(
@@ -100,8 +100,8 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"rules": [RULE | {"repositories": []}]}, "length >= 1"),
         ({"rules": [RULE | {"repositories": ["a b"]}]}, "matching regex"),
         ({"rules": [RULE | {"repositories": ["["]}]}, "matching regex"),
-        ({"residency": [{"repositories": ["hr/*\n"], "regions": ["ap"]}]}, "matching regex"),
-        ({"residency": [{"repositories": ["HR/*"], "regions": ["ap"]}]}, "matching regex"),
+        ({"residency": [{"repositories": ["hr/*\n"], "denied_regions": ["ap"]}]}, "matching regex"),
+        ({"residency": [{"repositories": ["HR/*"], "denied_regions": ["ap"]}]}, "matching regex"),
         ({"rules": [RULE | {"copies": 3}]}, "copies is 3, but the rule lists only 2 regions"),
         ({"rules": [RULE | {"copies": 0}]}, ">= 1"),
         ({"rules": [RULE | {"slo": 0.99}]}, "slo requires deadline_seconds"),
@@ -109,10 +109,13 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"prefetch": ["a b"]}, "matching regex"),
         ({"rules": [RULE | {"region": "eu"}]}, "unknown field `region`"),
         ({"rules": [RULE], "pull_only": ["us"]}, "ReplicationRule all replicates to us, which is pull-only"),
-        ({"residency": [{"repositories": ["hr/*"], "regions": []}]}, "at least one region"),
+        ({"residency": [{"repositories": ["hr/*"], "denied_regions": []}]}, "at least one region"),
         ({"residency": [{"repositories": ["hr/*"], "allowed_regions": []}]}, "at least one region"),
-        ({"residency": [{"repositories": ["a"], "allowed_regions": ["eu"], "regions": ["us"]}]}, "cannot be combined"),
-        ({"residency": [{"repositories": ["hr/*"], "regions": ["ap"], "tags": ["v1"]}]}, "unknown field `tags`"),
+        (
+            {"residency": [{"repositories": ["a"], "allowed_regions": ["eu"], "denied_regions": ["us"]}]},
+            "cannot be combined",
+        ),
+        ({"residency": [{"repositories": ["hr/*"], "denied_regions": ["ap"], "tags": ["v1"]}]}, "unknown field `tags`"),
         ({"limits": [{"bytes_per_second": 1000}]}, ">= 262144"),
         ({"limits": [{"bytes_per_second": 1 << 20, "sources": ["EU"]}]}, "matching regex"),
         ({"limits": [{"bytes_per_second": 1 << 20, "hours": [8, 25]}]}, "<= 24"),

@@ -2,9 +2,6 @@
 
 from itertools import product
 
-import msgspec
-
-from consensus.model.policy import ResidencyRule
 from consensus.model.residency import DeniedRegions
 
 REGIONS = {"eu", "us", "added-later"}
@@ -25,11 +22,3 @@ def test_operations_agree_with_those_of_sets() -> None:
 def test_every_restriction_denies_an_unknown_region() -> None:
     for denied, expected in CASES:
         assert ("" in denied) == bool(denied) == bool(expected)
-
-
-def test_older_rule_keeps_its_meaning_and_its_encoding() -> None:
-    stored = b'{"repositories":["hr/**"],"regions":["us"]}'
-    rule = msgspec.json.decode(stored, type=ResidencyRule)
-    assert rule.denied.among(REGIONS) == {"us"}
-    assert msgspec.json.encode(rule) == stored
-    assert rule.needed_version() == 0

@@ -82,7 +82,7 @@ def test_refused_promotion_copies_nothing(images: ImageNode, last: c.Promotion, 
 
 
 def test_promotion_is_a_conflict_after_a_residency_rule_has_changed(images: ImageNode) -> None:
-    images.run(*MULTI, resource("ResidencyRule", repositories=["prod"], regions=["eu"]))
+    images.run(*MULTI, resource("ResidencyRule", repositories=["prod"], denied_regions=["eu"]))
     assert images.refuse(promote(image("index"))).reason is c.ResultReason.RESOURCE_CHANGED
     images.run(c.PromoteImages((image("index"),), images.state.applied - 1))
 

@@ -112,7 +112,7 @@ def test_events_are_filtered_and_paged_to_the_end(node: NodeProcess) -> None:
     specs = {
         "PrefetchRule": {"repositories": ["x"]},
         "PullOnlyRule": {"regions": ["ap"]},
-        "ResidencyRule": {"repositories": ["x"], "regions": ["us"]},
+        "ResidencyRule": {"repositories": ["x"], "denied_regions": ["us"]},
         "BandwidthLimit": {"bytes_per_second": 10**9},
     }
     node.apply(*({"kind": kind, "name": f"r{n}", "spec": spec} for kind, spec in specs.items() for n in range(251)))

@@ -20,7 +20,7 @@ from tests.support.security.signing import SigningKey
 PUBLIC_KEY = SigningKey().public_pem
 SPECS = {
     "ReplicationRule": {"repositories": ["team/**"], "regions": ["eu"], "tags": ["*", "1.0", "no", "2030-01-31"]},
-    "ResidencyRule": {"repositories": ["hr/**"], "regions": ["us"]},
+    "ResidencyRule": {"repositories": ["hr/**"], "denied_regions": ["us"]},
     "BandwidthLimit": {"bytes_per_second": 25_000_000, "hours": [22, 6]},
     "DurabilityRule": {"repositories": ["prod/**"], "copies": 2},
     "PullOnlyRule": {"regions": ["ap"]},
@@ -152,9 +152,10 @@ def test_edit_of_an_outdated_version_is_a_conflict(node: NodeProcess) -> None:
 def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProcess) -> None:
     with node.client() as client:
         push_image(client, "v1")
-    node.apply({"kind": "ResidencyRule", "name": "hr", "spec": {"repositories": ["hr/**"], "regions": ["eu"]}})
+    node.apply({"kind": "ResidencyRule", "name": "hr", "spec": {"repositories": ["hr/**"], "denied_regions": ["eu"]}})
     before = node.api("/resources").json()
-    result = apply(node, "{kind: ResidencyRule, name: hr, spec: {repositories: [team/**], regions: [eu]}}", "--dry-run")
+    changed = "{kind: ResidencyRule, name: hr, spec: {repositories: [team/**], denied_regions: [eu]}}"
+    result = apply(node, changed, "--dry-run")
     assert [line for line in result.stdout.splitlines() if line[0] not in " @"] == [
         "ResidencyRule/hr updated (dry run)",
         "--- current/ResidencyRule/hr",
@@ -164,8 +165,7 @@ def test_dry_run_shows_a_diff_and_warns_about_unpullable_images(node: NodeProces
         "effective spec, with defaults:",
         "block: residency rules would block 1 tag in at least one region",
     ]
-    older_field, no_region, unpullable = result.stderr.splitlines()
-    assert "keeps its repositories OUT of eu" in older_field
+    no_region, unpullable = result.stderr.splitlines()
     assert "leave no region for team/**" in no_region
     assert unpullable == "warning: images become unpullable in every region: 1 tag in team/app"
     assert "-name: hr\n" in succeeds(node.directory, "delete", "ResidencyRule", "hr", "--dry-run")

@@ -111,8 +111,8 @@ def test_encrypted_backup_in_s3_and_a_restore_to_s3(tmp_path: Path, s3_server: S
     with running_cluster(tmp_path / "old", "eu", "us", "ap", gateways=1, relayed=()) as cluster:
         # These rules keep the blobs from being copied to other regions.
         rules = [
-            {"repositories": ["team/app"], "regions": ["eu"]},
-            {"repositories": ["only/ap"], "regions": ["eu", "us"]},
+            {"repositories": ["team/app"], "denied_regions": ["eu"]},
+            {"repositories": ["only/ap"], "denied_regions": ["eu", "us"]},
         ]
         set_policy(cluster["eu"], residency=rules)
         with cluster["ap"].client() as client:

@@ -144,9 +144,9 @@ def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
             r"ap-1 +ap +yes +no +2 +32.0 MiB", meridian(*book.arguments("cluster blobs"), cwd=us.directory).stdout
         )
         removal = "/cluster/members/ap-1/removal"
-        us.set_policy({"residency": [{"repositories": ["team/**"], "regions": ["us", "eu"]}]})
+        us.set_policy({"residency": [{"repositories": ["team/**"], "denied_regions": ["us", "eu"]}]})
         assert "residency" in us.api(removal, {}).json()["errors"][0]["message"]
-        policy = {"residency": [{"repositories": ["team/**"], "regions": ["us"]}]}
+        policy = {"residency": [{"repositories": ["team/**"], "denied_regions": ["us"]}]}
 
         us.set_policy(policy | {"limits": [{"bytes_per_second": 256 * 1024, "classes": ["policy"]}]})
         assert us.api(removal, {}).json()["remaining_blobs"] == 2

@@ -35,7 +35,7 @@ from tests.support.waiting import eventually
 
 PLACEMENT_RULE = {"name": "all", "repositories": ["team/*"], "regions": ["eu", "us"]}
 SIZE = 48 * MIB
-RESIDENCY_RULE = {"repositories": ["hr/*"], "regions": ["ap"]}
+RESIDENCY_RULE = {"repositories": ["hr/*"], "denied_regions": ["ap"]}
 
 
 @pytest.fixture
@@ -127,7 +127,7 @@ def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessClu
     assert "pushes to prod/* will be rejected: they need copies in 4 regions" in previewed.stderr
     assert "version" not in policy_command(eu, "show").stdout
     two = PLACEMENT_RULE | {"copies": 2}
-    set_policy(eu, rules=[two], residency=[{"repositories": ["team/hr"], "regions": ["us"]}])
+    set_policy(eu, rules=[two], residency=[{"repositories": ["team/hr"], "denied_regions": ["us"]}])
     assert "ReplicationRule all has too few regions for some repositories" in policy_command(us, "show").stderr
     with eu.client() as client:
         push_layers(client, "v1", b"one", repository="team/hr")
@@ -206,14 +206,15 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
             "member eu in eu would fetch 0 blobs (0 bytes)",
             "member us in us would fetch 0 blobs (0 bytes)",
         ]
-        (lifted,) = policy_documents({"residency": [RESIDENCY_RULE | {"regions": ["sa"]}]})
+        (lifted,) = policy_documents({"residency": [RESIDENCY_RULE | {"denied_regions": ["sa"]}]})
         rejected = apply_command(eu, [lifted | {"version": version - 1}])
         assert (rejected.returncode, rejected.stdout) == (1, "")
         assert f"expected version {version - 1}, but the resource has version {version}" in rejected.stderr
         for turn in range(5):  # A new policy applies in every region as soon as it is set.
             assert pull_status(at_ap, min(common), "team/app") == 200
             set_policy(
-                (eu, us, ap)[turn % 3], residency=[RESIDENCY_RULE, {"repositories": ["team/*"], "regions": ["ap"]}]
+                (eu, us, ap)[turn % 3],
+                residency=[RESIDENCY_RULE, {"repositories": ["team/*"], "denied_regions": ["ap"]}],
             )
             assert pull_status(at_ap, min(common), "team/app") == 403
             set_policy((us, ap, eu)[turn % 3], rules=[everywhere], residency=[RESIDENCY_RULE])

@@ -288,7 +288,6 @@ def test_regions_are_picked_and_an_unedited_time_is_kept(page: Page, site: Site)
     page.get_by_label("Name", exact=True).fill("picked")
     page.get_by_label("Repositories", exact=True).fill("picked/**")
     page.get_by_role("group", name="Allowed regions").get_by_label("us", exact=True).check()
-    expect(page.get_by_text("older field")).to_have_count(0)
     submit(page, "Show YAML")
     expect(page.locator("#yaml")).to_contain_text("allowed_regions: - us")
 

@@ -163,7 +163,7 @@ def test_leader_kills_and_an_outage_lose_no_image_and_no_deletion(cluster: Proce
 def test_layers_do_not_pass_through_a_leader_in_a_denied_region(cluster: ProcessCluster, distribution: str) -> None:
     leader = asyncio.run(cluster.leader())
     pushed, sending = (name for name in MEMBERS if name != leader)
-    apply_resource(cluster[leader], "ResidencyRule", "home", repositories=["home/*"], regions=[leader])
+    apply_resource(cluster[leader], "ResidencyRule", "home", repositories=["home/*"], denied_regions=[leader])
     apply_resource(
         cluster[leader], "Mirror", "home", url=f"http://{distribution}", repositories=["home/*"], region=sending
     )

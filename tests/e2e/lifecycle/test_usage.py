@@ -65,7 +65,7 @@ def test_report_matches_known_pushes_and_pulls(tmp_path: Path) -> None:
     with isolated_regions(tmp_path, {"cluster.default_copies": 2}) as regions:
         eu, us, ap = regions.clients
         eventually(lambda: regions.nodes[EU].api("/usage").is_success)  # The cluster has raised its version.
-        residency = document("ResidencyRule", "not-ap", {"repositories": ["web/**"], "regions": ["ap"]})
+        residency = document("ResidencyRule", "not-ap", {"repositories": ["web/**"], "denied_regions": ["ap"]})
         retry_on_503(lambda: regions.nodes[EU].api("/apply", {"resources": [residency]})).raise_for_status()
 
         # The default second copy of this blob can go only to us.

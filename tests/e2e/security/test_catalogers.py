@@ -31,7 +31,7 @@ def test_member_without_syft_leaves_its_scans_to_the_others(tmp_path: Path) -> N
     with running_cluster(tmp_path, "eu-1", "us-1", gateways=1, prepare=install_syft) as cluster:
         odd = cluster.nodes["us-1"]
         apply_resource(odd, "ScanPolicy", "default", repositories=["**"])
-        set_policy(odd, residency=[{"repositories": ["local/**"], "regions": ["eu"]}])
+        set_policy(odd, residency=[{"repositories": ["local/**"], "denied_regions": ["eu"]}])
         with odd.client() as client:
             push(client, "team/app", python_image(flask="1"), "v1")
             (cataloger,) = final_report(odd, "team/app", "v1")["catalogers"]

@@ -117,7 +117,7 @@ def test_shared_layer_is_read_once(regions: IsolatedRegions) -> None:
 
 def test_denied_region_stores_nothing_and_gives_the_same_verdict(regions: IsolatedRegions) -> None:
     denied, image = regions.nodes[US], python_image(flask="5", payroll="1")
-    set_policy(denied, residency=[{"repositories": ["hr/**"], "regions": ["us"]}])
+    set_policy(denied, residency=[{"repositories": ["hr/**"], "denied_regions": ["us"]}])
     asyncio.run(regions.cluster.move_leader(MEMBERS[US]))
     stored, scanned = blobs_at(denied), scanned_layers(denied)
     push(regions.clients[EU], "hr/app", image, "v1")

@@ -132,7 +132,7 @@ def test_containerd_podman_and_crane_pull_through(
 
 def test_layers_stay_out_of_a_denied_region(regions: IsolatedRegions, origin: Origin) -> None:
     origin.apply(regions.nodes[EU], regions=["us", "ap"])
-    apply_resource(regions.nodes[EU], "ResidencyRule", origin.name, repositories=[origin.cached], regions=["us"])
+    apply_resource(regions.nodes[EU], "ResidencyRule", origin.name, repositories=[origin.cached], denied_regions=["us"])
     layer = digest_of(origin.publish("v1").blobs[1])
     assert regions.clients[US].get(f"/v2/{origin.cached}/blobs/{layer}").status_code == 403
     assert not origin.proxy.requests

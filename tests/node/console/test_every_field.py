@@ -44,7 +44,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "user_filter": "(uid=*)",
 }
 EXCLUSIVE = {  # A spec can have the fields of only one of these sets.
-    "ResidencyRule": [{"regions"}, {"allowed_regions"}, {"denied_regions"}],
+    "ResidencyRule": [{"allowed_regions"}, {"denied_regions"}],
     "WorkloadIdentity": [{"jwks"}, {"jwks_url"}],
     "ImmutabilityRule": [{"allow_move"}, {"allow_delete"}],
     "Mirror": [{"token"}, {"username", "password", "ecr_region"}],

@@ -142,7 +142,7 @@ async def test_pages_point_out_anonymous_access_and_forbidden_regions(tmp_path: 
         for is_shown in (False, True):
             for path, notice in notices.items():
                 assert (notice in (await browser.get(path, headers={"meridian-live": "1"})).text) == is_shown
-            rule = document("ResidencyRule", "eu", {"repositories": ["team/**"], "regions": ["eu"]})
+            rule = document("ResidencyRule", "eu", {"repositories": ["team/**"], "denied_regions": ["eu"]})
             await node.admin.apply(binding("public", "anonymous", "reader"), rule)
 
 

@@ -29,7 +29,7 @@ SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no field
     "BackupSchedule": {"destination": "/backups", "passphrase": SECRET},
     "CopyRule": {"copies": 2, **TEAM},
     "ReplicationRule": {"regions": ["eu"], "slo": 0.99, "deadline_seconds": 60, **TEAM},
-    "ResidencyRule": {"regions": ["us"], "repositories": ["us/**"]},
+    "ResidencyRule": {"denied_regions": ["us"], "repositories": ["us/**"]},
     "BandwidthLimit": {"bytes_per_second": 10**7, "hours": [8, 18]},
     "DurabilityRule": {"copies": 2, **TEAM},
     "PullOnlyRule": {"regions": ["sa"]},
@@ -169,16 +169,6 @@ async def test_a_claim_cannot_silently_replace_another(browser: Browser) -> None
         fields |= {f"{row}:row": "on", f"{row}.name": "sub", f"{row}.value": row}
     response = await browser.submit("/ui/settings/WorkloadIdentity/new", "Preview", name="a", **fields)
     assert (response.status_code, "no other entry" in response.text) == (400, True)
-
-
-@pytest.mark.parametrize("version", [10, 11])
-async def test_deprecated_field_is_offered_until_its_successor_works(data_dir: Path, version: int) -> None:
-    async with managed_node(data_dir, cluster_version=version) as api:
-        browser = Browser(api, "http://localhost")
-        editor = await browser.get("/ui/settings/ResidencyRule/new")
-        assert ('name="spec.regions"' in editor.text) == (version == 10)
-        fields = {"spec.repositories": "a/**", "spec.regions": "us"}
-        assert (await browser.submit(editor, "Preview", name="a", apply="yes", **fields)).status_code == 303
 
 
 async def test_severities_are_in_ascending_order(browser: Browser) -> None:

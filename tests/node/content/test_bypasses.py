@@ -158,7 +158,9 @@ async def test_foreign_configuration_reveals_nothing_of_another_repository(site:
 @pytest.mark.parametrize("path", ["manifests/v1", f"blobs/{digest_of(PRIVATE.blobs[1])}"], ids=["manifest", "blob"])
 async def test_denied_region_explains_and_records_its_refusal(site: Site, path: str) -> None:
     await site.push("team-b/app", PRIVATE)
-    await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
+    await site.node.admin.apply(
+        document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "denied_regions": ["eu"]})
+    )
     response = await site.send("GET", f"/v2/team-b/app/{path}")
     assert [record.type.value for record in site.node.audited if record.repository] == ["request.denied"]
     assert "a residency rule does not allow team-b/app in region eu (ResidencyRule abroad)" in response.text
@@ -169,7 +171,9 @@ async def test_denied_region_explains_and_records_its_refusal(site: Site, path: 
 async def test_image_is_not_complete_in_a_denied_region(site: Site) -> None:
     await site.push("team-b/app", PRIVATE)
     assert await site.command("replication", "wait", "team-b/app:v1")
-    await site.node.admin.apply(document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "regions": ["eu"]}))
+    await site.node.admin.apply(
+        document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "denied_regions": ["eu"]})
+    )
     assert not await site.command("replication", "wait", "team-b/app:v1", "--region", "eu")
     assert not await site.command("replication", "wait", "team-b/app:v1")  # No region is left.
     status = await site.node.admin.get("/replication/images/team-b/app/manifests/v1")

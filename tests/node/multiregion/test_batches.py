@@ -58,7 +58,7 @@ async def test_source_omits_blobs_that_are_denied_missing_or_of_another_size(clu
         allowed = await eu.push(b"allowed")
         await eu.blobs.delete(Digest.parse(missing))
         await set_policy(
-            [eu], ReplicationPolicy(residency=(ResidencyRule(repositories=("secret/*",), regions=("us",)),))
+            [eu], ReplicationPolicy(residency=(ResidencyRule(repositories=("secret/*",), denied_regions=("us",)),))
         )
 
         blobs = [BatchedBlob(denied, 6), BatchedBlob(missing, 7), BatchedBlob(allowed, 8), BatchedBlob(allowed, 7)]

@@ -274,7 +274,7 @@ async def test_push_fails_with_503_at_deadline_and_retry_succeeds(cluster: InPro
 
 @on_uvloop
 async def test_denied_and_pull_only_regions_do_not_count(cluster: InProcessCluster) -> None:
-    residency_rule = ResidencyRule(repositories=("team/app",), regions=("us",))
+    residency_rule = ResidencyRule(repositories=("team/app",), denied_regions=("us",))
     preferred = ReplicationRule(name="preferred", repositories=("team/*",), regions=("ap",), tags=("never",))
     async with three_regions(cluster, durable(residency=(residency_rule,), rules=(preferred,))) as (eu, us, ap):
         layer = digest_of(b"denied in us")

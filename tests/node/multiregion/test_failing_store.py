@@ -173,7 +173,7 @@ async def test_more_pulls_than_streams_all_succeed(cluster: InProcessCluster, mo
 
 async def test_residency_rule_stops_a_failover(cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The rule arrives after the request was authorized, and the source has not applied it yet."""
-    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),))
+    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
     monkeypatch.setattr(failover, "HEDGE_SECONDS", 600)
     async with two_regions(cluster) as (eu, us):
         digest = await store_on_both(eu, us, LAYER)

@@ -43,7 +43,7 @@ from tests.support.registries import Unconfirmed
 from tests.support.replication.fetching import until_idle
 from tests.support.waiting import until
 
-DENY_US = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),))
+DENY_US = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
 ALLOWED_REPOSITORY = "tools"
 
 
@@ -288,7 +288,7 @@ async def test_apply_returns_deleted_rules_in_full_and_records_only_real_changes
 async def test_plan_reports_unsatisfiable_rules_and_unknown_regions(cluster: InProcessCluster) -> None:
     policy = {
         "rules": [{"name": "all", "repositories": ["**"], "regions": ["eu", "us", "uss"], "copies": 3}],
-        "residency": [{"repositories": ["hr/*"], "regions": ["us"]}],
+        "residency": [{"repositories": ["hr/*"], "denied_regions": ["us"]}],
         "durability": [{"repositories": ["prod/*"], "copies": 2}, {"repositories": ["**"], "copies": 2}],
     }
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:
@@ -306,7 +306,9 @@ async def test_policy_with_most_rules_and_patterns_can_be_applied_and_read(clust
         rules=tuple(
             ReplicationRule(name=f"{at:03}", repositories=patterns("r", at), regions=("us",)) for at in range(MAX_RULES)
         ),
-        residency=tuple(ResidencyRule(repositories=patterns("f", at), regions=("ap",)) for at in range(MAX_RULES)),
+        residency=tuple(
+            ResidencyRule(repositories=patterns("f", at), denied_regions=("ap",)) for at in range(MAX_RULES)
+        ),
         durability=tuple(DurabilityRule(repositories=patterns("d", at), copies=2) for at in range(MAX_RULES)),
     )
     async with two_regions(cluster) as (eu, _), management_client(eu) as client:

@@ -25,8 +25,8 @@ SECRET = b"the payroll"
 DIGEST = digest_of(SECRET)
 POLICY = ReplicationPolicy(
     residency=(
-        ResidencyRule(repositories=("hr/*", "both/*"), regions=("us",)),
-        ResidencyRule(repositories=("legal/*", "both/*"), regions=("ap",)),
+        ResidencyRule(repositories=("hr/*", "both/*"), denied_regions=("us",)),
+        ResidencyRule(repositories=("legal/*", "both/*"), denied_regions=("ap",)),
     ),
     rules=(ReplicationRule(name="all", repositories=("**",), regions=("us",)),),
 )

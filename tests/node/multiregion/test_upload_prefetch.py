@@ -213,7 +213,9 @@ async def test_new_residency_rule_stops_prefetch(cluster: InProcessCluster) -> N
         layer, location = noise(9 * MIB, "denied during the upload"), await start_upload(eu)
         location = await patch(eu, location, layer[: 3 * MIB], 0)
         await until(lambda: prefetched_bytes(us) >= MIB)
-        await set_policy((eu, us), durable(residency=(ResidencyRule(repositories=("team/*",), regions=("us",)),)))
+        await set_policy(
+            (eu, us), durable(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
+        )
         location = await patch(eu, location, layer[3 * MIB :], 3 * MIB)
         await until(lambda: prefetch_responses(eu))
         await finish_upload(eu, location, layer)
@@ -224,7 +226,7 @@ async def test_new_residency_rule_stops_prefetch(cluster: InProcessCluster) -> N
 async def test_upload_is_not_prefetched_without_rule_or_to_denied_region(cluster: InProcessCluster) -> None:
     async with durable_regions(cluster) as (eu, us):
         await eu.push(noise(3 * MIB, "elsewhere"), "tools")
-        residency_rule = ResidencyRule(repositories=("team/*",), regions=("us",))
+        residency_rule = ResidencyRule(repositories=("team/*",), denied_regions=("us",))
         await set_policy((eu, us), durable(residency=(residency_rule,)))
         await eu.push(noise(3 * MIB, "denied in us"))
         assert "upload_mirrors" not in [record.route for record in us.peer_recorder.finished]

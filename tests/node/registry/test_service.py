@@ -96,7 +96,7 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
 
     async with standalone_replica(tmp_path) as (replica, views):
         registry = make_registry(InterferingChannel(replica, open_before_commit), views)
-        policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("hr/*",), regions=("us",)),))
+        policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("hr/*",), denied_regions=("us",)),))
         await Proposer(replica, "operator").propose(replace_policy(views, policy))
         for content in (b"free", b"denied"):
             repository = APP if content == b"free" else RepositoryName("hr/payroll")

@@ -70,7 +70,7 @@ async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
         (rule("AdmissionPolicy", expression="false"), [("block", 4)], [("admit", 4)]),
         (rule("AdmissionPolicy", expression="false", mode="warn"), [("warn", 4)], []),
         (rule("AdmissionPolicy", vulnerabilities={}), [("block", 4)], [("admit", 4)]),
-        (rule("ResidencyRule", regions=["eu"]), [("block", 4)], [("expose", 4)]),
+        (rule("ResidencyRule", denied_regions=["eu"]), [("block", 4)], [("expose", 4)]),
         (rule("ReplicationRule", regions=["eu"], tags=["v*"]), [("copy", 2)], []),
         (rule("ReplicationRule", regions=["eu"]), [("copy", 4)], []),
         (rule("DurabilityRule", copies=2), [("restrict", 1)], []),
@@ -100,7 +100,7 @@ async def test_copies_and_residency_in_several_regions(repo: Repo, monkeypatch: 
     monkeypatch.setattr("node.cluster.client.ClusterClient.regions", {"eu", "us", "ap"})
     copies = rule("CopyRule", copies=3)
     assert await preview(repo.api, copies) == [("copy", 4)]
-    together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", regions=["us"]))
+    together = (copies, rule("Mirror", url=URL), rule("ResidencyRule", denied_regions=["us"]))
     assert await preview(repo.api, *together) == [("block", 4), ("remove", 4)]
 
 
@@ -275,7 +275,7 @@ async def test_previews_and_image_views_work_at_cluster_version_10(tmp_path: Pat
         await Repo(api).images("v1", "v2")
         for resource in (
             rule("AdmissionPolicy", vulnerabilities={}),
-            rule("ResidencyRule", regions=["eu"]),
+            rule("ResidencyRule", denied_regions=["eu"]),
             rule("ReplicationRule", regions=["eu"], tags=["v*"]),
             rule("ImmutabilityRule", tags=["v1"]),
             rule("Quota", max_tags=1),

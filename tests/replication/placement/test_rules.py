@@ -93,7 +93,7 @@ def test_placement_ignores_region_order_and_moves_few_copies(repository: str, co
     (before,) = chosen
     assert len(before) == copies
     for denied_region in REGIONS:
-        residency_rule = ResidencyRule(repositories=("**",), regions=(denied_region,))
+        residency_rule = ResidencyRule(repositories=("**",), denied_regions=(denied_region,))
         after = {
             *place(
                 ReplicationPolicy(rules=(rule(*REGIONS, copies=copies),), residency=(residency_rule,)), repository, []
@@ -129,7 +129,7 @@ def test_repositories_are_spread_across_regions() -> None:
     ],
 )
 def test_repository_patterns_match_as_globs(pattern: str, matching: list[str], others: list[str]) -> None:
-    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("none", pattern), regions=("ap",)),))
+    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("none", pattern), denied_regions=("ap",)),))
     assert [name for name in (*matching, *others) if denied_regions(policy, name)] == matching
 
 

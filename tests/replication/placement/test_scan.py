@@ -198,7 +198,7 @@ def test_rule_matches_artifact_type_of_manifest_without_subject(
 def test_blob_is_allowed_if_any_of_its_repositories_allows_it(node: StateNode) -> None:
     node.apply(record())
     blob = BLOBS[0].digest
-    residency_rules = tuple(ResidencyRule(repositories=(name,), regions=("ap",)) for name in ("r", "s"))
+    residency_rules = tuple(ResidencyRule(repositories=(name,), denied_regions=("ap",)) for name in ("r", "s"))
 
     def allowed(region: str) -> bool:
         return node.views.read(lambda txn: is_allowed(txn, region, blob))
@@ -221,7 +221,7 @@ def test_residency_check_tries_few_repositories_first(node: StateNode, monkeypat
     monkeypatch.setattr(scan_module, "FIRST_REPOSITORIES", 1)
 
     def allowed(denied_repository: str) -> bool:
-        rule = ResidencyRule(repositories=(denied_repository,), regions=("ap",))
+        rule = ResidencyRule(repositories=(denied_repository,), denied_regions=("ap",))
         node.apply(replace_policy(node.views, ReplicationPolicy(residency=(rule,))))
         return node.views.read(lambda txn: is_allowed(txn, "ap", BLOBS[0].digest))
 

@@ -77,7 +77,6 @@ def policies(draw: st.DrawFn) -> ReplicationPolicy:
     patterns = small_tuple(PATTERNS, min_size=1)
     listed = small_tuple(st.sampled_from(REGIONS), min_size=1)
     residency_rules = st.one_of(
-        st.builds(ResidencyRule, repositories=patterns, regions=listed),
         st.builds(ResidencyRule, repositories=patterns, denied_regions=listed),
         st.builds(ResidencyRule, repositories=patterns, allowed_regions=listed),
     )

@@ -274,7 +274,7 @@ class Scenario:
         return WriteResources((ResourceWrite("ReplicationRule", "all", spec, int(version)),))
 
     def residency(self, words: list[str], _options: dict[str, str]) -> Command:
-        spec = msgspec.json.encode({"repositories": ["hr/*"], "regions": words[0].split(",")}) if words else None
+        spec = msgspec.json.encode({"repositories": ["hr/*"], "denied_regions": words[0].split(",")}) if words else None
         return WriteResources((ResourceWrite("ResidencyRule", "hr", spec),))
 
     def expire(self, _words: list[str], options: dict[str, str]) -> Command:

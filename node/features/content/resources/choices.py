@@ -32,7 +32,6 @@ class FieldChoices(Schema, frozen=True):
         roles: The roles that the caller can give.
         subjects: Without the permission inspect, only the members and accounts of the caller's projects.
         events: The types of events.
-        cluster_version: A field whose `x-since` is higher cannot be set yet.
     """
 
     regions: tuple[str, ...]
@@ -40,7 +39,6 @@ class FieldChoices(Schema, frozen=True):
     roles: tuple[str, ...]
     subjects: tuple[str, ...]
     events: tuple[str, ...]
-    cluster_version: int
 
 
 @operation("GET", "/choices", Action.INSPECT, delegated=Action.GRANT)
@@ -96,7 +94,6 @@ def _read_choices(
         roles=tuple(dict.fromkeys(roles)),
         subjects=tuple(sorted(subjects)[:MAX_CHOICES]),
         events=tuple(events),
-        cluster_version=txn.cluster_version,
     )
 
 

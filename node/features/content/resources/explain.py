@@ -143,8 +143,6 @@ def _notes(field: FieldHelp) -> list[str]:
         notes.append(f"in {field.unit}")
     if field.secret:
         notes.append("secret")
-    if field.deprecated:
-        notes.append("deprecated")
     if field.since:
         notes.append(f"needs cluster version {field.since}")
     return notes

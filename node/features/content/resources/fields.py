@@ -32,7 +32,6 @@ class FieldHelp(msgspec.Struct, frozen=True, kw_only=True):
     unit: str
     choices: list[Any]
     secret: bool
-    deprecated: bool
     since: int
     fields: list[FieldHelp]
 
@@ -68,7 +67,6 @@ def _fields_of(struct: JsonSchema) -> list[FieldHelp]:
             unit=schema.get("x-unit", "").replace("_", " "),
             choices=innermost.get("enum", []),
             secret=schema.get("writeOnly", False),
-            deprecated=schema.get("deprecated", False),
             since=schema.get("x-since", 0),
             fields=_fields_of(innermost),
         )

@@ -84,7 +84,7 @@ async def show_editor(view: View, preview: ApplyResult | None = None) -> Respons
         project = own_projects[0]
 
     fields = _fields(kind, project, current)
-    unsuitable = _unsuitable_fields(fields, project, choices.get("cluster_version", 0))
+    unsuitable = {field.name for field in fields if project and field.schema.get("x-cluster-wide")}
     fields = [field for field in fields if field.name not in unsuitable or _has_value(view, field, current)]
     shown = preview.changes[0].after if preview else current  # The API has removed the secrets of both.
     return view.render(
@@ -185,16 +185,6 @@ def _fields(kind: api.KindSummary, project: str, current: ResourceDocument | Non
             continue
         fields.append(_repositories_field(field, kind, project) if field.name == "repositories" else field)
     return fields
-
-
-def _unsuitable_fields(fields: list[FormField], project: str, cluster_version: int) -> set[str]:
-    """Return the names of the fields to hide. A deprecated one is needed until the cluster accepts the newer ones."""
-    names = set[str]()
-    if all(field.schema.get("x-since", 0) <= cluster_version for field in fields):
-        names.update(field.name for field in fields if field.schema.get("deprecated"))
-    if project:
-        names.update(field.name for field in fields if field.schema.get("x-cluster-wide"))
-    return names
 
 
 def _has_value(view: View, field: FormField, current: ResourceDocument | None) -> bool:

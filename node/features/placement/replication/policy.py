@@ -153,12 +153,6 @@ def _residency_warnings(review: Review, regions: frozenset[str]) -> list[str]:
             continue
 
         rule = msgspec.json.decode(encoded, type=ResidencyRule)
-        if rule.regions:
-            warnings.append(
-                f"{kind} {name} keeps its repositories OUT of {rule.denied}, because `regions` is the older name of "
-                "`denied_regions`; to keep them in those regions, use `allowed_regions`"
-            )
-
         named = set(rule.named_regions)
         effect = "denies" if rule.allowed_regions else "allows"
         for unknown in sorted(named - regions):

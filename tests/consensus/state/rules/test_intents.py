@@ -82,7 +82,7 @@ def test_mount_needs_its_source(images: ImageNode, upload: RecordPendingBlob) ->
 def test_upload_in_a_denied_region_is_recorded_in_no_repository(
     images: ImageNode, upload: RecordPendingBlob, region: str, links: int
 ) -> None:
-    images.run(resource(RESIDENCY_KIND, repositories=["team/**"], regions=["ap"]))
+    images.run(resource(RESIDENCY_KIND, repositories=["team/**"], denied_regions=["ap"]))
     index = images.state.applied + 1
     images.state.apply([Entry(index, encode(c.Envelope(1, index, index - 1, 1, upload, region=region)))])
     assert (count(images, "links"), count(images, "blob_locations")) == (links, 1)

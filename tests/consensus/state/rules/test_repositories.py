@@ -116,7 +116,7 @@ def test_rules_apply_to_a_push_that_overtakes_the_rename(node: ImageNode, rule: 
 @pytest.mark.parametrize(
     "change",
     [
-        resource("ResidencyRule", repositories=["r"], regions=["us"]),
+        resource("ResidencyRule", repositories=["r"], denied_regions=["us"]),
         manifest("unchecked"),
         manifest("first", into="s"),
         RenameRepository(OLD, 1, RepositoryName("third")),

@@ -167,7 +167,9 @@ async def test_next_pull_sees_every_change(served: FastPathServer) -> None:
     assert await served.compare_with_app(TAG) == 404
     path = f"/v2/a/blobs/{await node.push_blob('a', b'denied')}"
     assert await served.compare_with_app(path) == 200
-    policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("a",), regions=(node.config.node.region,)),))
+    policy = ReplicationPolicy(
+        residency=(ResidencyRule(repositories=("a",), denied_regions=(node.config.node.region,)),)
+    )
     await node.proposer.propose(replace_policy(node.state_reader, policy))
     assert await served.compare_with_app(path) == 403
 

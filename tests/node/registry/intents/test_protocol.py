@@ -213,7 +213,7 @@ async def test_manifest_fails_with_the_reason_for_a_refused_record(
     assert not is_linked(cluster, layer)
 
 
-@pytest.mark.parametrize("regions", [{"regions": ["eu"]}, {"allowed_regions": ["ap", "eu", "us"]}])
+@pytest.mark.parametrize("regions", [{"denied_regions": ["eu"]}, {"allowed_regions": ["ap", "eu", "us"]}])
 async def test_pending_mount_does_not_escape_a_new_residency_rule(
     cluster: SharedLogCluster, ap: SharedLogMember, regions: dict[str, list[str]]
 ) -> None:

@@ -24,7 +24,7 @@ SPECS: dict[str, dict[str, Any]] = {
     "ImmutabilityRule": {},
     "Quota": {"max_tags": 10},
     "ReplicationRule": {"regions": ["eu"]},
-    "ResidencyRule": {"regions": ["us"]},
+    "ResidencyRule": {"denied_regions": ["us"]},
     "RetentionPolicy": {"keep_last": 3, "ignore_pulls_by": ["robot:secret-scanner"]},
     "TagNamingRule": {"deny": ["latest"]},
 }

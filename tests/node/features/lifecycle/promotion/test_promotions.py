@@ -79,7 +79,12 @@ PROD = {"repositories": ["prod/**"]}
         ("stage/b:v1 prod/b:old", ("ImmutabilityRule", PROD), 409, "prod/b:old is immutable"),
         ("stage/b:v1 prod/b:x", ("TagNamingRule", PROD | {"allow": ["v*"]}), 409, 'allows only "v*"'),
         ("stage/b:v1 prod/b", ("Quota", PROD | {"max_tags": 2}), 409, "needs at least 2 tags more"),
-        ("stage/b:v1 prod/b", ("ResidencyRule", {"repositories": ["stage/b"], "regions": ["us"]}), 409, "out of us"),
+        (
+            "stage/b:v1 prod/b",
+            ("ResidencyRule", {"repositories": ["stage/b"], "denied_regions": ["us"]}),
+            409,
+            "out of us",
+        ),
     ],
 )
 async def test_one_problem_refuses_everything_also_in_a_dry_run(
@@ -110,8 +115,8 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
 @pytest.mark.parametrize(
     ("kind", "spec", "status"),
     [
-        ("ResidencyRule", {"repositories": ["other"], "regions": ["us"]}, 200),
-        ("ResidencyRule", {"repositories": ["stage/**"], "regions": ["us"]}, 409),
+        ("ResidencyRule", {"repositories": ["other"], "denied_regions": ["us"]}, 200),
+        ("ResidencyRule", {"repositories": ["stage/**"], "denied_regions": ["us"]}, 409),
         ("DurabilityRule", PROD | {"copies": 2}, 503),
         ("Quota", PROD | {"max_tags": 0}, 409),
         ("AdmissionPolicy", {"repositories": ["other"], "expression": "false"}, 200),

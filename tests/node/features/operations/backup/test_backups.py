@@ -248,12 +248,12 @@ async def test_blobs_that_no_store_supplies_are_reported(registry: Registry) -> 
 
 async def test_residency_rules_apply(registry: Registry) -> None:
     file = registry.file_of(registry.push("v1"))
-    registry.put_resource("ResidencyRule", repositories=["team/*"], regions=["us"])
+    registry.put_resource("ResidencyRule", repositories=["team/*"], denied_regions=["us"])
     assert ((await registry.create(region="us")).denied_images, file.exists()) == (["team/app:v1"], False)
     assert ((await registry.create()).denied_images, file.exists()) == ([], True)
     with pytest.raises(BackupError, match="a residency rule denies them"):
         await registry.restore("us")
-    registry.put_resource("ResidencyRule", repositories=["team/*"], regions=["eu"])
+    registry.put_resource("ResidencyRule", repositories=["team/*"], denied_regions=["eu"])
     report = await registry.create(region="ap")
     assert report.denied_images == ["team/app:v1"]  # It would pass through eu.
     assert (report.manifest.source_region, report.manifest.region) == ("eu", "ap")

@@ -28,7 +28,7 @@ def targets(layout: Layout, item: Blob) -> list[str]:
 
 
 def denying(*regions: str) -> Layout:
-    rule = ResidencyRule(repositories=("team/**",), regions=regions)
+    rule = ResidencyRule(repositories=("team/**",), denied_regions=regions)
     return replace(THREE, policy=ReplicationPolicy(residency=(rule,)))
 
 

@@ -19,7 +19,7 @@ from node.features.placement.replication.placement import unsatisfiable_durabili
 )
 def test_unsatisfiable_durability_lists_only_the_affected_patterns(patterns: str, copies: int, failing: str) -> None:
     policy = ReplicationPolicy(
-        residency=(ResidencyRule(repositories=("hr/*",), regions=("us", "ap")),),
+        residency=(ResidencyRule(repositories=("hr/*",), denied_regions=("us", "ap")),),
         durability=(DurabilityRule(repositories=tuple(patterns.split()), copies=copies),),
     )
     found = unsatisfiable_durability(policy, {"ap", "eu", "us"})

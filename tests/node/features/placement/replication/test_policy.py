@@ -130,9 +130,6 @@ async def test_new_residency_pattern_that_ends_in_single_star_causes_warning(clu
 async def test_residency_rules_that_are_probably_mistakes_cause_warnings(cluster: InProcessCluster) -> None:
     async with two_regions(cluster) as (eu, us):
         await until_peers_known(eu, us)
-        (older,) = await dry_run_warnings(eu, document("ResidencyRule", repositories=["hr/**"], regions=["eu"]))
-        assert "keeps its repositories OUT of eu" in older
-
         misspelled = await dry_run_warnings(eu, allow("hr/**", "eu", "uss"))
         assert "ResidencyRule rule denies us; did you mean us instead of uss?" in misspelled
         assert no_region_for("hr/**") in await dry_run_warnings(eu, allow("hr/**", "europe"))
@@ -248,7 +245,7 @@ def largest_policy() -> ReplicationPolicy:
     names = [f"{number:03}" for number in range(MAX_RULES)]
     return ReplicationPolicy(
         rules=tuple(ReplicationRule(name=n, repositories=patterns(f"a{n}"), regions=regions(f"a{n}")) for n in names),
-        residency=tuple(ResidencyRule(repositories=patterns(f"a{n}"), regions=regions(f"b{n}")) for n in names),
+        residency=tuple(ResidencyRule(repositories=patterns(f"a{n}"), denied_regions=regions(f"b{n}")) for n in names),
         durability=tuple(DurabilityRule(repositories=patterns(f"c{n}"), copies=2) for n in names),
         limits=tuple(
             BandwidthLimit(bytes_per_second=1 << 30, sources=regions(f"d{n}"), targets=regions(f"e{n}")) for n in names

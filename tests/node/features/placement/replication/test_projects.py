@@ -46,7 +46,7 @@ def test_rule_gains_no_priority_no_deadline_and_no_denied_region() -> None:
     policy = build_policy(
         [
             row("ReplicationRule", "archive", regions=["us"], priority=-10),
-            row("ResidencyRule", "no-sa", regions=["sa"]),
+            row("ResidencyRule", "no-sa", denied_regions=["sa"]),
             row("ReplicationRule", "team/own", regions=["us", "ap", "sa"], priority=100, deadline_seconds=1),
         ]
     )

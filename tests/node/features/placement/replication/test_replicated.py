@@ -72,7 +72,7 @@ async def member(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
 
 async def test_region_that_may_not_serve_an_image_does_not_report_it(member: Member) -> None:
     await set_tags(member.api, "a")
-    await member.api.apply(document("ResidencyRule", "rule", {"repositories": ["**"], "regions": ["eu"]}))
+    await member.api.apply(document("ResidencyRule", "rule", {"repositories": ["**"], "denied_regions": ["eu"]}))
     assert await member.reported() == []
 
 

@@ -346,7 +346,7 @@ async def test_trimmed_events_start_a_full_comparison(site: Site, monkeypatch: p
 
 async def test_residency_rule_needs_an_allowed_region(site: Site) -> None:
     await site.push(ONE, "v1")
-    await site.api.apply(document("ResidencyRule", "home", {"repositories": ["team/**"], "regions": ["us"]}))
+    await site.api.apply(document("ResidencyRule", "home", {"repositories": ["team/**"], "denied_regions": ["us"]}))
     await site.mirror()
     async with site.running():
         assert "has no region" in (await site.status(state="ok", skipped=1))["skipped_images"][0]["reason"]
@@ -355,7 +355,7 @@ async def test_residency_rule_needs_an_allowed_region(site: Site) -> None:
         assert not site.proxy.requests
         await site.mirror(region="eu")
         await site.arrives(ONE, "v1")
-        await site.api.apply(document("ResidencyRule", "home", {"repositories": ["team/**"], "regions": ["eu"]}))
+        await site.api.apply(document("ResidencyRule", "home", {"repositories": ["team/**"], "denied_regions": ["eu"]}))
         assert "does not allow team/app in region eu" in (await site.status(skipped=1))["skipped_images"][0]["reason"]
 
 

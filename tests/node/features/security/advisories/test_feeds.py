@@ -91,7 +91,7 @@ async def test_retention_policies_skip_the_repository(node: ManagedNode) -> None
 
 
 async def test_a_denied_region_stores_no_part(node: ManagedNode) -> None:
-    await node.apply(document("ResidencyRule", "not-here", {"repositories": ["meridian/**"], "regions": ["eu"]}))
+    await node.apply(document("ResidencyRule", "not-here", {"repositories": ["meridian/**"], "denied_regions": ["eu"]}))
     response = await node.client.post("/advisories/parts", json={"content": "YQ=="})
     assert "meridian/advisories" in problems(response, 409)[""]
 

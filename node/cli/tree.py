@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.cli.platforms import LINUX_COMMANDS, unavailable_command
-from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
 from node.features import enabled
 from node.features.declaration import CliCommand
 
@@ -112,28 +111,9 @@ class CommandGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.NoSuchCommand as error:
-            old = f"{self._path} {error.command_name}".strip()
-            if old == "health":
-                raise click.UsageError(f"No such command 'health'. {_HEALTH_HINT}", ctx) from None
-            if old in RENAMED_COMMANDS:
-                message = f"`meridian {old}` is now `meridian {RENAMED_COMMANDS[old]}`"
-                if old == "status":
-                    message += f". {_HEALTH_HINT}"
-                raise click.UsageError(message, ctx) from None
+            if not self._path and error.command_name in ("health", "status"):
+                raise click.UsageError(f"No such command '{error.command_name}'. {_HEALTH_HINT}", ctx) from None
             raise click.NoSuchCommand(error.command_name, possibilities=self.list_commands(ctx), ctx=ctx) from None
-
-    def invoke(self, ctx: click.Context) -> Any:
-        """Run the subcommand. The UsageError for a renamed flag names its replacement."""
-        try:
-            return super().invoke(ctx)
-        except click.NoSuchOption as error:
-            new = RENAMED_FLAGS.get(error.option_name)
-            parameters = error.ctx.command.params if error.ctx else []
-            for parameter in parameters:
-                if new in parameter.opts:
-                    message = f"{error.option_name} is now {new} {parameter.make_metavar(ctx)}"
-                    raise click.UsageError(message, error.ctx) from None
-            raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the visible subcommands under their headings. A long summary is wrapped, and never cut off."""

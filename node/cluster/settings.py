@@ -31,8 +31,7 @@ class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster.
 
     If `default_copies` or `gc_grace_seconds` is left out, it has its initial value, which the cluster took from the
-    members' configuration files when it was created or upgraded from release 0.10. Unless those files said otherwise,
-    that is two copies and one day.
+    members' configuration files when it was created. Unless those files said otherwise, that is two copies and one day.
     """
 
     default_copies: Annotated[

@@ -94,8 +94,8 @@ class ContentResults(Schema, frozen=True):
 
     items: tuple[MatchingImage, ...]
     next: str | None
-    gaps: tuple[CoverageGap, ...] = ()
-    images: ImageCounts | None = None  # Release 0.10 does not count them.
+    gaps: tuple[CoverageGap, ...]
+    images: ImageCounts
     similar_packages: tuple[str, ...] = ()
 
 

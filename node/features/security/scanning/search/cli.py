@@ -57,8 +57,7 @@ def search(client: ApiClient, *, vulnerability: str, package: str, severity: Sev
     if is_unknown_id and not (images or package or vulnerability.upper().startswith(("CVE-", "GHSA-"))):
         click.echo(f"To find a package, run: meridian image search --package {shlex.quote(vulnerability)}", err=True)
 
-    is_covered = results.images is not None and not results.gaps
-    if not images and not is_covered:
+    if not images and results.gaps:
         click.echo("meridian: it is unknown whether an image is affected, because the search is incomplete.", err=True)
         click.get_current_context().exit(NOT_READY)
 
@@ -86,8 +85,7 @@ def _show_coverage(results: api.ContentResults) -> None:
     lines = []
     if results.similar_packages:
         lines.append(f"Packages with similar names: {', '.join(results.similar_packages)}")
-    if results.images:
-        lines.append(results.images.describe())
+    lines.append(results.images.describe())
     if results.gaps:
         lines.append("Not covered:")
         lines += [f"  {gap.detail}" for gap in results.gaps]

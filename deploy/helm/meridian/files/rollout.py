@@ -1,6 +1,6 @@
 """The two checks that keep the quorum during `helm upgrade`.
 
-They use only the standard library and a node's admin port, so they also work with the image of the previous release.
+They use only the standard library and a node's admin port, so they work with the image of any release.
 """
 
 from __future__ import annotations

@@ -1,7 +1,3 @@
-{{- /* Helm renders the templates in reverse alphabetical order, so this message comes before any other error. */}}
-{{- if not (hasKey .Values "upgradeCheck") }}
-  {{- fail "the chart's default values are missing: use --reset-then-reuse-values instead of --reuse-values" }}
-{{- end }}
 {{- /* The container's settings override the pod's. The kubelet would refuse to start the container. */}}
 {{- $security := include "meridian.podSecurityContext" . | fromJson }}
 {{- range $key, $value := .Values.securityContext }}

@@ -30,9 +30,6 @@ resource "aws_route53_record" "failover" {
     zone_id                = var.zone_id
     evaluate_target_health = true
   }
-
-  # Route 53 rejects these records while the latency records of releases before 0.6.0 still have the global name.
-  depends_on = [aws_route53_record.latency]
 }
 
 # The primary set: the nearest region that passes /healthz. Either a health check or the load balancer `primary` tests that.

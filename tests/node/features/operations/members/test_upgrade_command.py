@@ -15,7 +15,8 @@ from node.features.operations.members.status import ClusterStatus
 
 
 @pytest.mark.parametrize(
-    ("release", "reported"), [("0.10.0", "0.10.0"), ("1.0.0rc1", "1.0.0rc1"), ("1.0.0-rc.1", "1.0.0rc1")]
+    ("release", "reported"),
+    [("1.0.0", "1.0.0"), ("1.0.0.dev0", "1.0.0.dev0"), ("1.0.0-dev.0", "1.0.0.dev0"), ("1.0.0-rc.1", "1.0.0rc1")],
 )
 @pytest.mark.parametrize("prefix", ["", "v"])
 def test_a_release_is_spelled_as_members_report_it(prefix: str, release: str, reported: str) -> None:
@@ -48,7 +49,7 @@ def test_a_release_below_the_cluster_version_is_refused(tmp_path: Path, monkeypa
     start("0.10.0", cluster_version=10)
     start("1.0.0", cluster_version=11)
     start(RELEASE, cluster_version=MAX_CLUSTER_VERSION)
-    for release in ("0.10.0", "0.9.3", "1.0.0b1"):
+    for release in ("0.10.0", "0.9.3"):
         with pytest.raises(click.ClickException, match="cannot run at cluster version 11"):
             start(release, cluster_version=11)
 

@@ -180,8 +180,28 @@ def assert_this_build_refuses_to_start(node: NodeProcess) -> None:
     assert stored_data(node) == before
 
 
-@pytest.mark.slow
 def test_rolling_upgrade_under_load(tmp_path: Path, next_build: Path) -> None:
+    with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
+        eu, us, ap = nodes = list(cluster.nodes.values())
+        with RegistryLoad([node.address for node in nodes]) as load:
+            load.wait_for_progress()
+            install(next_build, eu, load)
+            install(next_build, us, load)
+            assert_new_features_are_refused(us)
+
+            install(next_build, ap, load)
+            wait_for_version(NEXT_VERSION, *nodes)
+            post(eu, "/notes", {"text": "upgraded"}).raise_for_status()
+            load.wait_for_progress()
+
+        assert not load.failures
+        assert_equal_states(cluster)
+        assert_upgraded_once(ap)
+        assert set(column(ap, "SELECT name FROM tags")) == {image.tag for image in load.pushed}
+
+
+@pytest.mark.slow
+def test_members_can_be_rolled_back_until_the_version_is_raised(tmp_path: Path, next_build: Path) -> None:
     with running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster:
         eu, us, ap = nodes = list(cluster.nodes.values())
         with RegistryLoad([node.address for node in nodes]) as load:

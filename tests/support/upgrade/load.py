@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import random
-import ssl
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -36,13 +35,6 @@ class PushedImage(NamedTuple):
     blobs: tuple[bytes, ...]
 
 
-class TlsLogin(NamedTuple):
-    """The trusted certificates, and the user name and password, for a registry with TLS and authentication."""
-
-    context: ssl.SSLContext
-    credentials: tuple[str, str]
-
-
 class OperationFailed(Exception):
     """A push or pull failed in a way that docker would report to its user."""
 
@@ -58,13 +50,10 @@ class RetryingClient:
         self,
         addresses: Sequence[str],
         backoff_seconds: Sequence[float] = BACKOFF_SECONDS,
-        login: TlsLogin | None = None,
     ) -> None:
         self._addresses = list(addresses)
         self._backoff_seconds = backoff_seconds
-        self._scheme = "https" if login else "http"
-        context, credentials = login or (NO_TLS, None)
-        self._http = httpx.Client(timeout=30, trust_env=False, verify=context, auth=credentials)
+        self._http = httpx.Client(timeout=30, trust_env=False, verify=NO_TLS)
 
     def push(self, image: PushedImage) -> None:
         for blob in image.blobs:
@@ -85,7 +74,7 @@ class RetryingClient:
             self._next_address()
         for _ in self._addresses:
             with suppress(httpx.TransportError):
-                if self._http.get(f"{self._scheme}://{self._addresses[0]}/healthz").is_success:
+                if self._http.get(f"http://{self._addresses[0]}/healthz").is_success:
                     return
             self._next_address()
 
@@ -110,7 +99,7 @@ class RetryingClient:
 
     def _send(self, request: oci.Request) -> httpx.Response:
         for _ in self._addresses:
-            origin = f"{self._scheme}://{self._addresses[0]}"
+            origin = f"http://{self._addresses[0]}"
             try:
                 response = oci.send(self._http, request, origin)
             except httpx.ConnectError:
@@ -142,20 +131,15 @@ class RegistryLoad:
         addresses: Sequence[str],
         backoff_seconds: Sequence[float] = BACKOFF_SECONDS,
         *,
-        login: TlsLogin | None = None,
-        pause_seconds: float = PAUSE_SECONDS,
         follows_health: bool = False,
     ) -> None:
         self._addresses = addresses
         self._follows_health = follows_health
-        self._pause_seconds = pause_seconds
         self.pushed: list[PushedImage] = []
         self.failures: list[str] = []
         self._rounds = [0] * len(addresses)
         self._stop = threading.Event()
-        clients = [
-            RetryingClient([*addresses[n:], *addresses[:n]], backoff_seconds, login) for n in range(len(addresses))
-        ]
+        clients = [RetryingClient([*addresses[n:], *addresses[:n]], backoff_seconds) for n in range(len(addresses))]
         self._threads = [threading.Thread(target=self._run, args=each) for each in enumerate(clients)]
 
     def __enter__(self) -> Self:
@@ -178,7 +162,7 @@ class RegistryLoad:
         rng = random.Random(number)
         with closing(client):
             for count in itertools.count():
-                if self._stop.wait(self._pause_seconds):
+                if self._stop.wait(PAUSE_SECONDS):
                     return
                 if self._follows_health:
                     client.choose_healthy_address(self._addresses[number])

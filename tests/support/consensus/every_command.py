@@ -1,18 +1,7 @@
-"""Writes the golden data of this release's cluster version: `python -m tests.consensus.golden.generate`.
-
-Run it once per release, after adding the release's new commands and fields to `write_commands`. It overwrites only the
-data of MAX_CLUSTER_VERSION, and only if that is above FROZEN_VERSION. If a test of frozen data fails, the code has
-become incompatible with existing clusters. `--force` is for a version that is frozen, but was never published.
-
-Each log starts with the log of the previous version, so its hash also covers the upgrade of a populated state.
-"""
+"""A log that has every command with every field, and that leaves rows in every table."""
 
 from __future__ import annotations
 
-import sys
-import tempfile
-from contextlib import closing
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -27,7 +16,7 @@ from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
 from consensus.state import commands as c
-from consensus.state.codec import command_name, encode, encode_command
+from consensus.state.codec import encode, encode_command
 from consensus.state.events import latest_cursor
 from consensus.state.intents import commands as intents
 from consensus.state.machine import StateMachine
@@ -38,22 +27,11 @@ from consensus.state.usage import commands as usage
 from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
-from tests.support.consensus.state_node import snapshot_of
 from tests.support.content import MIB, typed_digest
-from tests.support.upgrade.formats import describe_formats
-from tests.support.upgrade.golden import (
-    CLUSTER_ID,
-    FROZEN_VERSION,
-    MEMBERSHIP,
-    GoldenData,
-    GoldenEntry,
-    describe_result,
-    start_snapshot,
-)
 
 START_MS = 1_800_000_000_000
-APP, BASE, NESTED = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("app", "base", "nested"))
-PROD, CI = (RepositoryName(f"v{MAX_CLUSTER_VERSION}/{name}") for name in ("prod", "ci"))
+APP, BASE, NESTED = (RepositoryName(f"demo/{name}") for name in ("app", "base", "nested"))
+PROD, CI = (RepositoryName(f"demo/{name}") for name in ("prod", "ci"))
 EU, US = StoreId("e" * 32), StoreId("f" * 32)
 STABLE, LATEST = Tag("stable"), Tag("latest")
 
@@ -61,15 +39,15 @@ STABLE, LATEST = Tag("stable"), Tag("latest")
 class LogWriter:
     """Applies commands to a state in one client session, and records the entries and their results."""
 
-    def __init__(self, state: StateMachine, reader: StateReader, log: list[GoldenEntry]) -> None:
-        self.log = log
+    def __init__(self, state: StateMachine, reader: StateReader) -> None:
+        self.entries: list[Entry] = []
+        self.results: list[c.CommandResult] = []
         self.actor = c.Actor("zoë", "192.0.2.1")
         self._state = state
         self._reader = reader
         self._sequence = 0
-        state.apply([each.entry for each in log])
-        self._append(Entry(self.last_index + 1, b"", is_noop=True), "")
-        self._proposer = self.append(c.Envelope(0, 0, 0, self.now_ms, c.RegisterProposer("golden"))).index
+        self._append(Entry(self.last_index + 1, b"", is_noop=True))
+        self._proposer = self.append(c.Envelope(0, 0, 0, self.now_ms, c.RegisterProposer("test"))).index
 
     @property
     def last_index(self) -> int:
@@ -93,7 +71,9 @@ class LogWriter:
     def refuse(self, command: c.Command, violation: str) -> None:
         """Append a command that must cause a violation of this kind."""
         self.propose(command, c.ResultStatus.REJECTED)
-        assert self.log[-1].result["violation"]["kind"] == violation, self.log[-1].result
+        result = self.results[-1]
+        assert result.violation is not None
+        assert result.violation.kind == violation, result
 
     def version_of(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of these kinds."""
@@ -106,18 +86,19 @@ class LogWriter:
         return self._reader.read(latest_cursor) + 1
 
     def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
-        return self._append(Entry(self.last_index + 1, encode(envelope)), command_name(envelope.command))
+        return self._append(Entry(self.last_index + 1, encode(envelope)))
 
     def change_members(self, membership: Membership) -> None:
-        payload = replace(membership, time_ms=self.now_ms, actor="golden").encode()
-        self._append(Entry(self.last_index + 1, payload, is_membership=True), MEMBERSHIP)
+        payload = replace(membership, time_ms=self.now_ms, actor="test").encode()
+        self._append(Entry(self.last_index + 1, payload, is_membership=True))
 
     def repeat_last_entry(self) -> None:
-        self._append(Entry(self.last_index + 1, self.log[-1].payload), self.log[-1].command)
+        self._append(Entry(self.last_index + 1, self.entries[-1].payload))
 
-    def _append(self, entry: Entry, name: str) -> c.CommandResult:
+    def _append(self, entry: Entry) -> c.CommandResult:
         (result,) = self._state.apply([entry])
-        self.log.append(GoldenEntry(entry.index, name, describe_result(result), entry.payload))
+        self.entries.append(entry)
+        self.results.append(result)
         return result
 
 
@@ -160,7 +141,7 @@ def write_commands(log: LogWriter) -> None:
     _write_shares(log)
     _write_merges(log)
     _write_resources(log)
-    log.propose(c.SaveCursor("golden", 5))
+    log.propose(c.SaveCursor("test", 5))
     log.propose(c.TrimEvents(upto=2, policy_version=0))
     log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
 
@@ -189,7 +170,7 @@ def _write_project(log: LogWriter) -> None:
     def write(kind: str, name: str, **spec: object) -> None:
         log.propose(c.WriteResources((c.ResourceWrite(kind, name, msgspec.json.encode(spec)),)))
 
-    project = f"team{MAX_CLUSTER_VERSION}"
+    project = "team"
     first = replace(put(build_index([]), STABLE, media_type=OCI_INDEX), repository=RepositoryName(f"{project}/first"))
     second = replace(first, repository=RepositoryName(f"{project}/second"))
     write("ClusterSettings", "default", require_project=True, default_quota={"max_repositories": 1})
@@ -251,7 +232,7 @@ def _write_intents(log: LogWriter) -> None:
 
 
 def _write_usage(log: LogWriter) -> None:
-    counts = tuple(usage.UsageCount(day, kind, "v11", "a", "b", 3) for day in (1, 2) for kind in usage.UsageKind)
+    counts = tuple(usage.UsageCount(day, kind, "demo", "a", "b", 3) for day in (1, 2) for kind in usage.UsageKind)
     batch = usage.RecordUsage("file", 1, "eu-1", "eu", "store", START_MS, log.now_ms, counts)
     log.propose(batch)
     log.propose(batch)
@@ -366,7 +347,7 @@ def _write_nested_indexes(log: LogWriter) -> None:
 
 
 def _write_mounts(log: LogWriter) -> None:
-    rule = c.ResourceWrite("ResidencyRule", f"v{MAX_CLUSTER_VERSION}", b'{"repositories":["hr/*"],"regions":["ap"]}')
+    rule = c.ResourceWrite("ResidencyRule", "demo", b'{"repositories":["hr/*"],"denied_regions":["ap"]}')
     version, digest = log.propose(c.WriteResources((rule,))), blob("config").digest
     log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version - 1), c.ResultStatus.CONFLICT)
     log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version))
@@ -383,7 +364,7 @@ def _write_garbage_collection(log: LogWriter) -> None:
 
 
 def _rule(kind: str, **spec: object) -> c.WriteResources:
-    return c.WriteResources((c.ResourceWrite(kind, f"v{MAX_CLUSTER_VERSION}", msgspec.json.encode(spec)),))
+    return c.WriteResources((c.ResourceWrite(kind, "demo", msgspec.json.encode(spec)),))
 
 
 def _write_rules(log: LogWriter) -> None:
@@ -460,27 +441,3 @@ def _write_resources(log: LogWriter) -> None:
     index = log.propose(c.WriteResources((kept, removed)))
     log.propose(c.WriteResources((kept,)), c.ResultStatus.CONFLICT)
     log.propose(c.WriteResources((replace(removed, spec=None, expected=index),), {"ReplicationRule": index}))
-
-
-def main() -> None:
-    """Write the golden data, and print the name of its directory."""
-    if MAX_CLUSTER_VERSION <= FROZEN_VERSION and sys.argv[1:] != ["--force"]:
-        sys.exit(f"cluster version {MAX_CLUSTER_VERSION} is frozen: make the change under a new cluster version")
-
-    golden = GoldenData(MAX_CLUSTER_VERSION)
-    previous = GoldenData(MAX_CLUSTER_VERSION - 1).log()
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        closing(StateMachine.open(Path(directory, "state"), CLUSTER_ID)) as state,
-        closing(StateReader(Path(directory, "state"))) as reader,
-    ):
-        state.install(start_snapshot(Path(directory, "start")))
-        writer = LogWriter(state, reader, previous)
-        write_commands(writer)
-        golden.write(writer.log, state.hash(), snapshot_of(state, Path(directory, "snapshot")))
-    golden.write_formats(describe_formats())
-    sys.stdout.write(f"wrote {golden.directory}\n")
-
-
-if __name__ == "__main__":
-    main()

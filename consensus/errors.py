@@ -10,11 +10,10 @@
     │   ├── StateDamaged         its files are corrupt
     │   │   └── ManifestDamaged      the bytes of a manifest do not match its digest
     │   └── VersionUnsupported   the state or a log entry needs another release of Meridian
-    │       └── VersionTooOld        it is from before the initial cluster version
     ├── CursorExpired        the events that follow a cursor or a time have been trimmed
     ├── CursorUnknown        a cursor is beyond the newest event
     ├── SnapshotError
-    │   ├── SnapshotRejected     it belongs to another cluster or schema, or is no newer than the local state
+    │   ├── SnapshotRejected     it belongs to another cluster, or is no newer than the local state
     │   ├── SnapshotDamaged      its bytes do not match its metadata and must be fetched again
     │   ├── SnapshotFull         the disk has no space for it; nothing was changed and reads continue
     │   └── SnapshotUnavailable  none is available, or the transfer broke; received bytes are kept for a retry
@@ -93,10 +92,6 @@ class ManifestDamaged(StateDamaged):
 
 class VersionUnsupported(StateRejected):
     """The state or a log entry needs another release of Meridian. The message says which, if that is known."""
-
-
-class VersionTooOld(VersionUnsupported):
-    """A state, a snapshot or the start of a log is from before the initial cluster version."""
 
 
 class CursorExpired(ConsensusError):

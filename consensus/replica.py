@@ -18,14 +18,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeVar
 
-from msgspec import structs
-
 from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, MemberHalted, StateRejected
 from consensus.fairness.queue import ProposalQueue
 from consensus.log.port import Entry, Log, LogStatus
 from consensus.model.members import Membership
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.snapshots.sync import SnapshotSync
 from consensus.state.codec import command_name, encode
 from consensus.state.commands import (
@@ -203,8 +200,6 @@ class Replica:
             await self._require_cluster_version(command)
 
         async with self._queue.admit(command, actor):
-            if self.cluster_version < PROJECTS_VERSION:
-                actor = structs.replace(actor, share="", cheap_only=False)
             envelope = Envelope(proposer, sequence, acknowledged, clock.cluster_ms(), command, actor, self._region)
             self._appending += 1
             try:

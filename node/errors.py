@@ -9,7 +9,6 @@
     ├── ManifestInUse           a tag reaches the manifest through an index, so it cannot be deleted
     ├── MediaTypeConflict       a tag reaches the manifest, so its media type cannot be changed
     ├── TooManyReferences       too many indexes contain each other to check that every tag stays pullable
-    ├── UpgradeUnfinished       the request needs a higher cluster version
     ├── UploadUnknown           the upload was never started, or has been completed, cancelled or expired
     ├── UploadOutOfOrder        the chunk does not start at the upload's current offset
     ├── UploadLengthMismatch    the chunk is longer or shorter than declared
@@ -140,13 +139,6 @@ class TooManyReferences(RegistryError):
             f"cannot check that all tags stay pullable: manifest {digest} is connected to more than {limit} entries of "
             "other indexes. Use fewer nested indexes, and delete indexes before their children."
         )
-
-
-class UpgradeUnfinished(RegistryError):
-    """The request needs a higher cluster version."""
-
-    def __init__(self, subject: str, version: int) -> None:
-        super().__init__(f"{subject} needs cluster version {version}. Finish upgrading all members, and retry.")
 
 
 class UploadUnknown(RegistryError):

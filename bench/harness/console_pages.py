@@ -48,7 +48,8 @@ def record_drill(node: NodeProcess) -> str:
         "faults": [],
         "errors": [],
     }
-    return str(call(node, "POST", "/drill-reports", report=report)["id"])
+    run = call(node, "PUT", "/drill-runs/fictional", progress={"drill": "region-loss", "report": report})
+    return str(run["id"])
 
 
 def every_page(repository: str, tags: tuple[str, str], drill: str) -> list[str]:

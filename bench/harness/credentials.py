@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import time
-from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,8 +13,6 @@ from joserfc.jwk import RSAKey
 
 from chaos.harness.access import binding
 from chaos.harness.client import NO_TLS
-from consensus.db.reader import open_reader
-from consensus.errors import VersionTooOld
 from consensus.system import clock
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
@@ -60,7 +56,6 @@ def log_in_to_meridian(data_dir: Path, address: str) -> Access:
     Raises:
         httpx.HTTPError: the node refused a request.
     """
-    _wait_for_cluster_version(data_dir)
     api_socket = runtime_directory(Config(node=NodeConfig(data_dir=str(data_dir)))) / API_SOCKET
     transport = httpx.HTTPTransport(uds=str(api_socket), verify=NO_TLS)
     with httpx.Client(transport=transport, base_url="http://localhost/api/v1", timeout=60, trust_env=False) as api:
@@ -73,15 +68,6 @@ def log_in_to_meridian(data_dir: Path, address: str) -> Access:
     query = "&".join(f"scope=repository:{name}:pull,push" for name in _REPOSITORIES)
     response = httpx.get(f"https://{address}/token?{query}", auth=account, verify=False, timeout=60, trust_env=False)
     return Access(_json(response)["token"], account)
-
-
-def _wait_for_cluster_version(data_dir: Path) -> None:
-    """Wait until a new node allows access control. Release 0.10 starts at a cluster version that does not."""
-    deadline = clock.monotonic() + 60
-    while clock.monotonic() < deadline:
-        with suppress(VersionTooOld), closing(open_reader(data_dir / "state")):
-            return
-        time.sleep(0.05)
 
 
 def _json(response: httpx.Response) -> Any:

@@ -13,8 +13,7 @@ from chaos.drills.targets import Target, TargetKind
 from node.features.identity.access.sessions import PermissionQuery, check_permission
 from node.features.operations.drills.api import list_drill_runs
 from node.features.operations.drills.runs import why_busy
-from node.features.operations.drills.schemas import RUNS_VERSION
-from node.features.operations.faults.api import PARTIAL_FAILURE_VERSION, list_faults
+from node.features.operations.faults.api import list_faults
 from node.features.operations.members.status import ClusterStatus, get_cluster_status
 from node.features.operations.regions.api import RegionList, list_regions
 from node.features.placement.copies.api import BlobSafety, get_blob_safety
@@ -100,12 +99,10 @@ async def make_plan(drill: Drill, target: Target, repository: str) -> DrillPlan:
     if target.kind == "live" and any(member.auth_mode != "none" for member in status.members):
         await _require_permissions(drill, target, repository)
 
-    require_cluster_version(drill, status)
     await _require_no_fault(target)
-    if status.cluster_version >= RUNS_VERSION:
-        runs = await target.call(list_drill_runs, ApiRequest())
-        if reason := why_busy(runs.items):
-            raise ClusterNotReady(reason)
+    runs = await target.call(list_drill_runs, ApiRequest())
+    if reason := why_busy(runs.items):
+        raise ClusterNotReady(reason)
     require_healthy(status, regions)
 
     blobs = await target.call(get_blob_safety, ApiRequest())
@@ -145,15 +142,6 @@ def _require_applicable(drill: Drill, target: Target) -> None:
         raise InvalidDrill(
             f"the drill {drill.name} does not apply to this cluster: its log is in etcd, which keeps its quorum when "
             "nodes are killed. Run it in a lab that was started with `meridian lab up --engine etcd`."
-        )
-
-
-def require_cluster_version(drill: Drill, status: ClusterStatus) -> None:
-    """Raise InvalidDrill if the cluster may have members that can neither cause nor report a fault of the drill."""
-    if any(fault.is_partial_failure for fault in drill.faults) and status.cluster_version < PARTIAL_FAILURE_VERSION:
-        raise InvalidDrill(
-            f"the drill {drill.name} needs cluster version {PARTIAL_FAILURE_VERSION}, but the cluster has version "
-            f"{status.cluster_version}. Upgrade every member first, and see `meridian cluster version`."
         )
 
 

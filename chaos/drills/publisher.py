@@ -20,7 +20,6 @@ from node.client.api import ApiError
 from node.features.operations.drills.api import DrillProgressRequest, DrillRunId, get_drill_run, put_drill_progress
 from node.features.operations.drills.schemas import (
     MAX_ERROR_LENGTH,
-    RUNS_VERSION,
     TIMEOUT_SECONDS,
     DrillProgress,
     DrillRun,
@@ -40,7 +39,6 @@ class RunPublisher:
     """The connection between one runner and its run in the cluster.
 
     Attributes:
-        is_supported: Whether the cluster records runs. If not, nothing is sent.
         is_finished: Whether the cluster has recorded the end of the run.
     """
 
@@ -48,7 +46,6 @@ class RunPublisher:
         self.plan = plan
         self.target = target
         self.timeline = Timeline(monotonic())
-        self.is_supported = plan.cluster.cluster_version >= RUNS_VERSION
         self.is_finished = False
         self._id = run_id
         self._runner: DrillRunner | None = None
@@ -180,12 +177,10 @@ async def published_run(plan: DrillPlan, target: Target, run_id: str) -> AsyncIt
         ClusterNotReady: another drill is running.
     """
     publisher = RunPublisher(plan, target, run_id)
-    if publisher.is_supported:
-        await publisher.begin()
+    await publisher.begin()
     try:
         yield publisher
     except (Exception, asyncio.CancelledError) as error:
-        if publisher.is_supported:
-            reason = str(error) if isinstance(error, FAILURES) else ""
-            await publisher.finish(None, reason or f"the runner has ended with {type(error).__name__}")
+        reason = str(error) if isinstance(error, FAILURES) else ""
+        await publisher.finish(None, reason or f"the runner has ended with {type(error).__name__}")
         raise

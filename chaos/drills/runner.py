@@ -25,7 +25,7 @@ from consensus.system.clock import monotonic, wall_ms
 from node.client.api import ApiError
 from node.client.local_cluster import LocalClusterError
 from node.features.content.catalog.api import ManifestQuery, ManifestSummary, list_manifests
-from node.features.operations.drills.schemas import RUNS_VERSION, DrillEventType
+from node.features.operations.drills.schemas import DrillEventType
 from node.features.operations.members.api import get_leases
 from node.features.operations.members.status import get_cluster_status
 from node.schemas.api import MAX_PAGE_SIZE, ApiRequest
@@ -139,9 +139,8 @@ class DrillRunner:
         if await _list_manifests(self._target, prober.repository, canaries=False):
             raise ClusterNotReady(f"{prober.repository} has images that no drill has pushed: use another --repository")
 
-        is_only_drill = self._plan.cluster.cluster_version >= RUNS_VERSION  # The cluster admits one run at a time.
         try:
-            await remove_canaries(self._target, prober, idle_seconds=0 if is_only_drill else IDLE_SECONDS)
+            await remove_canaries(self._target, prober, idle_seconds=0)  # The cluster admits one run at a time.
         except ProbeFailed as error:
             raise ClusterNotReady(f"cannot delete the images of an earlier drill: {error}") from error
 

@@ -25,11 +25,10 @@ from chaos.drills.plan import DrillPlan
 from chaos.drills.probes import KINDS, ProbeKind, Prober
 from chaos.drills.publisher import RunPublisher, published_run
 from chaos.drills.report import LABELS, PHASE_LABELS, format_value, summarize, write_reports
-from chaos.drills.runner import FAILURES, IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
+from chaos.drills.runner import IDLE_SECONDS, DrillRunner, open_prober, remove_canaries
 from chaos.drills.targets import Target
 from consensus.system.clock import monotonic, wall_ms
 from node.client.output import show_json, show_table, warn
-from node.features.operations.drills.api import RecordDrillRequest, record_drill
 from node.features.operations.drills.runs import new_run_id
 from node.features.operations.drills.schemas import DrillEventType
 from node.features.operations.regions.api import list_regions
@@ -37,7 +36,6 @@ from node.schemas.api import ApiRequest
 from node.telemetry.logs import timestamp
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-RECORD_SECONDS = 6.0
 
 
 def plan_summary(plan: DrillPlan, target: Target) -> dict[str, str]:
@@ -141,24 +139,10 @@ async def run_published(publisher: RunPublisher, repository: str, directory: Pat
     if directory:
         write_reports(report, record, directory)
 
-    if publisher.is_supported:
-        problem = await publisher.finish(summarize(report))
-    else:
-        problem = await record_summary(target, report)
+    problem = await publisher.finish(summarize(report))
     if problem:
         console.out(f"warning: the cluster did not record the result of the drill: {problem}", highlight=False)
     return report
-
-
-async def record_summary(target: Target, report: DrillReport) -> str:
-    """Store the summary of a report in a cluster of version 10. Return the reason why that failed, or ""."""
-    try:
-        await target.call_within(RECORD_SECONDS, record_drill, RecordDrillRequest(report=summarize(report)))
-    except TimeoutError:
-        return f"no response within {RECORD_SECONDS:g} s"
-    except FAILURES as error:
-        return str(error)
-    return ""
 
 
 def _on_signals(abort: Callable[[str], None]) -> None:

@@ -141,7 +141,7 @@ class ProcessCluster:
                 group.create_task(self.nodes[name].wait_ready(READY_TIMEOUT_SECONDS))
         deadline = monotonic() + READY_TIMEOUT_SECONDS
         is_complete = set(names or self.nodes) == set(self.nodes)
-        while is_complete and not all(node.is_upgraded() for node in self.nodes.values()):
+        while is_complete and not all(node.is_initialized() for node in self.nodes.values()):
             if monotonic() > deadline:
                 raise NodeNotReady(f"the cluster version was not raised: {self.log_tails()}")
             await asyncio.sleep(_POLL_SECONDS)

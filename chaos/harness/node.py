@@ -24,12 +24,10 @@ from chaos.harness import procfs
 from chaos.harness.client import NO_TLS
 from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
-from consensus.errors import VersionTooOld
 from consensus.model.policy import ReplicationPolicy
 from consensus.state.view import StateReader
 from consensus.system import linux
 from consensus.system.clock import monotonic
-from consensus.version import MAX_CLUSTER_VERSION
 from node.cluster.settings import initial_settings
 from node.config.schema import Config, NodeConfig
 from node.runtime.launch import API_SOCKET
@@ -95,7 +93,7 @@ class NodeProcess:
         self._source_root = source_root or _SOURCE_ROOT
         self.environment = dict(environment or {})
         self._log_start = 0
-        self._is_upgraded = False
+        self._is_initialized = False
         self._settings: dict[str, object] = {
             "node.data_dir": str(self.data_dir),
             "node.runtime_dir": str(self.runtime_dir),
@@ -157,26 +155,21 @@ class NodeProcess:
                     response = await client.get(f"http://{self.admin_address}/readyz")
                 except httpx.TransportError:
                     response = None
-                if response is not None and response.status_code == 200 and (is_member or self.is_upgraded()):
+                if response is not None and response.status_code == 200 and (is_member or self.is_initialized()):
                     return
                 await asyncio.sleep(_POLL_SECONDS)
         raise NodeNotReady(f"the node was not ready within {seconds} s: {self.log_tail()}")
 
-    def is_upgraded(self) -> bool:
-        """Return whether the node, which must be serving, has reached the highest cluster version of this build.
+    def is_initialized(self) -> bool:
+        """Return whether the node, which must be serving, has the initial settings of its cluster.
 
-        A new cluster raises its version and records its initial settings just after it has started, which adds events.
-        Once that has happened, this method no longer reads the node's disk, which may be faulty.
+        A new cluster records them just after it has started, which adds an event. Once that has happened, this method
+        no longer reads the node's disk, which may be faulty.
         """
-        if not self._is_upgraded:
-            # A node of release 0.10 starts below the initial cluster version of this build.
-            with (
-                contextlib.suppress(VersionTooOld),
-                contextlib.closing(StateReader(self.data_dir / "state")) as reader,
-                reader.snapshot() as txn,
-            ):
-                self._is_upgraded = txn.cluster_version >= MAX_CLUSTER_VERSION and initial_settings(txn) is not None
-        return self._is_upgraded
+        if not self._is_initialized:
+            with contextlib.closing(StateReader(self.data_dir / "state")) as reader, reader.snapshot() as txn:
+                self._is_initialized = initial_settings(txn) is not None
+        return self._is_initialized
 
     def kill(self) -> None:
         """Send SIGKILL to every process of the node and wait until all have exited. A stopped node is left alone."""
@@ -207,7 +200,7 @@ class NodeProcess:
         """Kill the node and delete its data directory, as if its disk were replaced. Its configuration is kept."""
         self.kill()
         shutil.rmtree(self.data_dir)
-        self._is_upgraded = False
+        self._is_initialized = False
 
     def freeze(self) -> None:
         """Send SIGSTOP to every process of the node. The processes stay alive but do nothing until `thaw`."""

@@ -9,7 +9,7 @@ from chaos.simulation.checker import InvariantViolation, RaftChecker
 from chaos.simulation.replica import SimulatedReplica
 from consensus.errors import InvalidCommand
 from consensus.log.port import Entry
-from consensus.raft.storage import MEMBERSHIP_KINDS, NO_OP, RaftEntry, RaftStorage
+from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry, RaftStorage
 from consensus.state.codec import decode
 from consensus.state.commands import Command, CommandResult
 
@@ -57,7 +57,7 @@ class Applier:
         self._next_batch_at = self._world.now + self.batch_seconds
         pending = read(applied + 1, last_index)
         entries = [
-            Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] in MEMBERSHIP_KINDS)
+            Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] == MEMBERSHIP)
             for command, index, _ in pending
         ]
         for entry, result in zip(entries, self._replica.apply(entries, last_index), strict=False):

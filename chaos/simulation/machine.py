@@ -31,7 +31,6 @@ from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
 from consensus.state.commands import Command, CommandResult
 from consensus.transport.port import Message
-from consensus.version import MAX_CLUSTER_VERSION
 
 _REQUEST_IDS_PER_INCARNATION = 1_000_000  # The size of the request id range that each incarnation gets.
 
@@ -119,8 +118,7 @@ class Machine:
         self.hooks: MachineHooks | None = None
         self.install_snapshot: Callable[[RaftNode], None] = lambda _: None  # Runs after each step.
         self.suspended_seconds = 0.0  # The time for which the machine was suspended since it booted.
-        self.cluster_version = MAX_CLUSTER_VERSION  # The version that Raft sees.
-        self.reports_silence = True  # If not, the member's votes are those of release 0.10.
+        self.reports_silence = True  # If not, the member's votes lack the field `silent_ms`.
         self.steps = 0
         self._world = world
         self.faults_stopped = False
@@ -257,7 +255,6 @@ class Machine:
             boottime=self.boottime,
             identity=identity,
         )
-        core.cluster_version = lambda: self.cluster_version
         if identity:
             self._world.checker.members.on_start(self.name, identity.member.id)
 

@@ -100,7 +100,6 @@ FAILOVER_SCENARIOS = (  # These lease scenarios run only on Raft.
     "restarted_witness",
     "leader_as_witness",
     "witness_without_report",
-    "failover_in_upgrade",
     *_MEMBERSHIP_SCENARIOS,
 )
 # These scenarios measure latency, so they run without message loss.

@@ -1,8 +1,7 @@
 """The cache of the values that are compiled from resources, for one database connection.
 
-From cluster version 11 on, the update of a `ResourceIndex` reads only the resources that were written since the last
-one, and the names in the projects that had a deletion. Before that version, it reads the whole kind, and still decodes
-only what has changed.
+The update of a `ResourceIndex` reads only the resources that were written since the last one, and the names in the
+projects that had a deletion.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import sqlite3
 from collections.abc import Callable, Hashable
 from typing import Any, NamedTuple, TypeVar
 
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.resource_index import ResourceIndex, StoredResource
 
 _COLUMNS = "kind, name, spec, version, owner, time_ms, actor"
@@ -29,11 +27,10 @@ Index = TypeVar("Index", bound=ResourceIndex[Any])
 
 
 class _Cached(NamedTuple):
-    """A value as of a mod index of its kinds. `can_follow` is whether the database records all later deletions."""
+    """A value as of a mod index of its kinds."""
 
     value: Any
     mod_index: int
-    can_follow: bool = False
 
 
 class CompiledCache:
@@ -55,21 +52,19 @@ class CompiledCache:
         result: T = cached.value
         return result
 
-    def index(
-        self, connection: sqlite3.Connection, empty: Index, mod_index: int, cluster_version: Callable[[], int]
-    ) -> Index:
+    def index(self, connection: sqlite3.Connection, empty: Index, mod_index: int) -> Index:
         """Return an index filled with the resources that the connection sees."""
         cached = self._cached.get(empty)
         index: Index = cached.value if cached else empty
         if cached and cached.mod_index == mod_index:
             return index
 
-        if cached and cached.can_follow and cached.mod_index < mod_index:
+        if cached and cached.mod_index < mod_index:
             index = _follow(connection, index, cached.mod_index)
         else:
             resources = [StoredResource(*row) for row in connection.execute(_ALL, (empty.kind,))]
             index = index.updated(resources, set(index.all) - {stored.name for stored in resources})
-        self._keep(empty, _Cached(index, mod_index, can_follow=cluster_version() >= PROJECTS_VERSION))
+        self._keep(empty, _Cached(index, mod_index))
         return index
 
     def _keep(self, key: Hashable, cached: _Cached) -> _Cached:

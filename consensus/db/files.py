@@ -15,11 +15,10 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import quote
 
-from consensus.errors import StateDamaged, StateRejected, VersionTooOld, VersionUnsupported
+from consensus.errors import StateDamaged, StateRejected, VersionUnsupported
 from consensus.system import disk, heartbeats
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
+from consensus.version import IMPORT_ADVICE, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 
-SCHEMA_VERSION = 7  # This no longer changes. The cluster version determines the schema.
 # Read on import, so that it matches the code even if the files on disk are upgraded later.
 SCHEMA = Path(__file__).with_name("schema.sql").read_text(encoding="utf-8")
 CACHED_STATEMENTS = 512
@@ -29,13 +28,10 @@ INDEX_ROOM_BYTES = 256 * 1024  # Enough for the `-shm` file, which the first con
 CURRENT = "CURRENT"
 DAMAGE_SUFFIX = ".damaged"  # See `consensus.db.damage`.
 _NAME = re.compile(r"db-([1-9][0-9]{0,17})\.sqlite")
-_META = (
-    "SELECT schema_version, cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index,"
-    " cluster_version FROM meta"
-)
+_META = "SELECT cluster_id, applied, log_time_ms, catalog_mod_index, lease_holders_mod_index, cluster_version FROM meta"
 _INSERT_META = (
-    "INSERT INTO meta (one, schema_version, cluster_version, cluster_id, applied, log_time_ms, catalog_mod_index,"
-    " lease_holders_mod_index, compacted_index) VALUES (1, ?, ?, ?, 0, 0, 0, 0, 0)"
+    "INSERT INTO meta (one, cluster_version, cluster_id, applied, log_time_ms, catalog_mod_index,"
+    " lease_holders_mod_index, compacted_index) VALUES (1, ?, ?, 0, 0, 0, 0, 0)"
 )
 _PRIMARY_CODE_MASK = 0xFF  # Extracts the primary code from an extended SQLite result code.
 _CORRUPTION_CODES = (sqlite3.SQLITE_ERROR, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CORRUPT)
@@ -45,7 +41,6 @@ _MIN_SQLITE_VERSION = (3, 37, 0)  # The first version with STRICT tables.
 class StateMeta(NamedTuple):
     """The replicated columns of the single row in `meta`."""
 
-    schema_version: int
     cluster_id: str
     applied: int
     log_time_ms: int
@@ -113,11 +108,6 @@ def create(directory: Path, cluster_id: str) -> Path:
     disk.sync_directory(directory)
     _set_current(directory, target.name)
     return target
-
-
-def replace_with_empty(directory: Path, cluster_id: str) -> None:
-    """Make an empty database the current generation. Raises OSError or sqlite3.Error if a disk operation fails."""
-    install(directory, _write_empty(directory, cluster_id))
 
 
 def install(directory: Path, file: Path) -> Path:
@@ -191,8 +181,7 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
         StateDamaged: the file is damaged or not a state database.
     """
     try:
-        (version,) = connection.execute("SELECT schema_version FROM meta").fetchone()
-        meta = StateMeta(*connection.execute(_META).fetchone()) if version == SCHEMA_VERSION else None
+        meta = StateMeta(*connection.execute(_META).fetchone())
     except (sqlite3.DatabaseError, TypeError) as error:
         if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & _PRIMARY_CODE_MASK in _CORRUPTION_CODES:
             path = Path(connection.execute("PRAGMA database_list").fetchone()[2])
@@ -200,16 +189,10 @@ def read_meta(connection: sqlite3.Connection) -> StateMeta:
                 f"{path} is damaged, or not a state database: {error}", _repair_hint(path.parent)
             ) from error
         raise
-    if meta is None:
-        raise VersionUnsupported(
-            f"the state has schema {version}, which Meridian {RELEASE} cannot read or upgrade: run the release that "
-            "wrote the state, and copy its images to a new cluster"
-        )
     if meta.cluster_version < INITIAL_CLUSTER_VERSION:
-        raise VersionTooOld(
-            f"the data has cluster version {meta.cluster_version}, but Meridian {RELEASE} needs version "
-            f"{INITIAL_CLUSTER_VERSION} or later: start or restore it with Meridian 0.{INITIAL_CLUSTER_VERSION} first, "
-            f"and wait until `meridian cluster version` shows {INITIAL_CLUSTER_VERSION}. The data is unchanged"
+        raise VersionUnsupported(
+            f"the state has cluster version {meta.cluster_version}, which is too old for Meridian {RELEASE}. "
+            f"It is unchanged. {IMPORT_ADVICE}"
         )
     if meta.cluster_version > MAX_CLUSTER_VERSION:
         raise unsupported_cluster_version(meta.cluster_version)
@@ -239,10 +222,18 @@ def open_untouched(path: Path) -> sqlite3.Connection:
 
 
 def check_version(directory: Path) -> None:
-    """Raise the errors of `read_meta` for the current database, if there is one. Its files stay untouched."""
-    if path := current(directory):
-        with closing(open_untouched(path)) as connection:
-            read_meta(connection)
+    """Check the version of the current database, if there is one, and leave its files untouched.
+
+    Damage is reported when the database is opened.
+
+    Raises:
+        VersionUnsupported: this build does not support the state's cluster version.
+        OSError: a file cannot be read.
+    """
+    with suppress(StateDamaged, sqlite3.Error):
+        if path := current(directory):
+            with closing(open_untouched(path)) as connection:
+                read_meta(connection)
 
 
 @heartbeats.long_job("recovery of the state")
@@ -361,7 +352,7 @@ def _write_empty(directory: Path, cluster_id: str) -> Path:
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.execute("PRAGMA synchronous = OFF")
         connection.executescript(f"BEGIN; {SCHEMA}")
-        connection.execute(_INSERT_META, (SCHEMA_VERSION, INITIAL_CLUSTER_VERSION, cluster_id))
+        connection.execute(_INSERT_META, (INITIAL_CLUSTER_VERSION, cluster_id))
         connection.execute("COMMIT")
     return path
 

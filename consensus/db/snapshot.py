@@ -25,7 +25,7 @@ CHUNK_BYTES = 1024 * 1024
 MAX_CHUNKS = 30_000  # Keeps the encoded metadata below 1 MiB.
 MAX_META_BYTES = 1024 * 1024
 
-_VERSION = 2
+_VERSION = 3
 _HASH_BYTES = 32
 _NAME = re.compile(r"[0-9]{1,19}-[0-9a-f]{32}")
 
@@ -39,7 +39,6 @@ class SnapshotMeta:
     """
 
     cluster_id: str
-    schema_version: int
     applied: int
     term: int
     size_bytes: int
@@ -116,7 +115,7 @@ def describe(path: Path, term: int) -> SnapshotMeta:
         chunks.append(hashlib.sha256(chunk).digest())
     if len(chunks) > MAX_CHUNKS:
         raise SnapshotRejected(f"the state is {size_bytes} bytes, which exceeds the maximum snapshot size")
-    return SnapshotMeta(meta.cluster_id, meta.schema_version, meta.applied, term, size_bytes, b"".join(chunks))
+    return SnapshotMeta(meta.cluster_id, meta.applied, term, size_bytes, b"".join(chunks))
 
 
 def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnapshot:
@@ -125,7 +124,7 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
     This reads the whole file. Nothing else may use the file in the meantime.
 
     Raises:
-        SnapshotRejected: the snapshot belongs to another cluster or has another schema version.
+        SnapshotRejected: the snapshot belongs to another cluster.
         VersionUnsupported: the snapshot has a cluster version that this build does not support.
         SnapshotDamaged: the file does not match the metadata, or is not a valid database.
         OSError: the file cannot be read.
@@ -133,11 +132,6 @@ def verify(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnaps
     if metadata.cluster_id != cluster_id:
         raise SnapshotRejected(
             f"the snapshot belongs to cluster {metadata.cluster_id}, but this node belongs to cluster {cluster_id}"
-        )
-    if metadata.schema_version != files.SCHEMA_VERSION:
-        raise SnapshotRejected(
-            f"the snapshot has schema {metadata.schema_version}, but this node supports schema {files.SCHEMA_VERSION}: "
-            "run the same version of Meridian on all nodes"
         )
 
     size_bytes = 0
@@ -177,7 +171,7 @@ def _chunks(path: Path) -> Iterator[bytes]:
 
 def _is_valid_meta(fields: Any) -> bool:
     match fields:
-        case [int(version), str(cluster_id), int(), int(applied), int(term), int(size), bytes(chunks)]:
+        case [int(version), str(cluster_id), int(applied), int(term), int(size), bytes(chunks)]:
             count = -(-size // CHUNK_BYTES)
             return (
                 version == _VERSION

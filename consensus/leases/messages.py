@@ -32,7 +32,7 @@ class LeaseRequest:
         wants_lease: Whether the node requests a lease.
         releases_lease: The node holds no lease at all, and will not accept a grant for an earlier request.
         round_trip: The seconds that the last reply took to arrive.
-        is_overloaded: Whether the node has recently lacked CPU time. Release 0.10 does not send this.
+        is_overloaded: Whether the node has recently lacked CPU time.
     """
 
     node: _Text

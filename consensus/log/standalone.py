@@ -25,8 +25,6 @@ from consensus.system import heartbeats
 
 MAX_PENDING_BYTES = 64 * 1024 * 1024
 
-# The first entry of a standalone node's log. It has no effect on the state (see `consensus.compatibility`).
-LOG_START = b"This log starts at cluster version 10."
 
 _MAX_WRITE_BYTES = 8 * 1024 * 1024
 
@@ -36,11 +34,6 @@ _logger = logging.getLogger(__name__)
 class _PendingAppend(NamedTuple):
     payload: bytes
     future: asyncio.Future[int]
-
-
-def to_entry(raw: Entry) -> Entry:
-    """Convert a write-ahead log entry to the entry that the state machine applies."""
-    return Entry(raw.index, b"", is_noop=True) if raw.payload == LOG_START else raw
 
 
 class StandaloneLog:
@@ -114,7 +107,7 @@ class StandaloneLog:
             batch = self._tail.batch(after) if after >= self._wal.first_index - 1 else ()
             batch = batch or await asyncio.to_thread(self._wal.read, after)
             if batch and not self._closed:
-                yield tuple(map(to_entry, batch))
+                yield tuple(batch)
                 after = batch[-1].index
 
     async def read_index(self) -> int:

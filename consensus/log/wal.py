@@ -200,13 +200,6 @@ class Wal:
                 self._segments = self._segments[1:]
                 self._remove(segment)
 
-    def end_segment(self) -> None:
-        """Start a new segment, so that the entries so far can be compacted. It raises the errors of `append`."""
-        if self._failure is not None:
-            raise LogUnavailable(self._failure)
-        if self._segments[-1].first_index <= self._last_index:
-            self._start_segment(self._last_index + 1)
-
     def truncate(self, after: int) -> None:
         """Durably remove the entries after `after`.
 

@@ -67,7 +67,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
 class RemovedMember(msgspec.Struct, frozen=True, omit_defaults=True):
     """A former member. If it is `replaced`, the next node that joins under its name takes over its role.
 
-    `cluster_id` is the id that the cluster had at the removal. Release 0.10 does not record it.
+    `cluster_id` is the id that the cluster had at the removal.
     """
 
     member: Member

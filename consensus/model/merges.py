@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 from msgspec import Raw
 
-MERGES_VERSION = 11
 CREDENTIALS_FIELD = "_credentials"
 
 # Values are copied as bytes, so the result does not depend on how a member's library formats them.

@@ -8,8 +8,6 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
-PLATFORMS_VERSION = 11  # The cluster version from which a replication rule can list platforms.
-
 # Stored rules must stay valid, so these lists can only grow. A new name needs a new cluster version.
 OPERATING_SYSTEMS = (
     *("aix", "android", "darwin", "dragonfly", "freebsd", "hurd", "illumos", "ios", "js", "linux", "nacl", "netbsd"),

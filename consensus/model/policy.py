@@ -18,16 +18,15 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
-from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
+from consensus.model.platforms import parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
-from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
 _MAX_CACHED_SPEC_BYTES = 512  # Otherwise a project could fill the caches with the old versions of a large rule.
 MAX_REGIONS = 32
-REGION_LISTS_VERSION = 11  # The cluster version that added `allowed_regions` and `denied_regions`.
 MAX_DEADLINE_SECONDS = 30 * 24 * 3600
 MAX_PUSH_SECONDS = 600  # The longest that a push may be delayed. The client's connection stays open for that long.
 MIN_BYTES_PER_SECOND = 256 * 1024  # A slower transfer would be indistinguishable from a stalled one.
@@ -73,7 +72,6 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     platforms: Annotated[
         tuple[PlatformName, ...],
         Meta(max_length=MAX_PATTERNS),
-        since(PLATFORMS_VERSION),
         Meta(description="The platforms of an index to store. The default is all."),
     ] = ()
     copies: Annotated[
@@ -125,12 +123,10 @@ class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
     allowed_regions: Annotated[
         Regions,
         Meta(description="The only regions that may store and serve the blobs. Regions added later are denied."),
-        since(REGION_LISTS_VERSION),
     ] = ()
     denied_regions: Annotated[
         Regions,
         Meta(description="The regions that must not store or serve the blobs. Regions added later are allowed."),
-        since(REGION_LISTS_VERSION),
     ] = ()
     regions: Annotated[
         Regions,
@@ -144,10 +140,6 @@ class ResidencyRule(ResourceSpec, frozen=True, kw_only=True, dict=True):
             raise ValueError("allowed_regions or denied_regions must list at least one region")
         if len(given) > 1:
             raise ValueError(f"{given[1]} cannot be combined with {given[0]}; keep one of them")
-
-    def needed_version(self) -> int:
-        """See `ResourceSpec.needed_version`."""
-        return 0 if self.regions else REGION_LISTS_VERSION
 
     @property
     def named_regions(self) -> tuple[str, ...]:
@@ -310,12 +302,6 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
         for rule in self.residency:
             denied |= rule.denied
         return denied
-
-    def needed_version(self) -> int:
-        """See `ResourceSpec.needed_version`."""
-        versions = [rule.needed_version() for rule in self.residency]
-        versions += [PLATFORMS_VERSION for rule in self.rules if rule.platforms]
-        return max(versions, default=0)
 
     def rules_for(self, project: str) -> list[ReplicationRule]:
         """Return the cluster-wide replication rules, followed by those of a project."""

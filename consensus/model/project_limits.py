@@ -36,7 +36,7 @@ class QuotaLimits(NamedTuple):
 
 
 def limits_of_quota(quota: Quota | DefaultQuota) -> QuotaLimits:
-    """Return the limits of a quota from cluster version 11 on, where `max_bytes` implies a limit on metadata."""
+    """Return the limits of a quota. Its `max_bytes` implies a limit on metadata."""
     metadata_bytes = quota.max_metadata_bytes
     if metadata_bytes is None and quota.max_bytes is not None:
         metadata_bytes = min(2 * quota.max_bytes + MIN_METADATA_BYTES, 2**62)
@@ -85,11 +85,8 @@ class ProjectLimits:
         """Return whether content can be added to a repository only if its `Project` exists."""
         return self.settings.require_project and repository != ADVISORY_REPOSITORY
 
-    def of(self, repository: str, initial_repositories: int = 0, initial_metadata_bytes: int = 0) -> QuotaLimits:
-        """Return the limits on a project's total that apply to additions to one of its repositories.
-
-        The built-in limits are in addition to the project's initial usage, which is that at the upgrade to version 11.
-        """
+    def of(self, repository: str) -> QuotaLimits:
+        """Return the limits on a project's total that apply to additions to one of its repositories."""
         project = project_of(repository)
         is_bare = repository == project  # `PROJECT/**` does not match the repository `PROJECT`.
         own = [] if is_bare else self._own_quotas.get(repositories_of(project), [])
@@ -100,14 +97,13 @@ class ProjectLimits:
         if any(quota.max_repositories is not None for quota in own):
             repositories = None
         elif repositories is None:
-            repositories = BUILT_IN_REPOSITORIES + initial_repositories
+            repositories = BUILT_IN_REPOSITORIES
 
         metadata_bytes = self._default.max_metadata_bytes
         if any(quota.max_metadata_bytes is not None for quota in own):
             metadata_bytes = None
         elif metadata_bytes is None:
-            built_in_bytes = BUILT_IN_METADATA_BYTES + initial_metadata_bytes
-            metadata_bytes = min(built_in_bytes, default.max_metadata_bytes or built_in_bytes)
+            metadata_bytes = min(BUILT_IN_METADATA_BYTES, default.max_metadata_bytes or BUILT_IN_METADATA_BYTES)
         return QuotaLimits(default.max_bytes, default.max_tags, repositories, metadata_bytes)
 
     def of_creator(self) -> QuotaLimits:

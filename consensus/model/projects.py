@@ -13,7 +13,6 @@ from msgspec import Meta
 from consensus.model.globs import END
 
 PROJECT_KIND = "Project"
-PROJECTS_VERSION = 11
 NO_PROJECT = ""  # The project of a cluster-wide resource.
 
 PROJECT_PATTERN = r"[a-z0-9]+((\.|__?|-+)[a-z0-9]+)*"

@@ -18,11 +18,10 @@ from msgspec import Meta
 from consensus.model import globs
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest
-from consensus.model.projects import PROJECTS_VERSION, project_of
+from consensus.model.projects import project_of
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.spec import ResourceSpec
 
-DIGEST_TAG_VERSION = 11  # Before this cluster version, all tags of the form sha256-<hex> are exempt from rules.
 COSIGN_SUFFIXES = (".sig", ".att", ".sbom")
 IMMUTABILITY_KIND = "ImmutabilityRule"
 NAMING_KIND = "TagNamingRule"
@@ -146,10 +145,6 @@ class Quota(ScopedSpec, frozen=True):
     max_tags: MaxTags = None
     max_repositories: MaxRepositories = None
     max_metadata_bytes: MaxMetadataBytes = None
-
-    def needed_version(self) -> int:
-        """See `ResourceSpec.needed_version`."""
-        return 0 if self.max_repositories is None and self.max_metadata_bytes is None else PROJECTS_VERSION
 
 
 class DefaultQuota(ResourceSpec, frozen=True):

@@ -35,10 +35,6 @@ class ResourceSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     `__post_init__` may raise ValueError to reject a spec whose fields contradict each other.
     """
 
-    def needed_version(self) -> int:
-        """Return the cluster version that the values need, if an older release cannot decode them, or else 0."""
-        return 0
-
 
 QualifiedName = Annotated[
     str,

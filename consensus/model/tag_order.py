@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-TAG_ORDER_VERSION = 11  # The cluster version from which the state has source times.
 UNDATED = 0  # The source time of a tag whose source gave none.
 
 
@@ -20,7 +19,7 @@ class TagAge(NamedTuple):
 
     Attributes:
         digest: The packed digest of its manifest.
-        set_index, time_ms: The log index and the time at which it was set here. The index is 0 if it is unknown.
+        set_index, time_ms: The log index and the time at which it was set here.
         source_ms: Its source time, or None if it was not copied.
     """
 

@@ -160,7 +160,7 @@ class RaftBase(SyncObjAdapter):
 
     def _accepts_cluster(self, message: Message) -> bool:
         """Two clusters can both add an empty node. It belongs to the first one that sends it a message."""
-        cluster_id = str(message.get("cluster_id", ""))  # Release 0.10 and nodes without a membership send none.
+        cluster_id = str(message.get("cluster_id", ""))  # A node without a membership sends none.
         self._first_cluster_id = self._first_cluster_id or cluster_id
         own_cluster_id = self.membership.cluster_id if self.membership else self._first_cluster_id
         is_accepted = cluster_id in ("", own_cluster_id)

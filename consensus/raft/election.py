@@ -28,7 +28,6 @@ from consensus.raft.base import RaftBase
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.transport.port import Message
 
-SILENCE_VERSION = 11  # The cluster version from which every member reports its silence in its votes.
 # After this time, no read lease is left that the voters of the previous membership have confirmed.
 MEMBERSHIP_SETTLE_SECONDS = 5.0
 
@@ -104,7 +103,7 @@ class Election(RaftBase):
         """Take the silence that a vote reports into account. It counts back from now, which is after the vote."""
         if self.predecessors_silent_since is None:
             return
-        if type(silent_ms) is not int or silent_ms < 0:  # Release 0.10 reports none.
+        if type(silent_ms) is not int or silent_ms < 0:
             self.predecessors_silent_since = None
             return
 
@@ -115,8 +114,7 @@ class Election(RaftBase):
         """Return whether the election that starts now is an ordinary one, whose votes may shorten the wait."""
         is_migrating = self.membership is not None and self.membership.etcd is not None
         is_near_change = self._boottime() < self._membership_changed_at + MEMBERSHIP_SETTLE_SECONDS
-        has_older_members = self.cluster_version() < SILENCE_VERSION
-        return not (self._transferring or is_migrating or is_near_change or has_older_members)
+        return not (self._transferring or is_migrating or is_near_change)
 
     def _has_other_history(self, message: Message) -> bool:
         return self.contradicts(message, min(self.commit, message.get("commit_index", 0)))

@@ -19,7 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Self
 
-from consensus.errors import InvalidCommand, LogError, LogFull, LogUnavailable, MemberHalted
+from consensus.errors import InvalidCommand, LogError, LogUnavailable, MemberHalted
 from consensus.log.port import MAX_PAYLOAD_BYTES, Entry, LeaderProof, LogStatus, Transition, leader_transitions
 from consensus.log.tail_cache import OVERHEAD_BYTES, TailCache
 from consensus.log.wal import DEFAULT_SEGMENT_BYTES
@@ -518,15 +518,9 @@ class RaftLog:
         upto = min(upto, self._node.core.commit, storage.wal.last_index) - 1
         self._update_catching_up(upto)
 
-        # New members cannot use entries from before the initial cluster version, so those are not retained.
-        has_old_start = not self._node.core.has_fixed_voters and storage.has_old_start
-        retained_bytes = 0 if has_old_start else keep_bytes
         first_needed = min(self._catching_up.values(), default=upto + 1)
-        storage.wal.compact(first_needed - 1, keep_bytes=retained_bytes)
-        storage.wal.compact(upto, keep_bytes=retained_bytes + CATCH_UP_BYTES)
-        if has_old_start:
-            with contextlib.suppress(LogFull):
-                storage.wal.end_segment()  # The next checkpoint can then delete it.
+        storage.wal.compact(first_needed - 1, keep_bytes=keep_bytes)
+        storage.wal.compact(upto, keep_bytes=keep_bytes + CATCH_UP_BYTES)
 
     def _update_catching_up(self, upto: int) -> None:
         """Record the match index of each connected follower that needed a snapshot and has not passed `upto` since.

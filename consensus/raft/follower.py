@@ -13,7 +13,7 @@ from consensus.errors import LogFull, MemberHalted
 from consensus.model.members import Membership, has_two_leaders_in_a_term
 from consensus.raft.base import RaftBase, terms_of
 from consensus.raft.pysyncobj_pin import Node, RaftRole, now
-from consensus.raft.storage import KINDS, NO_OP, RaftEntry, is_old_start
+from consensus.raft.storage import KINDS, NO_OP, RaftEntry
 from consensus.transport.port import Message
 
 
@@ -22,7 +22,6 @@ class Follower(RaftBase):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.snapshot_source: str | None = None  # The leader that has compacted entries that this member needs.
-        self._refuses_entries = False  # Whether the leader's log starts with entries that this build cannot apply.
         self._acks: list[tuple[str, Message]] = []
         self._known_commit = 0  # The commit index of the received entries, which may not be synced yet.
         super().__init__(*args, **kwargs)
@@ -40,7 +39,6 @@ class Follower(RaftBase):
             self.set_role(RaftRole.FOLLOWER)  # A candidate must not count its votes against the new voters.
         self._known_commit = max(self._known_commit, base)
         self.snapshot_source = None
-        self._refuses_entries = False
         self._advance_commit()
 
     def flush_acks(self) -> None:
@@ -74,14 +72,6 @@ class Follower(RaftBase):
             raise ValueError("received entries from a second leader in this term")
         self._become_follower(node, message["term"])
 
-        entries = _validate_entries(message["entries"]) if "prevLogIdx" in message else []
-        if self._refuses_entries or self._would_replay_old_entries(entries):
-            self._refuses_entries = True
-            self.snapshot_source = node.id
-            # No leader can send entry 1, so it sends only heartbeats until the snapshot is installed.
-            self._queue_ack(node, message, 1, success=False, reset=True)
-            return
-
         if "prevLogIdx" not in message:
             # The leader has compacted the entries that it would send next. A snapshot may have been installed here
             # while the message was in flight, so check whether one is still needed.
@@ -91,6 +81,7 @@ class Follower(RaftBase):
             self._queue_ack(node, message, self.commit + 1, success=False, reset=True)
             return
 
+        entries = _validate_entries(message["entries"])
         self.snapshot_source = None
         try:
             self._append_entries(node, message, entries)
@@ -103,11 +94,6 @@ class Follower(RaftBase):
             self.set_term(message["term"], None)
             self.set_role(RaftRole.FOLLOWER)
             self.leader_node = None
-
-    def _would_replay_old_entries(self, entries: list[RaftEntry]) -> bool:
-        """Return whether this is a new member, and `entries` start before the initial cluster version."""
-        is_new_member = self.membership is None and not self.has_fixed_voters
-        return is_new_member and any(map(is_old_start, entries))
 
     def _check_history(self, node: Node, message: Message) -> None:
         # A leader has every committed entry. A deposed one agrees at least on the entries that it has committed.

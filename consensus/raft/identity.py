@@ -43,11 +43,7 @@ class RaftIdentity:
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):
-    """The content of the member file.
-
-    Release 0.10 requires one more field, so it refuses to run a member that this build has created. That is intended:
-    it would apply the start of its own log to this build's empty state, which has a higher cluster version.
-    """
+    """The content of the member file."""
 
     id: str
 
@@ -69,16 +65,6 @@ def load_identity(directory: Path) -> StoredIdentity:
         raise LogCorrupt(f"{path} is corrupt. Run `meridian cluster rejoin` on this node.") from error
     atomic_file.put(path, msgspec.json.encode(identity))
     return identity
-
-
-def rewrite_identity(directory: Path) -> None:
-    """Store an existing identity in this build's format (see `StoredIdentity`). It raises as `load_identity` does."""
-    path = directory / MEMBER_FILE
-    if not path.exists():
-        return
-    content = msgspec.json.encode(load_identity(directory))
-    if content != path.read_bytes():
-        atomic_file.put(path, content)
 
 
 class _FingerprintData(msgspec.Struct, frozen=True):

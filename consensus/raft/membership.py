@@ -28,7 +28,7 @@ from consensus.model.members import Member, Membership, change_refusal
 from consensus.raft.discovery import JOINING_HELLO_SECONDS, Discovery, Hello
 from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import now
-from consensus.raft.storage import FIRST_MEMBERSHIP
+from consensus.raft.storage import MEMBERSHIP
 from consensus.system import clock
 from consensus.transport.log_throttle import ThrottledLogger
 
@@ -181,7 +181,7 @@ class MembershipChanges(Leader, Discovery):
             membership = membership.with_member(new_member(membership, agreeing[name]))
         membership = membership.with_bootstrap_list(self.local_name, [self.local_name, *self.configured_peers])
 
-        self.storage.add(FIRST_MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
+        self.storage.add(MEMBERSHIP + membership.encode(), self.storage.last_index + 1, self.term)
         self.storage.flush()
         self.update_membership()
         _logger.info("cluster_created", extra={"cluster_id": membership.cluster_id})

@@ -24,10 +24,7 @@ from consensus.system import atomic_file
 REGULAR = b"\x00"
 NO_OP = b"\x01"
 MEMBERSHIP = b"\x02"
-FIRST_MEMBERSHIP = b"\x04"  # The membership that creates a cluster (see `consensus.compatibility`).
-MEMBERSHIP_KINDS = (MEMBERSHIP, FIRST_MEMBERSHIP)
-KINDS = (REGULAR, NO_OP, *MEMBERSHIP_KINDS)
-FIRST_MEMBERSHIP_INDEX = 2
+KINDS = (REGULAR, NO_OP, MEMBERSHIP)
 MAX_COMMAND_BYTES = 1 + MAX_PAYLOAD_BYTES
 CLUSTER_SEEN_FILE = "cluster-seen"
 
@@ -37,16 +34,8 @@ _CACHE_BYTES = 32 * 1024 * 1024
 _OVERHEAD_BYTES = 256
 _SLICE_BYTES = 1024 * 1024  # The approximate limit on what one range read loads from disk.
 
-INITIAL_ENTRY = _TERM.pack(0) + NO_OP  # Entry 1 in the write-ahead log. Every node writes it by itself.
-FIRST_MEMBERSHIP_PREFIX = _TERM.pack(0) + FIRST_MEMBERSHIP
 
 RaftEntry = tuple[bytes, int, int]  # (command, index, term), in the order that pysyncobj uses.
-
-
-def is_old_start(entry: RaftEntry) -> bool:
-    """Return whether an entry shows that its log starts before the initial cluster version."""
-    command, index, _ = entry
-    return index == FIRST_MEMBERSHIP_INDEX and command[:1] != FIRST_MEMBERSHIP
 
 
 def decode(index: int, content: bytes) -> RaftEntry:
@@ -57,7 +46,7 @@ def decode(index: int, content: bytes) -> RaftEntry:
 def to_entry(raw: Entry) -> Entry:
     """Convert a write-ahead log entry to the entry that the state machine applies."""
     command, index, _ = decode(raw.index, raw.payload)
-    return Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] in MEMBERSHIP_KINDS)
+    return Entry(index, command[1:], is_noop=command[:1] == NO_OP, is_membership=command[:1] == MEMBERSHIP)
 
 
 class RaftStorage:
@@ -151,12 +140,6 @@ class RaftStorage:
         """The index of the newest entry, whether or not it is synced."""
         return self._recent[-1][1] if self._recent else self.wal.last_index
 
-    @property
-    def has_old_start(self) -> bool:
-        """Whether the log starts before the initial cluster version, and still has its first entries."""
-        has_first_entries = self.first_index < FIRST_MEMBERSHIP_INDEX <= self.last_index
-        return has_first_entries and is_old_start(self._entry(FIRST_MEMBERSHIP_INDEX))
-
     def __len__(self) -> int:
         return self.last_index - self.first_index + 1
 
@@ -198,7 +181,7 @@ class RaftStorage:
             raise ValueError(f"entry {index} cannot follow entry {self.last_index}")
         if len(command) > MAX_COMMAND_BYTES or not 0 <= term <= _MAX_TERM:
             raise ValueError(f"entry size ({len(command)} bytes) or term ({term}) is out of range")
-        if command[:1] in MEMBERSHIP_KINDS:
+        if command[:1] == MEMBERSHIP:
             self._memberships.append((index, Membership.decode(command[1:])))
         self._cache_entry((command, index, term))
         self._unsynced += 1
@@ -341,7 +324,7 @@ class RaftStorage:
         start = max(applied + 1, self.first_index)
         while entries := self.range(start, self.last_index + 1):
             for command, index, _ in entries:
-                if command[:1] in MEMBERSHIP_KINDS:
+                if command[:1] == MEMBERSHIP:
                     self._memberships.append((index, Membership.decode(command[1:])))
             start = entries[-1][1] + 1
 

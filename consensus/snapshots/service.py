@@ -8,7 +8,7 @@ that follow. If the requested snapshot is no longer stored, they belong to anoth
 `after` is the receiver's applied index, and only a newer snapshot is sent.
 
 A node whose state is damaged refuses every request. An empty request therefore shows whether a node could send a
-snapshot, without making it take one: such a node responds with "invalid", also in release 0.10.
+snapshot, without making it take one: such a node responds with "invalid".
 
 Messages are at most 1 MiB. Headers are msgpack, and chunks are raw bytes. Each stream occupies one of the gRPC
 server's threads, so the number of streams is limited and each must have a deadline.

@@ -18,7 +18,7 @@ import grpc
 
 from consensus.db import files
 from consensus.db.snapshot import VerifiedSnapshot
-from consensus.errors import SnapshotError, SnapshotRejected, SnapshotUnavailable, VersionTooOld
+from consensus.errors import SnapshotError, SnapshotRejected, SnapshotUnavailable
 from consensus.log.port import SnapshotTarget
 from consensus.model.members import Membership
 from consensus.snapshots.download import PartialSnapshot
@@ -63,7 +63,7 @@ async def require_own_cluster(
 ) -> None:
     """Discard a download and raise SnapshotRejected if its membership is that of another cluster.
 
-    The sender checks this too, unless it runs release 0.10 or this node had not joined a cluster yet.
+    The sender checks this too, unless this node had not joined a cluster yet.
     """
     membership = await asyncio.to_thread(_membership_in, snapshot)
     if membership and own_ids().cluster_id not in ("", membership.cluster_id):
@@ -101,7 +101,6 @@ class SnapshotSync:
         self._cluster_id = cluster_id
         self._own_ids = own_ids
         self._connect = connect
-        self._too_old_upto = 0  # Snapshots up to this index are known to predate the initial cluster version.
         self._needed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
@@ -157,7 +156,7 @@ class SnapshotSync:
         while True:
             sender = await self._log.wait_snapshot_needed()
             try:
-                return await self._fetch(sender, max(after(), self._too_old_upto))
+                return await self._fetch(sender, after())
             except (SnapshotError, OSError) as error:
                 _logger.warning("snapshot_fetch_failed", extra={"peer": sender, "reason": str(error)})
                 await asyncio.sleep(_RETRY_SECONDS)
@@ -215,10 +214,4 @@ class SnapshotSync:
             is_cut=lambda: self.link_delay(sender) == CUT,
         )
         await download(fetcher, self._incoming, self._connect(sender))
-
-        applied = self._incoming.applied
-        try:
-            return await asyncio.to_thread(self._incoming.verify, self._cluster_id)
-        except VersionTooOld as error:
-            self._too_old_upto = applied  # The next request makes the sender take a new snapshot.
-            raise SnapshotUnavailable(f"the snapshot at entry {applied} is too old: {error}") from error
+        return await asyncio.to_thread(self._incoming.verify, self._cluster_id)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.db.upgrades import SET_INDEX_FROM_EVENTS
-from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state.view import ReadTxn
 
 MAX_LISTED_TAGS = 20
@@ -14,8 +12,10 @@ _REPOSITORIES = (
     "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE name > ?"
     " AND manifests > 0 ORDER BY name LIMIT ?"
 )
+TAG_SET_INDEX = "coalesce(t.set_index, t.mod_index)"  # The log index at which the row `t` of `tags` was set.
 _TAGS = (
-    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {set_index}, {source_ms} FROM tags t"
+    f"SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {TAG_SET_INDEX}, t.source_ms"  # noqa: S608
+    " FROM tags t"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? AND t.name > ? ORDER BY t.name LIMIT ?"
 )
@@ -86,13 +86,6 @@ class ListedManifest(NamedTuple):
     tags: str | None
 
 
-def with_tag_order(txn: ReadTxn, query: str) -> str:
-    """Replace {set_index} and {source_ms} in a query of `tags t` with expressions that suit the cluster version."""
-    if txn.cluster_version < TAG_ORDER_VERSION:
-        return query.format(set_index=SET_INDEX_FROM_EVENTS, source_ms="NULL")
-    return query.format(set_index="coalesce(t.set_index, t.mod_index)", source_ms="t.source_ms")
-
-
 def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]:
     """Return up to `limit` repositories that have manifests and whose names follow `after` in ASCII order."""
     return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
@@ -115,7 +108,7 @@ def repositories_with_prefix(txn: ReadTxn, prefix: str) -> list[tuple[str, int]]
 
 def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTag]:
     """Return up to `limit` tags of a repository whose names follow `after` in ASCII order."""
-    return [ListedTag(*row) for row in txn.query(with_tag_order(txn, _TAGS), repository, after, limit)]
+    return [ListedTag(*row) for row in txn.query(_TAGS, repository, after, limit)]
 
 
 def has_manifests_from(txn: ReadTxn, project: str, index: int) -> bool:
@@ -132,8 +125,7 @@ def manifests_added_since(
 ) -> list[AddedManifest]:
     """Return the manifests, including restorable ones, that got their repository name after a log index.
 
-    They are ordered by repository name and position, and follow `after`. The SBOMs of scans are left out. This needs
-    cluster version 11.
+    They are ordered by repository name and position, and follow `after`. The SBOMs of scans are left out.
     """
     name, position = max(after, (f"{project}/", 0))
     values = (name, position, f"{project}0", index, limit, _SCANNER)  # "0" follows "/".

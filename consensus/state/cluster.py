@@ -22,7 +22,6 @@ from consensus.state.commands import (
 )
 from consensus.state.context import ApplyContext
 from consensus.state.events import EventType
-from consensus.state.intents.commands import INTENTS_VERSION
 from consensus.state.view import ReadTxn
 
 MEMBERSHIP_KIND = "Membership"
@@ -61,8 +60,7 @@ def apply_membership(ctx: ApplyContext, payload: bytes) -> CommandResult:
     for member in before.values():
         if member.id not in after:
             _record(ctx, EventType.MEMBER_REMOVED, member)
-            if ctx.cluster_version >= INTENTS_VERSION:
-                ctx.write("DELETE FROM write_intents WHERE member = ?", member.name)
+            ctx.write("DELETE FROM write_intents WHERE member = ?", member.name)
 
     for member in after.values():
         if member != before.get(member.id):

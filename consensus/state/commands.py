@@ -1,8 +1,8 @@
 """The commands that the log can carry, and the results of applying them.
 
 A command is a frozen msgspec Struct, and `consensus.state.codec` derives its encoding and validation from the type. To
-add one, declare it here with the cluster version that introduces it, and list its handler in `consensus.state.machine`.
-Never rename or change a released command, because members must be able to apply old logs. Add a new one instead.
+add one, declare it here, and list its handler in `consensus.state.machine`. Once a release with a command is published,
+never rename or change that command, because members must be able to apply old logs (see docs/explanation/upgrades.md).
 
 A manifest that does not fit in one command is sent as `StageContent` parts, followed by a `PutManifest` without
 content. If even that command is too large, it is staged too, and `PutStagedManifest` applies it.
@@ -311,10 +311,8 @@ class PromoteImages(Command, frozen=True):
     `withheld` has the attachments to leave out, each after the position of its image in `images`. If `plan_digest` is
     set, the command conflicts unless it copies exactly the manifests that the proposer checked (see `digest_of_plans`).
     `scans_digest` does the same for their scan results and those of `uncopied_sboms` (see `digest_of_scans`).
-    `unchanged` is the same as in `WriteResources`. All five need the cluster version `withheld_since`.
+    `unchanged` is the same as in `WriteResources`.
     """
-
-    withheld_since: ClassVar[int] = 11
 
     images: tuple[Promotion, ...]
     policy_version: Index
@@ -361,9 +359,9 @@ class ResourceWrite(_Item, frozen=True):
 class WriteResources(Command, frozen=True):
     """A command that puts and deletes resources atomically.
 
-    `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have. From
-    cluster version 11 on, a key can also be the label of a `consensus.state.resources.Section`, and `merges` lets
-    writes succeed although their resources do not have the expected versions.
+    `unchanged` maps each kind on which the proposer's validation relied to the mod index that it must still have. A key
+    can also be the label of a `consensus.state.resources.Section`. `merges` lets writes succeed although their
+    resources do not have the expected versions.
     """
 
     max_bytes: ClassVar[int] = MAX_BULK_COMMAND_BYTES
@@ -502,7 +500,6 @@ class Actor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     `source_time` is set if the client copies tags from another registry.
     `share` is the share of the log that the command uses, and is empty for the registry's own commands.
     `cheap_only` makes a command fail with TOO_COSTLY if its size does not bound its cost (`consensus.fairness.costs`).
-    The last three need cluster version 11.
     """
 
     name: Annotated[str, Meta(pattern=r"^[^\x00-\x1f]{1,255}\Z")]

@@ -11,7 +11,7 @@ from consensus.db.compiled_resources import CompiledCache, Index
 from consensus.db.files import StateMeta
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits, creator_quota
-from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.projects import PROJECT_KIND, project_of, repositories_of
 from consensus.model.rules import RULE_KINDS, Rules
 from consensus.state.commands import SYSTEM, CommandResult, ResultReason, ResultStatus
 
@@ -77,7 +77,7 @@ class ApplyContext:
 
     def indexed(self, empty: Index) -> Index:
         """Return an index filled with the resources of its kind (see `ReadTxn.indexed`)."""
-        return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)), lambda: self.cluster_version)
+        return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)))
 
     def rules(self) -> Rules:
         """Return the immutability rules, the tag naming rules and the quotas."""
@@ -181,24 +181,24 @@ def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
     repository_id = ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
     for quota in ctx.rules().quotas.of(name.value):
         add_to_quota(ctx, repository_id, quota)
-    if ctx.cluster_version >= PROJECTS_VERSION:
-        project = project_of(name.value)
-        _start_counting(ctx, project)
-        add_to_quota(ctx, repository_id, repositories_of(project))
+
+    project = project_of(name.value)
+    _start_counting(ctx, project)
+    add_to_quota(ctx, repository_id, repositories_of(project))
     return repository_id
 
 
 def add_to_quota(ctx: ApplyContext, repository: int, quota: str) -> None:
     """Make a repository part of a quota, and count it and its metadata. The caller counts any content and tags."""
     ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository, quota)
-    if ctx.cluster_version >= PROJECTS_VERSION:
-        query = "SELECT manifests + pending_blobs > 0, metadata_bytes FROM repositories WHERE id = ?"
-        is_used, metadata_bytes = ctx.row(query, repository)
-        query = (
-            "UPDATE quotas SET used_repositories = used_repositories + ?, metadata_bytes = metadata_bytes + ?"
-            " WHERE name = ?"
-        )
-        ctx.write(query, is_used, metadata_bytes, quota)
+    query = "SELECT manifests + pending_blobs > 0, metadata_bytes FROM repositories WHERE id = ?"
+    is_used, metadata_bytes = ctx.row(query, repository)
+
+    query = (
+        "UPDATE quotas SET used_repositories = used_repositories + ?, metadata_bytes = metadata_bytes + ?"
+        " WHERE name = ?"
+    )
+    ctx.write(query, is_used, metadata_bytes, quota)
 
 
 def project_exists(connection: sqlite3.Connection, project: str) -> bool:

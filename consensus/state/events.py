@@ -8,7 +8,6 @@ last event that was trimmed, or a row of zeros.
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import cache, lru_cache
@@ -17,7 +16,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from consensus.db.upgrades import EVENT_PROJECT
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model import globs
 from consensus.model.names import Digest
@@ -33,6 +31,14 @@ _NOTABLE_TYPES = ("tag.", "manifest.deleted", "vulnerability.", "activity.", "si
 
 _COLUMNS = (
     "cursor, entry, time_ms, type, actor, address, region, repository, tag, digest, previous, resource, detail, hash"
+)
+_RESOURCE_NAME = "substr(resource, instr(resource, '/') + 1)"
+# The project of an event's repository or resource, or "". This must be the expression of the index `events_by_project`.
+EVENT_PROJECT = (
+    "CASE WHEN repository <> '' THEN substr(repository, 1, instr(repository, '/') - 1)"
+    " WHEN type NOT IN ('resource.applied', 'resource.deleted') THEN ''"
+    f" WHEN instr(resource, 'Project/') = 1 THEN {_RESOURCE_NAME}"
+    f" ELSE substr({_RESOURCE_NAME}, 1, instr({_RESOURCE_NAME}, '/') - 1) END"
 )
 _SELECT = f"SELECT {_COLUMNS} FROM events"  # noqa: S608
 _CANDIDATES = (
@@ -292,7 +298,7 @@ def recent_events(  # noqa: PLR0913
 def project_events(txn: ReadTxn, project: str, after: int, limit: int) -> list[Event]:
     """Return up to `limit` events of a project's repositories and resources that follow the cursor `after`.
 
-    From cluster version 11 on, the time taken does not depend on the events of other projects.
+    The time taken does not depend on the events of other projects.
     """
     query = f"{_SELECT} WHERE {EVENT_PROJECT} = ? AND cursor > ? ORDER BY cursor LIMIT ?"
     return [_event(row) for row in txn.query(query, project, max(after, anchor(txn).cursor), limit)]
@@ -320,17 +326,6 @@ def tag_history(txn: ReadTxn, repository: str, tag: str, before: int | None, lim
         if len(rows) == limit:
             break
     return [_event(row) for row in rows]
-
-
-def cursor_after_entry(txn: ReadTxn, index: int) -> int:
-    """Return the cursor that follows the events of the log entries up to `index`, in logarithmic time."""
-
-    def entry_at(cursor: int) -> int:
-        ((entry,),) = txn.rows("SELECT entry FROM events WHERE cursor >= ? ORDER BY cursor LIMIT 1", cursor)
-        return int(entry)
-
-    cursors = range(anchor(txn).cursor, latest_cursor(txn) + 1)
-    return cursors.start + bisect_right(cursors, index, key=entry_at)
 
 
 def cursor_at(txn: ReadTxn, time_ms: int, now_ms: int) -> int:

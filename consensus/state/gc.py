@@ -20,9 +20,6 @@ from consensus.state import tombstones
 from consensus.state.commands import CommandResult, DropBlobLocations, MarkBlobs, SweepBlobs
 from consensus.state.context import ApplyContext, find_repository, select_in
 
-_REMARK_VERSION = 11  # The cluster version from which a mark that a fast clock has dated is replaced.
-# From this cluster version on, a blob's mod index also covers whether the blob belongs to any repository.
-LINK_CHANGES_VERSION = 11
 _MAX_MARK_SKEW_MS = 60_000
 UNLINKED_KEEP_MS = 30 * 24 * 3600 * 1000
 _FORGET_BATCH_SIZE = 200
@@ -73,9 +70,8 @@ def mark_blobs(ctx: ApplyContext, command: MarkBlobs) -> CommandResult:
     repository = find_repository(ctx, command.repository)
     if repository is None:
         return ctx.done(0)
-    if ctx.cluster_version >= _REMARK_VERSION:
-        latest_ms = ctx.proposed_ms + _MAX_MARK_SKEW_MS
-        unmark(ctx, repository, _select_blob_ids(ctx, _FUTURE_MARKS, (repository, latest_ms), command.digests))
+    latest_ms = ctx.proposed_ms + _MAX_MARK_SKEW_MS
+    unmark(ctx, repository, _select_blob_ids(ctx, _FUTURE_MARKS, (repository, latest_ms), command.digests))
     ctx.write_in(_MARK, (ctx.proposed_ms, repository, command.scanned_index), _pack_digests(command.digests))
     return ctx.done(0)
 
@@ -118,9 +114,8 @@ def unmark(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
 
 def record_unlinked(ctx: ApplyContext, repository: int, blobs: Sequence[int]) -> None:
     """Record which of the blobs now belong to no repository. Call this after removing their links to `repository`."""
-    if ctx.cluster_version >= LINK_CHANGES_VERSION:
-        _touch_unlinked(ctx, blobs)
-        ctx.write_in(_ADD_UNLINKED, (repository, ctx.proposed_ms), blobs)
+    _touch_unlinked(ctx, blobs)
+    ctx.write_in(_ADD_UNLINKED, (repository, ctx.proposed_ms), blobs)
 
 
 def prepare_relinking(ctx: ApplyContext, blobs: Sequence[int]) -> None:
@@ -128,7 +123,7 @@ def prepare_relinking(ctx: ApplyContext, blobs: Sequence[int]) -> None:
 
     No store will erase them now, so the quotas that had them last stop counting them as deleted.
     """
-    if ctx.cluster_version >= LINK_CHANGES_VERSION and _touch_unlinked(ctx, blobs):
+    if _touch_unlinked(ctx, blobs):
         ctx.write_in(_FORGET_DELETED, (), blobs)
         ctx.write_in("DELETE FROM unlinked_blobs WHERE blob IN", (), blobs)
 
@@ -138,8 +133,6 @@ def forget_unlinked(ctx: ApplyContext, before_ms: int) -> None:
 
     A blob that a store still has, or that a deleted manifest references, is examined again after the same time.
     """
-    if ctx.cluster_version < LINK_CHANGES_VERSION:
-        return
     oldest = ctx.rows(_OLDEST_UNLINKED, before_ms - UNLINKED_KEEP_MS, _FORGET_BATCH_SIZE)
     needed = [blob for blob, is_needed in oldest if is_needed]
     ctx.write_in("UPDATE unlinked_blobs SET time_ms = ? WHERE blob IN", (before_ms,), needed)

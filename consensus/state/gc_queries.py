@@ -13,8 +13,7 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.state import queries
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.context import in_chunks
-from consensus.state.gc import LINK_CHANGES_VERSION, UNLINKED_KEEP_MS
-from consensus.state.repositories.commands import REPOSITORIES_VERSION
+from consensus.state.gc import UNLINKED_KEEP_MS
 from consensus.state.view import ReadTxn
 
 GRACE_MARGIN_SECONDS = 60.0  # Margin for a push that overruns its deadline, and for the log lagging behind the push.
@@ -64,22 +63,19 @@ class BlobCursor(NamedTuple):
     """A position in a node's state, from which a job follows the changes to blobs by their mod indexes."""
 
     generation: int
-    cluster_version: int
     applied: int
 
     @classmethod
     def at(cls, txn: ReadTxn) -> BlobCursor:
         """Return the position that the transaction sees."""
-        return cls(txn.generation, txn.cluster_version, txn.applied)
+        return cls(txn.generation, txn.applied)
 
     def can_resume(self, txn: ReadTxn) -> bool:
         """Return whether mod indexes show every blob that has since changed its locations or its being linked at all.
 
         If not, as after the installation of a snapshot, the caller must read all blobs again.
         """
-        if txn.generation != self.generation or txn.applied < self.applied:
-            return False
-        return txn.applied == self.applied or self.cluster_version >= LINK_CHANGES_VERSION
+        return txn.generation == self.generation and txn.applied >= self.applied
 
 
 class BlobInStore(NamedTuple):
@@ -171,10 +167,10 @@ def has_expired_manifests(txn: ReadTxn, before_ms: int) -> bool:
     The result is also true if `ExpireManifests` has an unlinked blob to examine.
     """
     query = "SELECT 1 FROM unlinked_blobs WHERE time_ms <= ? LIMIT 1"
-    if txn.cluster_version >= LINK_CHANGES_VERSION and txn.query(query, before_ms - UNLINKED_KEEP_MS):
+    if txn.query(query, before_ms - UNLINKED_KEEP_MS):
         return True
     query = "SELECT 1 FROM repository_deletions WHERE time_ms <= ? LIMIT 1"
-    if txn.cluster_version >= REPOSITORIES_VERSION and txn.query(query, before_ms):
+    if txn.query(query, before_ms):
         return True
     query = "SELECT 1 FROM removed_tags WHERE removed_ms <= ? LIMIT 1"
     if txn.query(query, before_ms):

@@ -20,10 +20,8 @@ from msgspec.structs import replace
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import attachment_subject
 from consensus.model.shares import is_limited
-from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags
 from consensus.state.commands import (
     CommandResult,
@@ -45,7 +43,6 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.images import removal
-from consensus.state.repositories.commands import REPOSITORIES_VERSION
 from consensus.state.rules import history_usage
 
 EXPIRE_BATCH_SIZE = 100
@@ -137,7 +134,6 @@ def plan_restore(
     share this set, so that each manifest is examined once. A plan fails if it exceeds the reads of `budget`, and has
     only the first manifests if it reaches the writes.
     """
-    skips_leaves = budget is not None  # Version 10 counts them towards MAX_TREE_MANIFESTS.
     budget = budget or RestoreBudget()
     restores: list[manifests.ManifestRows] = []
     seen: set[tuple[int, Digest]] = set()
@@ -164,14 +160,14 @@ def plan_restore(
         if live_content is not None:
             children = reachability.children_of(connection, repository, live_content)
             budget.reads -= len(children)
-            stack += _without_live_leaves(connection, repository, children) if skips_leaves else children
+            stack += _without_live_leaves(connection, repository, children)
             continue
 
         deleted = _find_deleted(connection, repository, manifest, budget)
         if isinstance(deleted, manifests.ManifestRows):
             children = list(deleted.facts.manifests)
             stack.append(deleted)
-            stack += _without_live_leaves(connection, repository, children) if skips_leaves else children
+            stack += _without_live_leaves(connection, repository, children)
         elif manifest == digest or not sparse:
             return RestorePlan([], deleted, examined + len(stack))
         else:  # A sparse index can do without this child, but a tag that points at it cannot.
@@ -195,11 +191,6 @@ def _write_cost(write: manifests.ManifestRows | _Attachment) -> int:
     if isinstance(write, _Attachment):
         return _WRITE_COST
     return _WRITE_COST + len(write.blobs) + len(write.facts.manifests)
-
-
-def _plan_whole(ctx: ApplyContext, image: _Image, visited: set[tuple[int, Digest]], *, sparse: bool) -> RestorePlan:
-    budget = RestoreBudget() if ctx.cluster_version >= REPOSITORIES_VERSION else None
-    return plan_restore(ctx.connection, *image, visited, sparse=sparse, budget=budget)
 
 
 def _needed_writes(
@@ -239,9 +230,6 @@ def _restore_batch_if_large(
 
     Its reason is UNFINISHED, or TOO_MANY_REFERENCES if nothing to restore was found within MAX_READ_COST.
     """
-    if ctx.cluster_version < REPOSITORIES_VERSION:
-        return None
-
     budget = RestoreBudget(MAX_READ_COST, RESTORE_BATCH_COST)
     batch = []
     cost = 0
@@ -286,31 +274,26 @@ def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
     checked: list[tuple[int, tags.TagRow, Digest | None]] = []
     visited: set[tuple[int, Digest]] = set()
     restores: list[manifests.ManifestRows] = []
-    early_result = None
     for move in command.moves:
         repository = find_repository(ctx, move.repository)
         if repository is None:
-            early_result = ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
-            break
+            return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
         (tag,) = tags.find_tags(ctx, repository, [move.tag])
         if tag.digest != move.current:
-            early_result = ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
-            break
+            return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
         checked.append((repository, tag, move.target))
 
     images = [_Image(repository, target) for repository, _, target in checked if target]
-    if is_limited(ctx.actor.share) and ctx.cluster_version >= REPOSITORIES_VERSION:
-        early_result = early_result or _restore_batch_if_large(ctx, command, images)
-        if early_result:
-            return early_result
+    if is_limited(ctx.actor.share):
+        batch_result = _restore_batch_if_large(ctx, command, images)
+        if batch_result:
+            return batch_result
 
     for image in images:
-        plan = _plan_whole(ctx, image, visited, sparse=command.sparse)
+        plan = plan_restore(ctx.connection, *image, visited, sparse=command.sparse)
         if plan.missing:
             return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
         restores += plan.restores
-    if early_result:  # As in version 10, the result is that of the first move that fails.
-        return early_result
 
     attachments = _restore_manifests(ctx, restores, command.reason)
     for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
@@ -349,7 +332,7 @@ def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reas
         if remaining <= 0 or (repository, step.digest) in failed:
             continue
         existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
-        plan = _plan_whole(ctx, _Image(repository, step.digest), visited, sparse=sparse)
+        plan = plan_restore(ctx.connection, repository, step.digest, visited, sparse=sparse)
         if plan.missing:
             failed.add((repository, step.digest))
             remaining -= plan.examined
@@ -374,8 +357,7 @@ def _restore_tag(
     """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
     tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
     if target and not tag.digest:
-        if ctx.cluster_version >= TAG_ORDER_VERSION:
-            ctx.write(_RESTORE_TAG_ORDER, repository.id, tag.name, target.packed)
+        ctx.write(_RESTORE_TAG_ORDER, repository.id, tag.name, target.packed)
         for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository.id, tag.name, target.packed):
             # Among tags with the same time, the one that was written last would otherwise count as the newest.
             query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"
@@ -408,8 +390,7 @@ def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResu
         " LIMIT ?"
     )
     ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
-    if ctx.cluster_version >= REPOSITORIES_VERSION:
-        ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
+    ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
     gc.forget_unlinked(ctx, command.before_ms)
     changes_before = ctx.connection.total_changes
     attachments = 0
@@ -428,8 +409,7 @@ def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
     if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
         return resources.conflict(ctx)
     ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
-    if ctx.cluster_version >= PROJECTS_VERSION:
-        history_usage.forget_trimmed(ctx)
+    history_usage.forget_trimmed(ctx)
     return ctx.done(ctx.index)
 
 

@@ -37,7 +37,6 @@ from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
 from consensus.model.members import Membership
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state import (
     blobs,
     cluster,
@@ -254,9 +253,6 @@ class StateMachine:
 
         It is read again after HISTORY_USAGE_SECONDS, after a change to the policy, or once 1% of the table is new.
         """
-        if self.cluster_version < PROJECTS_VERSION:
-            return self._history
-
         policy = history_usage.read_policy(self._connection)
         now = clock.monotonic()
         is_old = now - self._history_read_at > HISTORY_USAGE_SECONDS
@@ -403,9 +399,6 @@ class StateMachine:
         return results, unsupported
 
     def _apply_and_measure(self, ctx: ApplyContext, envelope: Envelope[Command]) -> CommandResult:
-        if ctx.cluster_version < PROJECTS_VERSION:
-            return _apply_envelope(ctx, envelope)
-
         command = envelope.command
         cursor = events.last_event(ctx).cursor
         started_at = clock.thread_cpu_seconds()

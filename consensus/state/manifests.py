@@ -14,11 +14,11 @@ from typing import NamedTuple
 import msgpack
 from msgspec.structs import replace
 
-from consensus.db.usage_schema import REFERENCE_BYTES
+from consensus.db.metadata_prices import REFERENCE_BYTES
 from consensus.errors import InvalidCommand
 from consensus.model.manifest import ManifestFacts, is_opaque
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.model.projects import PROJECTS_VERSION, project_of
+from consensus.model.projects import project_of
 from consensus.state import events, gc, reachability, tags, tombstones
 from consensus.state.codec import decode_staged_put
 from consensus.state.commands import (
@@ -46,8 +46,6 @@ STAGED_TTL_MS = 3600 * 1000
 MAX_STAGED_BYTES = 64 * 1024 * 1024
 MAX_STAGED_PARTS = 2048
 
-CHART_PUSHER_VERSION = 11
-ORIGINAL_PUSH_VERSION = 11
 
 _HELM_CHART = "application/vnd.cncf.helm.config.v1+json"
 _MAX_CHEAP_BYTES = 16 * 1024
@@ -163,12 +161,12 @@ def _drop_oldest(ctx: ApplyContext) -> None:
 def _next_to_drop(ctx: ApplyContext) -> tuple[int, int]:
     """Return the entry and the size in bytes of the oldest part of the project that uses the most staging space."""
     parts = ctx.rows("SELECT entry, length(content), repository FROM staged ORDER BY entry")
-    if ctx.cluster_version >= PROJECTS_VERSION:
-        used = Counter[str]()
-        for _, size, repository in parts:
-            used[project_of(repository)] += max(size, MAX_STAGED_BYTES // MAX_STAGED_PARTS)
-        ((largest, _),) = used.most_common(1)
-        parts = [part for part in parts if project_of(part[2]) == largest]
+    used = Counter[str]()
+    for _, size, repository in parts:
+        used[project_of(repository)] += max(size, MAX_STAGED_BYTES // MAX_STAGED_PARTS)
+    ((largest, _),) = used.most_common(1)
+
+    parts = [part for part in parts if project_of(part[2]) == largest]
     entry, size, _ = parts[0]
     return entry, size
 
@@ -235,7 +233,7 @@ def put_manifest(ctx: ApplyContext, command: PutManifest) -> CommandResult:
 
     if not created:
         record_repeated_push(ctx, repository, content_id, by_digest=not command.tags)
-    if command.facts.artifact_type == _HELM_CHART and ctx.cluster_version >= CHART_PUSHER_VERSION:
+    if command.facts.artifact_type == _HELM_CHART:
         ctx.write(_SET_CHART_PUSHER, None if command.tags else ctx.actor.name, content_id, repository)
         mod_index = ctx.index  # Helm's next request can reach any member, and depends on this column.
 
@@ -415,8 +413,7 @@ def _keep_deleted(ctx: ApplyContext, repository: int, content: int, digest: Dige
     time_ms = max(ctx.proposed_ms, events.last_event(ctx).time_ms)  # A slow clock must not shorten the rollback window.
     ctx.write(_KEEP_DELETED, *key, time_ms, digest.packed, children)
     ctx.write(_SAVE_PULL, *key)
-    if ctx.cluster_version >= ORIGINAL_PUSH_VERSION:
-        ctx.write(_SAVE_PUSH, *key)
+    ctx.write(_SAVE_PUSH, *key)
     query = "INSERT INTO deleted_manifest_blobs SELECT * FROM manifest_blobs WHERE content = ? AND repository = ?"
     ctx.write(query, *key)
 
@@ -514,7 +511,7 @@ def write_manifest(ctx: ApplyContext, rows: ManifestRows) -> tuple[int, bool]:
 def restore_manifest(ctx: ApplyContext, rows: ManifestRows) -> None:
     """Write a deleted manifest again, with the pusher and the time of its push."""
     key = (rows.content, rows.repository)
-    push = ctx.row(_SAVED_PUSH, *key) if ctx.cluster_version >= ORIGINAL_PUSH_VERSION else None
+    push = ctx.row(_SAVED_PUSH, *key)
     write_manifest(ctx, rows)
     if push:
         ctx.write(_RESTORE_PUSH, *push, *key)
@@ -524,7 +521,7 @@ def _add_references(ctx: ApplyContext, repository: int, content: int, facts: Man
     """Add references from the manifest to its blobs and children, and return whether any is new."""
     before = ctx.connection.total_changes
     added = ctx.write_in(_ADD_BLOBS, (repository, content), blobs)
-    if added and ctx.cluster_version >= PROJECTS_VERSION:
+    if added:
         ctx.write(_CHARGE, added * REFERENCE_BYTES, repository)
     if facts.manifests:
         children = [(content, repository, child.packed) for child in facts.manifests]
@@ -545,7 +542,7 @@ def _remove_references(ctx: ApplyContext, repository: int, content: int, digest:
             digest.packed,
         )
         _touch_subject(ctx, repository, subject)
-        if ctx.cluster_version >= PROJECTS_VERSION and ctx.write(_FORGET_SUBJECT, repository, subject):
+        if ctx.write(_FORGET_SUBJECT, repository, subject):
             tombstones.add(ctx, repository, tombstones.SUBJECT, subject)
 
 

@@ -2,7 +2,7 @@
 
 Apply stores specs as bytes, because the proposer has validated them (see `node.resources`). A resource's version is the
 log index of its last change. Each kind also has a mod index, which covers deletions, and on which every read of that
-kind depends. From cluster version 11 on, so has each `Section`.
+kind depends. So has each `Section`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.model.merges import MERGES_VERSION, ResourceMerge
-from consensus.model.projects import NO_PROJECT, PROJECT_KIND, PROJECTS_VERSION, project_of_resource
+from consensus.model.merges import ResourceMerge
+from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of_resource
 from consensus.model.resource_index import StoredResource as StoredResource  # noqa: PLC0414
 from consensus.model.rules import ENFORCED_SPECS, QUOTA_KIND
 from consensus.state import events
@@ -55,9 +55,7 @@ def write_resources(ctx: ApplyContext, command: WriteResources) -> CommandResult
     """Make all of the writes or none of them. A write that changes nothing keeps the version and creates no event."""
     if len({(write.kind, write.name) for write in command.writes}) < len(command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if not all(_can_be_enforced(write, ctx.cluster_version) for write in command.writes):
-        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
-    if command.merges and ctx.cluster_version < MERGES_VERSION:
+    if not all(_can_be_enforced(write) for write in command.writes):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     if not are_unchanged(ctx, command.unchanged):
         return conflict(ctx)
@@ -113,10 +111,10 @@ def are_unchanged(ctx: ApplyContext, mod_indexes: dict[str, int]) -> bool:
 def has_changed_for(ctx: ApplyContext, kinds: Collection[str], projects: Iterable[str], version: int) -> bool:
     """Return whether a resource that applies to the projects has changed since the kinds had the mod index `version`.
 
-    From PROJECTS_VERSION on, a change in any other project does not count.
+    A change in any other project does not count.
     """
     latest = max(kind_mod_index(ctx, kind) for kind in kinds)
-    if latest <= version or ctx.cluster_version < PROJECTS_VERSION:
+    if latest <= version:
         return latest != version
 
     sections = [Section(kind, project) for project in {NO_PROJECT, *projects} for kind in kinds]
@@ -125,7 +123,7 @@ def has_changed_for(ctx: ApplyContext, kinds: Collection[str], projects: Iterabl
 
 def _mod_index_of_label(ctx: ApplyContext, label: str) -> int:
     kind, separator, project = label.partition("/")
-    if not separator or ctx.cluster_version < PROJECTS_VERSION:
+    if not separator:
         return kind_mod_index(ctx, label)
     row = ctx.row(_SECTION_MOD_INDEX, kind, project)
     return row[0] if row else 0
@@ -160,9 +158,7 @@ def list_section(txn: ReadTxn, section: Section) -> list[StoredResource]:
         return [stored] if stored else []
 
     txn.kind_mod_index(kind)
-    if project == NO_PROJECT and txn.cluster_version < PROJECTS_VERSION:
-        rows = txn.rows(f"{_SELECT} WHERE kind = ? AND instr(name, '/') = 0 ORDER BY name", kind)
-    elif project == NO_PROJECT:
+    if project == NO_PROJECT:
         query = f"{_SELECT} INDEXED BY cluster_wide_resources WHERE kind = ? AND instr(name, '/') = 0 ORDER BY name"
         rows = txn.rows(query, kind)
     else:  # "0" follows "/" in ASCII.
@@ -172,9 +168,9 @@ def list_section(txn: ReadTxn, section: Section) -> list[StoredResource]:
 
 
 def section_mod_index(txn: ReadTxn, section: Section) -> int:
-    """Return the index of the last change to a section, or 0. Before PROJECTS_VERSION it is that of the whole kind."""
+    """Return the index of the last change to a section, or 0."""
     of_kind = txn.kind_mod_index(section.kind)
-    if section.project is None or txn.cluster_version < PROJECTS_VERSION:
+    if section.project is None:
         return of_kind
     rows = txn.rows(_SECTION_MOD_INDEX, *section)
     return rows[0][0] if rows else 0
@@ -182,9 +178,7 @@ def section_mod_index(txn: ReadTxn, section: Section) -> int:
 
 def mod_index_for(txn: ReadTxn, kinds: Collection[str], project: str) -> int:
     """Return the index of the last change to a resource of the kinds that is cluster-wide or belongs to a project."""
-    of_kinds = txn.kind_mod_index(*kinds)
-    if txn.cluster_version < PROJECTS_VERSION:
-        return of_kinds
+    txn.kind_mod_index(*kinds)  # This records that the read depends on the kinds.
     query = "SELECT mod_index FROM resource_sections WHERE kind = ? AND project IN ('', ?)"
     return max((mod_index for kind in kinds for (mod_index,) in txn.rows(query, kind, project)), default=0)
 
@@ -193,21 +187,19 @@ def changed_projects(txn: ReadTxn, kinds: Collection[str], after: int) -> set[st
     """Return the projects whose resources of the kinds have changed after a log index. NO_PROJECT can be one."""
     if txn.kind_mod_index(*kinds) <= after:
         return set()
-    if txn.cluster_version < PROJECTS_VERSION:
-        return {NO_PROJECT}
     query = "SELECT project FROM resource_sections WHERE kind = ? AND mod_index > ?"
     return {project for kind in kinds for (project,) in txn.rows(query, kind, after)}
 
 
-def _can_be_enforced(write: ResourceWrite, cluster_version: int) -> bool:
+def _can_be_enforced(write: ResourceWrite) -> bool:
     """Return false for a spec that later commands would fail to decode, which would stop every member."""
     if write.spec is None or write.kind not in ENFORCED_SPECS:
         return True
     try:
-        spec = msgspec.json.decode(write.spec, type=ENFORCED_SPECS[write.kind])
+        msgspec.json.decode(write.spec, type=ENFORCED_SPECS[write.kind])
     except DECODE_ERRORS:
         return False
-    return spec.needed_version() <= cluster_version
+    return True
 
 
 def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
@@ -220,8 +212,8 @@ def _write(ctx: ApplyContext, write: ResourceWrite) -> None:
         row = StoredResource(write.kind, write.name, write.spec, ctx.index, write.owner, time_ms, ctx.actor.name)
         ctx.write("INSERT OR REPLACE INTO resources VALUES (?, ?, ?, ?, ?, ?, ?)", *row)
     ctx.record_kind_change(write.kind, time_ms)
-    if ctx.cluster_version >= PROJECTS_VERSION:
-        project = project_of_resource(write.kind, write.name)
-        deleted_index = ctx.index if write.spec is None else 0
-        ctx.write(_WRITE_SECTION, write.kind, project, ctx.index, deleted_index)
+
+    project = project_of_resource(write.kind, write.name)
+    deleted_index = ctx.index if write.spec is None else 0
+    ctx.write(_WRITE_SECTION, write.kind, project, ctx.index, deleted_index)
     events.record(ctx, event_type, resource=f"{write.kind}/{write.name}")

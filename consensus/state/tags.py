@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, Tag
 from consensus.model.rules import TagChange, Violation, attachment_subject
-from consensus.model.tag_order import TAG_ORDER_VERSION, UNDATED
+from consensus.model.tag_order import UNDATED
 from consensus.state import events, tombstones
 from consensus.state.commands import CommandResult, DeleteTag, ResultReason
 from consensus.state.context import (
@@ -88,7 +88,7 @@ def check_tag(
     if attachment_subject(tag) is None:
         return ctx.rules().check_tag(repository, tag, change)
     changed = ChangedTag(repository, tag, change, target)
-    return check_digest_tag(ctx.connection, ctx.rules(), ctx.cluster_version, changed)
+    return check_digest_tag(ctx.connection, ctx.rules(), changed)
 
 
 def write_tag(
@@ -131,7 +131,7 @@ def write_tag(
         ctx.write(_SET, repository.id, tag.name, ctx.index, time_ms, actor, target.packed)
         _write_source_time(ctx, repository.id, tag, target)
     else:
-        if tag.digest and ctx.cluster_version >= TAG_ORDER_VERSION:
+        if tag.digest:
             ctx.write(_REMEMBER_TAG, tag.digest.packed, ctx.proposed_ms, repository.id, tag.name)
         ctx.write("DELETE FROM tags WHERE repository = ? AND name = ?", repository.id, tag.name)
         tombstones.add(ctx, repository.id, tombstones.TAG, tag.name)
@@ -156,7 +156,7 @@ def _kind_of_change(tag: TagRow, target: Digest | None) -> TagChange:
 def _write_source_time(ctx: ApplyContext, repository: int, tag: TagRow, target: Digest) -> bool:
     """Record the actor's source time if it applies to this change of the tag, and return whether it does."""
     source = ctx.actor.source_time
-    if source is None or ctx.cluster_version < TAG_ORDER_VERSION:
+    if source is None:
         return False
     applies = {"created": tag.digest is None, "changed": tag.digest != target, "all": True}[source.applies_to]
     if applies:

@@ -464,7 +464,7 @@ class ReadTxn:
         if attachment_subject(tag) is None:
             return rules.check_tag(repository, tag, change)
         changed = ChangedTag(repository, tag, change, target, source)
-        return self.inspect(lambda connection: check_digest_tag(connection, rules, self.cluster_version, changed))
+        return self.inspect(lambda connection: check_digest_tag(connection, rules, changed))
 
     def kind_mod_index(self, *kinds: str) -> int:
         """Return the index of the last change to any resource of the given kinds, or 0 if there has been none."""
@@ -490,7 +490,7 @@ class ReadTxn:
         The result stays the same object until the kind changes. Only the changed resources are then decoded.
         """
         mod_index = self.kind_mod_index(empty.kind)
-        return self._compiled.index(self._connection, empty, mod_index, lambda: self.cluster_version)
+        return self._compiled.index(self._connection, empty, mod_index)
 
     def rows(self, query: str, *values: object) -> list[Any]:
         """Run a query and return its rows. Unlike with `query`, the caller must `observe` their mod index."""

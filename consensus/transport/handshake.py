@@ -17,7 +17,7 @@ from enum import StrEnum
 
 from consensus.errors import ConsensusError
 
-PROTOCOL = 2  # Members of different releases must be able to connect to each other.
+PROTOCOL = 3  # Nodes with different numbers cannot connect, so a rolling upgrade cannot change this.
 SUFFIX = ".meridian"
 MEMBER_ID_KEY = "meridian-member-id"
 MEMBER_OF_KEY = "meridian-member-of"

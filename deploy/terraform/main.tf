@@ -171,11 +171,6 @@ resource "aws_route53_record" "validation" {
   allow_overwrite = true
 }
 
-moved {
-  from = aws_route53_record.validation
-  to   = aws_route53_record.validation[0]
-}
-
 resource "aws_acm_certificate_validation" "this" {
   for_each = local.certificate_regions
   region   = each.value.aws_region

@@ -10,7 +10,7 @@ locals {
     name => concat(["169.254.169.254", "s3.${region.aws_region}.amazonaws.com", ".s3.${region.aws_region}.amazonaws.com"], var.outbound.no_proxy)
   }
 
-  # The section [outbound] of each region. It is left out unless it is needed, because release 0.10 rejects it.
+  # The section [outbound] of each region. It is left out unless it is needed.
   outbound_sections = {
     for name in keys(var.regions) : name => {
       outbound = {

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from consensus.model.merges import MERGES_VERSION, ResourceMerge
+from consensus.model.merges import ResourceMerge
 from consensus.proposer import Proposer
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
 from consensus.state.resources import StoredResource, get_resource
@@ -129,9 +129,8 @@ async def update_resource(
     stored resource and the new spec, and describes how to make the write despite such a change.
 
     Raises:
-        Conflict: the cluster version is too low, or the resource keeps changing.
+        Conflict: the resource keeps changing.
     """
-    can_merge = await read(lambda txn: txn.cluster_version) >= MERGES_VERSION
     for _ in range(WRITE_ATTEMPTS):
         stored = await read(lambda txn: get_resource(txn, kind, name))
         spec = change(msgspec.json.decode(stored.spec) if stored else None)
@@ -140,7 +139,7 @@ async def update_resource(
         owner = stored.owner if stored else ""
 
         write = ResourceWrite(kind, name, encoded, version, owner)
-        merges = (merge(stored, spec),) if merge and can_merge and stored and spec else ()
+        merges = (merge(stored, spec),) if merge and stored and spec else ()
         result = await proposer.propose(WriteResources((write,), merges=merges))
         if result.status is ResultStatus.DONE:
             return

@@ -261,8 +261,7 @@ def _expects_refresh_token(provider: StoredResource) -> bool:
 
 def _accepts_unchecked_keys(state: AccessState, account: Account) -> bool:
     """Return whether the personal access tokens of an OIDC user work although the record has no refresh token."""
-    has_logged_in_since_upgrade = "provider_token" in account.spec  # Release 0.10 did not write this field.
-    if has_logged_in_since_upgrade and _expects_refresh_token(state.providers[account.provider]):
+    if _expects_refresh_token(state.providers[account.provider]):
         return False
     return clock.age_ms(account.spec["checked_ms"]) <= UNCHECKED_KEY_MS
 

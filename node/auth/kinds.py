@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from datetime import datetime
@@ -13,8 +12,8 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
-from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, repositories_of, split_name
-from consensus.model.spec import ResourceName, ResourceSpec, choices_from, since
+from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
+from consensus.model.spec import ResourceName, ResourceSpec, choices_from
 from consensus.state.view import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import KindGroup, ResourceKind, Review
@@ -64,13 +63,7 @@ Origin = Annotated[
         description="The object in another system from which it was imported. A document with an origin can replace "
         "only a resource that has the same one. A document without one keeps it.",
     ),
-    since(PROJECTS_VERSION),
 ]
-
-
-def _version_for(subjects: tuple[str, ...]) -> int:
-    names_project_account = any(re.fullmatch(_PROJECT_ACCOUNT, subject) for subject in subjects)
-    return PROJECTS_VERSION if names_project_account else 0
 
 
 class Project(ResourceSpec, frozen=True):
@@ -112,7 +105,6 @@ class Robot(ResourceSpec, frozen=True):
             max_length=64,
             description="The clients' address ranges, such as `10.1.0.0/16`. Empty means all.",
         ),
-        since(PROJECTS_VERSION),
     ] = ()
     origin: Origin = ""
 
@@ -133,10 +125,6 @@ class Group(ResourceSpec, frozen=True):
     ]
     description: Description = ""
 
-    def needed_version(self) -> int:
-        """Return the version that introduced the accounts of projects, if one is named."""
-        return _version_for(self.members)
-
 
 class Role(ResourceSpec, frozen=True):
     """A custom set of actions. The built-in roles are reader, writer, maintainer, auditor and admin."""
@@ -156,10 +144,6 @@ class RoleBinding(ResourceSpec, frozen=True):
     effect: Annotated[Literal["allow", "deny"], Meta(description="Whether to grant or to deny.")] = "allow"
     description: Description = ""
 
-    def needed_version(self) -> int:
-        """Return the version that introduced the accounts of projects, if one is named."""
-        return _version_for(self.subjects)
-
 
 class RateLimit(ResourceSpec, frozen=True):
     """A limit on the requests that each node accepts. A request over any matching limit gets HTTP 429."""
@@ -175,10 +159,6 @@ class RateLimit(ResourceSpec, frozen=True):
         ),
         Meta(title="Count requests per"),
     ] = "principal"
-
-    def needed_version(self) -> int:
-        """Return the version that introduced the accounts of projects, if one is named."""
-        return _version_for(self.subjects)
 
 
 async def review_bindings(review: Review) -> None:
@@ -299,7 +279,7 @@ def _warnings(binding: RoleBinding, actions: frozenset[Action]) -> list[str]:
 _BINDINGS: dict[str, Any] = {"review": review_bindings, "related": ("Role", "RoleBinding")}
 
 USER = ResourceKind("User", User, group=KindGroup.ACCESS, is_account=True)
-PROJECT = ResourceKind(PROJECT_KIND, Project, group=KindGroup.ACCESS, since=PROJECTS_VERSION)
+PROJECT = ResourceKind(PROJECT_KIND, Project, group=KindGroup.ACCESS)
 ROBOT = ResourceKind(
     "Robot",
     Robot,

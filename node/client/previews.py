@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from node.client.api import ApiClient, ApiError, ApiUnavailable
+from node.client.api import ApiClient, ApiUnavailable
 from node.client.options import can_ask
 from node.client.output import printable, spinner, warn
 from node.management.operation import Operation
@@ -28,7 +28,7 @@ def is_interactive() -> bool:
 
 
 def show_impact(impact: Impact | None) -> None:
-    """Print the consequences that a dry run has found. A real change, or a node of release 0.10, reports none."""
+    """Print the consequences that a dry run has found. A real change reports none."""
     if impact is None:
         return
 
@@ -61,10 +61,7 @@ def confirm_impact(client: ApiClient, operation: Operation[Q, Any], request: Q, 
     try:
         with spinner("Checking the consequences"):
             preview = client.call(operation, msgspec.structs.replace(request, dry_run=True))
-    except ApiError as error:
-        lacks_dry_run = any(problem.field == "dry_run" for problem in error.problems)  # As in release 0.10.
-        if not (lacks_dry_run or isinstance(error, ApiUnavailable)):
-            raise
+    except ApiUnavailable as error:
         warn(f"the consequences are unknown, because the dry run failed: {error.message}")
     else:
         if preview.impact is None or not preview.impact.needs_confirmation:

@@ -24,15 +24,13 @@ from node.schemas.base import Schema
 SETTINGS_KIND = rules.SETTINGS_KIND
 INITIAL_SETTINGS_KIND = "InitialSettings"
 SETTINGS_KINDS = (SETTINGS_KIND, INITIAL_SETTINGS_KIND)
-SETTINGS_VERSION = 11
 
 
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster.
 
     If `default_copies` or `gc_grace_seconds` is left out, it has its initial value, which the cluster took from the
-    members' configuration files when it was created or upgraded from release 0.10. Unless those files said otherwise,
-    that is two copies and one day.
+    members' configuration files when it was created. Unless those files said otherwise, that is two copies and one day.
     """
 
     default_copies: Annotated[

@@ -21,7 +21,6 @@ from consensus.db import files
 from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import StoreId
 from consensus.state.cluster import get_membership
-from consensus.state.gc_queries import recorded_blobs
 from consensus.state.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.directories import remove_file
@@ -198,10 +197,10 @@ class StoreGuard:
 
     def _is_own(self, facts: _LogFacts) -> bool:
         if facts.cluster is None:
-            return facts.knows_store
+            return False
         if self._owner and self._owner.member_ids:
             return not self._is_another_cluster(self._owner, facts.cluster)
-        if facts.knows_store:  # Only an accepted store enters the log. This also covers the stores of release 0.10.
+        if facts.knows_store:  # Only an accepted store enters the log.
             return True
         # `cluster create` and a restore give a cluster the configured id, which opening the store has compared.
         return self._is_inspected and facts.cluster.cluster_id == self._config.cluster.id
@@ -230,8 +229,8 @@ class StoreGuard:
 
 def _log_facts(txn: ReadTxn, store: StoreId) -> _LogFacts:
     membership = get_membership(txn)
-    if membership is None:  # A state that has blobs but no membership is from a release that recorded no stores.
-        return _LogFacts(knows_store=bool(recorded_blobs(txn, store, after=0, limit=1)))
+    if membership is None:
+        return _LogFacts()
     members = [*membership.members, *(removed.member for removed in membership.removed)]
     cluster = StoreOwner(membership.cluster_id, frozenset(member.id for member in members), membership.original_id)
     is_member_store = any(record.store == store for record in member_stores(txn))

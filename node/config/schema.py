@@ -333,7 +333,7 @@ class GcConfig(ConfigSection, frozen=True):
         Meta(ge=0, le=10 * 365 * 86400),
         Meta(
             description="The initial value of gc_grace_seconds in the ClusterSettings resource. It is read only once, "
-            "when a new cluster or standalone node first starts, or is upgraded from release 0.10. The longest time of "
+            "when a new cluster or standalone node first starts. The longest time of "
             "any member is taken, and 0, which disables garbage collection, counts as the longest."
         ),
     ] = 86400.0
@@ -397,7 +397,7 @@ class ClusterConfig(ConfigSection, frozen=True):
         Meta(ge=1, le=32),
         Meta(
             description="The initial value of default_copies in the ClusterSettings resource. It is read only once, "
-            "when a new cluster or standalone node first starts, or is upgraded from release 0.10. The highest value "
+            "when a new cluster or standalone node first starts. The highest value "
             "of any member is taken."
         ),
     ] = 2

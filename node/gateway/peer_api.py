@@ -91,8 +91,8 @@ async def serve_peer_api(
 def _with_recipient_check(app: ASGIApp, members: MemberView, own_name: str) -> ASGIApp:
     """Refuse the requests that are meant for another member with this node's name, as Raft ignores such messages.
 
-    Two clusters that were created from one configuration differ only in their ids. Release 0.10 and a salvage name no
-    recipient. A node without a membership passes, so that it can report why it has not joined.
+    Two clusters that were created from one configuration differ only in their ids. A salvage names no recipient.
+    A node without a membership passes, so that it can report why it has not joined.
     """
     header_name = RECIPIENT_HEADER.encode()
 

@@ -16,7 +16,6 @@ import httpx
 
 from consensus.state.resources import get_resource
 from consensus.system import clock, entropy
-from consensus.version import MAX_CLUSTER_VERSION
 from node.client.local_cluster import ADMIN, POLL_SECONDS, LocalClusterError
 from node.config.loader import load
 from node.local.cluster import LocalCluster, LocalRegion
@@ -26,7 +25,6 @@ from node.supervisor.handles import runtime_directory
 
 ANONYMOUS_BINDING = "local-anonymous"
 SETUP_SECONDS = 120.0
-UPGRADE_SECONDS = 30.0
 REQUEST_SECONDS = 30.0
 
 _EVERYWHERE = {"repositories": ["**"]}
@@ -75,7 +73,6 @@ def set_up(
         new_client(transport=transport()) as registry,
     ):
         send = partial(_send, api, pause)
-        _wait_for_version(send, pause)
         with cluster_lock(cluster.data):
             _create_resources(cluster, send, login_required=login_required)
         statuses = [
@@ -89,17 +86,6 @@ def set_up(
         return f"warning: {problem}"
     anonymous = "a login is required" if login_required else "anonymous clients may pull, push and delete"
     return f"access: {anonymous}; the password of the user {ADMIN} is in {cluster.password_file}"
-
-
-def _wait_for_version(send: Callable[..., httpx.Response], pause: Callable[[], None]) -> None:
-    """Wait while the cluster is about to raise its version, so that all features work once it is reported as ready."""
-    deadline = clock.monotonic() + UPGRADE_SECONDS
-    while clock.monotonic() < deadline:
-        version = send("GET", "/cluster/version").json()
-        supported = min(member["max_cluster_version"] or MAX_CLUSTER_VERSION for member in version["members"])
-        if version["held"] or version["cluster_version"] >= supported:
-            return
-        pause()
 
 
 def _create_resources(cluster: LocalCluster, send: Callable[..., httpx.Response], *, login_required: bool) -> None:

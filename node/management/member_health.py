@@ -32,7 +32,7 @@ class MemberHealth(Schema, frozen=True):
         address: Its `listen.address`, which is empty if the member did not respond.
         reason: The reason why its `/healthz` fails, or "".
         caught_up: Whether a leader has recently confirmed its state.
-        checks: Its health checks that need no call to another process. Release 0.10 reports none.
+        checks: Its health checks that need no call to another process.
         uploads: The number of its unfinished uploads that were recently active.
         idle_seconds: The time since it last served a registry client, including uploads that other members forwarded.
     """

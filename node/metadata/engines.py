@@ -12,11 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from consensus.compatibility import check_data
 from consensus.db import files
 from consensus.db.damage import read_damage
 from consensus.errors import LogUnavailable
-from consensus.log.standalone import LOG_START, StandaloneLog
+from consensus.log.standalone import StandaloneLog
 from consensus.model.members import EtcdTarget, Member, Membership
 from consensus.state.cluster import stored_membership
 from consensus.system import atomic_file, clock, entropy
@@ -77,11 +76,9 @@ async def open_engine(
     Raises:
         ConsensusError, OSError: the log could not be opened.
     """
-    check_data(config.data / "state", config.data / "wal")
+    files.check_version(config.data / "state")
     engine = _open_member(config, identity, link_delay) if identity.member else _open_standalone(config)
     try:
-        if _is_new_standalone_log(config, engine):
-            await engine.log.append(LOG_START)
         yield engine
     finally:
         await engine.log.close()
@@ -132,14 +129,6 @@ async def _wait_until_not_leader(cluster_log: ClusterLog) -> bool:
 def _open_standalone(config: Config) -> LogEngine:
     wal = config.data / "wal"
     return LogEngine(StandaloneLog.open(wal, segment_bytes=config.wal.segment_bytes, node_id=config.node.name))
-
-
-def _is_new_standalone_log(config: Config, engine: LogEngine) -> bool:
-    """Return whether the log is empty because the node is new, and not because the log was lost."""
-    if engine.member or engine.log.status.commit:
-        return False
-    applied, _ = _read_state(config.data / "state")
-    return applied == 0
 
 
 def configured_member(config: Config, member_id: str) -> Member:

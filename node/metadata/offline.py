@@ -14,10 +14,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from consensus.compatibility import check_data
 from consensus.db import files
 from consensus.errors import LogError
-from consensus.log import standalone
 from consensus.log.port import Entry
 from consensus.log.wal import Wal
 from consensus.model.members import Member, Membership
@@ -54,7 +52,7 @@ def new_cluster(
     Raises:
         ConsensusError, OSError, sqlite3.Error: the old data cannot be read, or the new data cannot be written.
     """
-    check_data(config.data / "state", config.data / "wal")
+    files.check_version(config.data / "state")
     with swap_entries(config.data, _HISTORY) as staging:
         _copy_state(config.data / "state", staging / "state")
         with closing(StateMachine.open(staging / "state", identity.cluster_id)) as state:
@@ -108,7 +106,7 @@ def copy_history(source: Path, target: Path, identity: NodeIdentity) -> str:
     Raises:
         ConsensusError, OSError, sqlite3.Error: the state cannot be copied.
     """
-    check_data(source / "state", source / "wal")
+    files.check_version(source / "state")
     _copy_state(source / "state", target / "state")
     with closing(StateMachine.open(target / "state", identity.cluster_id)) as state:
         try:
@@ -134,10 +132,9 @@ def _apply_log(directory: Path, state: StateMachine, *, is_raft: bool) -> None:
     if not directory.exists():
         return
 
-    convert = to_entry if is_raft else standalone.to_entry
     with closing(Wal.open(directory)) as wal:
         while entries := wal.read(state.applied):
-            state.apply([convert(entry) for entry in entries])
+            state.apply([to_entry(entry) for entry in entries] if is_raft else entries)
 
 
 def _first_membership(membership: Membership, founder: Member, identity: NodeIdentity) -> Membership:

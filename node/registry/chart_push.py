@@ -8,7 +8,6 @@ arrives, so every member can return the manifest to the account that has just se
 from __future__ import annotations
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.manifests import CHART_PUSHER_VERSION
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.registry import queries
@@ -18,7 +17,5 @@ READ_BACK_SECONDS = 60
 
 def is_pushing_chart(principal: str, repository: RepositoryName, digest: Digest, txn: ReadTxn) -> bool:
     """Return whether the principal has just pushed this chart by digest, and has not tagged it yet."""
-    if txn.cluster_version < CHART_PUSHER_VERSION:
-        return False
     pushed_ms = queries.untagged_chart_push_ms(txn, repository, digest, principal)
     return pushed_ms is not None and abs(clock.cluster_ms() - pushed_ms) <= 1000 * READ_BACK_SECONDS

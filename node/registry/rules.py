@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from consensus.db.usage_schema import LINK_BYTES, REPOSITORY_BYTES
+from consensus.db.metadata_prices import LINK_BYTES, REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import QuotaLimits
-from consensus.model.projects import PROJECT_KIND, PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.projects import PROJECT_KIND, project_of, repositories_of
 from consensus.model.rules import TagChange, Violation
 from consensus.state.resources import get_resource
 from consensus.state.rules import history_usage, quotas
@@ -57,7 +57,7 @@ class Addition(NamedTuple):
 def limit_source(txn: ReadTxn, account: str = "") -> LimitSource:
     """Return the limits in this state. The result is valid until the transaction ends."""
     projects = txn.project_limits()
-    return txn.inspect(lambda connection: LimitSource(connection, txn.cluster_version, projects, account))
+    return txn.inspect(lambda connection: LimitSource(connection, projects, account))
 
 
 def limits_of(txn: ReadTxn, repository: str, account: str = "") -> dict[str, QuotaLimits]:
@@ -171,8 +171,6 @@ def allowed_blob_bytes(
 
 def _check_link(txn: ReadTxn, repository: RepositoryName, blob: ArrivingBlob, limits: dict[str, QuotaLimits]) -> None:
     """Raise RuleViolated if the limits on repositories or on metadata have no room for a blob in the repository."""
-    if txn.cluster_version < PROJECTS_VERSION:
-        return
     is_used = queries.is_repository_used(txn, repository)
     new_bytes = LINK_BYTES + (REPOSITORY_BYTES if is_used is None else 0)
     for name, quota in limits.items():
@@ -231,7 +229,7 @@ def _allowed_bytes(
         raise RuleViolated(Violation("bytes", quota, usage=used_bytes, needed=blob.size_bytes, limit=max_bytes))
     if blob.digest or blob.is_start:
         check_deleted(txn, quota, max_bytes, [blob.digest])
-    if blob.digest is None or txn.cluster_version < quotas.PENDING_BLOBS_VERSION:
+    if blob.digest is None:
         return allowed_bytes  # An upload is checked again with its digest before it is committed.
 
     pending = txn.inspect(partial(quotas.pending_blobs, name=quota, limit=MAX_PENDING_BLOBS))

@@ -250,10 +250,6 @@ class Registry:
         """
         return await self._pushes.push(repository, push)
 
-    def cluster_version(self) -> int:
-        """Return the cluster version in this node's state."""
-        return self._views.read(lambda txn: txn.cluster_version)
-
     async def delete_tag(self, repository: RepositoryName, tag: Tag, condition: Condition) -> None:
         """Delete a tag and keep its manifest.
 

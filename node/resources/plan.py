@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from consensus.model.merges import ResourceMerge
-from consensus.model.projects import PROJECTS_VERSION, project_of_resource, qualified_name
+from consensus.model.projects import project_of_resource, qualified_name
 from consensus.state.commands import ResourceWrite
 from consensus.state.resources import Section, StoredResource, list_section, section_mod_index
 from consensus.state.view import ReadTxn, ResourceRows
@@ -84,7 +84,6 @@ class Plan:
 
     current: dict[Key, StoredResource]
     mod_indexes: dict[Section, int]
-    has_projects: bool
     changes: list[ResourceChange] = field(default_factory=list)
     writes: dict[Key, ResourceWrite] = field(default_factory=dict)
     relied_on: set[Section] = field(default_factory=set)
@@ -103,19 +102,17 @@ class Plan:
         return [(kind, name, spec) for (kind, name), spec in specs.items() if kind in kinds]
 
     def merges(self) -> tuple[ResourceMerge, ...]:
-        """Return the field `merges` of `WriteResources`, which needs the same cluster version as projects."""
-        return tuple(self.revocations.values()) if self.has_projects else ()
+        """Return the field `merges` of `WriteResources`."""
+        return tuple(self.revocations.values())
 
     def preconditions(self) -> dict[str, int]:
         """Return `relied_on` as the field `unchanged` of `WriteResources`."""
-        if not self.has_projects:
-            return {section.kind: self.mod_indexes[section] for section in self.relied_on}
         return {section.label: self.mod_indexes[section] for section in self.relied_on}
 
 
 def read_plan(sections: Iterable[Section], txn: ReadTxn) -> Plan:
     """Read some sections, and return a plan without changes."""
-    plan = Plan({}, {}, has_projects=txn.cluster_version >= PROJECTS_VERSION)
+    plan = Plan({}, {})
     for section in sections:
         plan.mod_indexes[section] = section_mod_index(txn, section)
         for stored in list_section(txn, section):

@@ -10,8 +10,7 @@ from typing import Any
 import msgspec
 
 from consensus.model.project_limits import ADVISORY_REPOSITORY
-from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, PROJECTS_VERSION, is_within, repositories_of
-from consensus.model.spec import ResourceSpec
+from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
 from node.config.unit_fields import convert_with_units
 from node.errors import InvalidRequest, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
@@ -28,7 +27,7 @@ def validate(
 ) -> dict[str, Any]:
     """Check a document against its kind, and return its spec in canonical form, without default values.
 
-    Durations and sizes become plain numbers, which every release can read.
+    Durations and sizes become plain numbers.
 
     Raises:
         InvalidRequest: the document is invalid. The problem's field is relative to the document.
@@ -37,7 +36,7 @@ def validate(
     if kind is None:
         raise InvalidRequest(Problem(unknown_kind_message(document.kind, kinds), "kind"))
     if kind.since > cluster_version:
-        raise InvalidRequest(Problem(needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
+        raise InvalidRequest(Problem(_needs_upgrade(kind.name, kind.since, cluster_version), "kind"))
     if document.read_only:
         message = "this is a partial view of a cluster-wide rule, which only an administrator can change; leave it out"
         raise InvalidRequest(Problem(message, "read_only"))
@@ -48,7 +47,7 @@ def validate(
 
     given_spec = document.spec
     if document.project:
-        _check_project_is_allowed(kind, cluster_version)
+        _check_project_is_allowed(kind)
         if kind.has_selector and "repositories" not in given_spec:
             given_spec = {**given_spec, "repositories": [repositories_of(document.project)]}
 
@@ -71,7 +70,7 @@ def validate(
     if document.kind == PROJECT_KIND and is_within(ADVISORY_REPOSITORY, document.name):
         message = f"this name is reserved, because the cluster stores its advisories in {ADVISORY_REPOSITORY}"
         raise InvalidRequest(Problem(message, "name"))
-    _check_version(kind, typed_spec, spec, cluster_version)
+    _check_version(kind, spec, cluster_version)
 
     encoded = msgspec.json.encode(spec)
     if len(encoded) > MAX_SPEC_BYTES:
@@ -80,20 +79,16 @@ def validate(
     return canonical
 
 
-def _check_version(kind: ResourceKind[Any], spec: ResourceSpec, fields: Iterable[str], cluster_version: int) -> None:
+def _check_version(kind: ResourceKind[Any], fields: Iterable[str], cluster_version: int) -> None:
     for name in fields:
         version = kind.schema["properties"][name].get("x-since", 0)
         if version > cluster_version:
-            raise InvalidRequest(Problem(needs_upgrade(name, version, cluster_version), f"spec.{name}"))
-    if spec.needed_version() > cluster_version:
-        raise InvalidRequest(Problem(needs_upgrade("a value", spec.needed_version(), cluster_version), "spec"))
+            raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))
 
 
-def _check_project_is_allowed(kind: ResourceKind[Any], cluster_version: int) -> None:
+def _check_project_is_allowed(kind: ResourceKind[Any]) -> None:
     if not kind.max_per_project:
         raise InvalidRequest(Problem("this kind is cluster-wide, and cannot belong to a project", "project"))
-    if cluster_version < PROJECTS_VERSION:
-        raise InvalidRequest(Problem(needs_upgrade("project", PROJECTS_VERSION, cluster_version), "project"))
 
 
 def _check_within_project(globs: Sequence[str], project: str) -> None:
@@ -171,7 +166,7 @@ def _children(schema: object) -> Iterable[object]:
     return schema if isinstance(schema, list) else ()
 
 
-def needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
+def _needs_upgrade(subject: str, version: int, cluster_version: int) -> str:
     """Return the error message for something that needs a higher cluster version."""
     return (
         f"{subject} needs cluster version {version}, but the cluster is at version {cluster_version}; "

@@ -16,9 +16,9 @@ from consensus.system import atomic_file, clock, disk
 from consensus.system.directories import make_directory
 
 PREVIOUS_DIRECTORY = "previous"
+NEXT_DIRECTORY = "next"  # Holds the new entries from the commit until they are in place.
 
 _STAGING = "next.partial"
-_COMMITTED = "next"
 _PLAN = "PLAN"  # The directory for the old entries, followed by their names. It is removed once they have moved.
 
 
@@ -45,18 +45,18 @@ def swap_entries(data_dir: Path, set_aside: Iterable[str]) -> Iterator[Path]:
     time = datetime.fromtimestamp(clock.wall_ms() / 1000, UTC).strftime("%Y%m%dT%H%M%S.%fZ")
     names = sorted({*set_aside, *(path.name for path in staging.iterdir())})
     atomic_file.put(staging / _PLAN, "\n".join([time, *names]).encode())
-    staging.rename(data_dir / _COMMITTED)
+    staging.rename(data_dir / NEXT_DIRECTORY)
     finish_swap(data_dir)
 
 
 def has_unfinished_swap(data_dir: Path) -> bool:
     """Return whether the directory has a mix of old and new entries until `finish_swap` is called."""
-    return (data_dir / _COMMITTED).exists()
+    return (data_dir / NEXT_DIRECTORY).exists()
 
 
 def finish_swap(data_dir: Path) -> None:
     """Finish a replacement that was committed, if there is one. Raises OSError on failure."""
-    committed = data_dir / _COMMITTED
+    committed = data_dir / NEXT_DIRECTORY
     if not committed.exists():
         return
 

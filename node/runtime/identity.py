@@ -9,6 +9,7 @@ with its log instead (see `consensus.raft.identity`). `meridian cluster create` 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Self
 
@@ -17,9 +18,11 @@ from msgspec import Meta
 
 from consensus.model.names import StoreId
 from consensus.system import atomic_file, disk, entropy
+from consensus.version import IMPORT_ADVICE, RELEASE
 from node.config.schema import Config
+from node.runtime.data_swap import NEXT_DIRECTORY
 
-FORMATS = {False: 1, True: 2}  # The file format version, keyed by whether the node is a cluster member.
+DATA_FORMAT = 3  # The format of the whole data directory. Every build refuses a directory with another one.
 SECRET_BYTES = 32
 RESTORE_DIRECTORY = "restoring"  # Exists in the data directory until a backup has been restored completely.
 ADOPT_STORE_FILE = "adopt-store"  # Lets the node take over its blob store from another cluster, once.
@@ -96,12 +99,8 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
         # it.
         disk.sync_directory(data_dir)
 
+        _check_format(data_dir, content)
         try:
-            version = msgspec.json.decode(content, type=_Header).format
-            if version not in FORMATS.values():
-                raise IdentityError(
-                    f"{path} has format {version}, which this version does not support: upgrade Meridian"
-                )
             stored = msgspec.json.decode(content, type=_IdentityFile)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise IdentityError(f"{path} is corrupt ({error}): restore it from a backup of this node") from error
@@ -147,9 +146,36 @@ class NodeIdentity(msgspec.Struct, frozen=True, kw_only=True):
     def store(self, directory: Path) -> None:
         """Write the identity file into a directory, durably. Raises OSError on failure."""
         stored = _IdentityFile(
-            FORMATS[bool(self.member)], self.cluster_id, self.node_id, self.store_id, self.upload_secret, self.member
+            DATA_FORMAT, self.cluster_id, self.node_id, self.store_id, self.upload_secret, self.member
         )
         atomic_file.put(directory / _FILE, msgspec.json.format(msgspec.json.encode(stored), indent=2) + b"\n")
+
+
+def check_data_format(data_dir: Path) -> None:
+    """Raise IdentityError if a data directory has a format that this build does not support.
+
+    This only reads the identity file, which an interrupted restore or swap may have left in a subdirectory.
+    """
+    for directory in (data_dir, data_dir / NEXT_DIRECTORY, data_dir / RESTORE_DIRECTORY):
+        with suppress(FileNotFoundError, NotADirectoryError):
+            _check_format(data_dir, (directory / _FILE).read_bytes())
+
+
+def _check_format(data_dir: Path, identity_file: bytes) -> None:
+    try:
+        data_format = msgspec.json.decode(identity_file, type=_Header).format
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return  # `NodeIdentity.load` reports the damage.
+
+    if data_format < DATA_FORMAT:
+        raise IdentityError(
+            f"{data_dir} has format {data_format}, which is too old for Meridian {RELEASE}. It is unchanged. "
+            f"{IMPORT_ADVICE}"
+        )
+    if data_format > DATA_FORMAT:
+        raise IdentityError(
+            f"{data_dir} has format {data_format}, which this version does not support: upgrade Meridian"
+        )
 
 
 def _check_owner(data_dir: Path, existing: NodeIdentity, cluster_id: str, member: str) -> None:

@@ -72,7 +72,7 @@ class LeaseReport(msgspec.Struct, frozen=True, kw_only=True):
         partitioned: Whether the node has had no contact with a leader recently.
         draining: Whether the node is shutting down.
         leadership: The leader's own status. Null unless this node is the leader.
-        transitions: The latest transitions that the node has seen, oldest first. Releases before 0.6 send none.
+        transitions: The latest transitions that the node has seen, oldest first.
         log_problem: The reason why the node cannot use etcd or reach the leader, in a cluster that uses etcd.
     """
 

@@ -7,7 +7,6 @@ until then are needed. Garbage collection keeps them, and they count as unknown,
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from pathlib import Path
 
 from consensus.system import clock
@@ -34,26 +33,23 @@ async def protect_blobs(blobs: NodeStore, replaced_ms: int) -> None:
 
 async def end_protection(blobs: NodeStore) -> None:
     """Let garbage collection delete the protected blobs when they become unreferenced. Raises StoreError."""
-    saved_index, _ = await _read_checkpoint(blobs)
-    await blobs.write_gc_checkpoint(f"{saved_index} 0")
     await blobs.write_record(StoreRecord.PROTECTED, b"0")
 
 
 async def update_checkpoint(blobs: NodeStore, applied: int, started_ms: int) -> None:
     """Save the applied index with the blobs, and protect them if the index has gone back. Raises StoreError."""
-    saved_index, restored_ms = await _read_checkpoint(blobs)
+    checkpoint = await blobs.read_gc_checkpoint()
+    saved_index = int(checkpoint) if checkpoint.isdecimal() else 0
     if applied < saved_index:
-        restored_ms = started_ms
-        await protect_blobs(blobs, restored_ms)
+        await protect_blobs(blobs, started_ms)
     if applied != saved_index:
-        await blobs.write_gc_checkpoint(f"{applied} {restored_ms}")
+        await blobs.write_gc_checkpoint(str(applied))
 
 
 async def log_replaced_ms(blobs: NodeStore) -> int:
     """Return the Unix time at which the store got an older or another log, or 0. Raises StoreError."""
-    _, restored_ms = await _read_checkpoint(blobs)  # Release 0.10 records the time only here.
     record = await blobs.read_record(StoreRecord.PROTECTED)
-    return max(restored_ms, int(record) if record.isdigit() else 0)
+    return int(record) if record.isdigit() else 0
 
 
 async def protected_before_ms(blobs: NodeStore, data_dir: Path) -> int:
@@ -62,14 +58,6 @@ async def protected_before_ms(blobs: NodeStore, data_dir: Path) -> int:
     This includes the blobs that `meridian cluster salvage` may need, while the node keeps a halted member's history.
     """
     return max(await log_replaced_ms(blobs), await asyncio.to_thread(_rejoined_ms, data_dir))
-
-
-async def _read_checkpoint(blobs: NodeStore) -> tuple[int, int]:
-    with suppress(ValueError):
-        checkpoint = await blobs.read_gc_checkpoint()
-        saved_index, restored_ms = map(int, checkpoint.split())
-        return saved_index, restored_ms
-    return 0, 0
 
 
 def _rejoined_ms(data_dir: Path) -> int:

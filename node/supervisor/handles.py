@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from consensus.compatibility import check_data, upgrade_empty_state
 from consensus.db import files
 from consensus.errors import InvalidCommand, StateRejected, VersionUnsupported
 from consensus.leases.shared_status import SHARED_STATUS_BYTES
@@ -28,7 +27,7 @@ from node.config.schema import Config
 from node.health.table import TABLE_BYTES
 from node.runtime.data_swap import finish_swap, has_unfinished_swap
 from node.runtime.faults import FAULT_FILE
-from node.runtime.identity import NodeIdentity
+from node.runtime.identity import NodeIdentity, check_data_format
 from node.runtime.launch import (
     API_SOCKET,
     BLOB_COUNTS_FILE,
@@ -95,14 +94,14 @@ def acquire_handles(config: Config) -> Iterator[NodeHandles]:
             f"{config.data}: the path of the data directory must be at most {MAX_DATA_PATH_BYTES} bytes long"
         )
 
+    check_data_format(config.data)
     if not has_unfinished_swap(config.data):  # This precedes the lock, so that refused data stays untouched.
-        check_data(config.data / "state", config.data / "wal")
+        files.check_version(config.data / "state")
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock_data_directory(config.data))
         _check_bootstrap(config)
         identity = NodeIdentity.from_config(config)
-        upgrade_empty_state(config.data / "state", config.data / "wal", identity.cluster_id)
         has_data = _state_has_data(config.data / "state")
 
         runtime, metrics_directory = stack.enter_context(_runtime_directories(config))
@@ -138,8 +137,10 @@ def lock_data_directory(data_dir: Path, wait_seconds: float | None = None) -> It
 
     Raises:
         HandleUnavailable: a node still uses the directory after `wait_seconds`, by default WAIT_SECONDS.
+        IdentityError: the directory has a format that this build does not support. It is left untouched.
         OSError: a disk operation failed.
     """
+    check_data_format(data_dir)
     make_directory(data_dir)
     with _locked(data_dir / "lock", WAIT_SECONDS if wait_seconds is None else wait_seconds):
         finish_swap(data_dir)

@@ -4,8 +4,8 @@ A batch is one request for several whole blobs from one store. It counts against
 window, like one slice of a transfer. Each blob is verified and synced before it becomes visible.
 
 Batches handle only the normal case. A blob that a batch has not stored, for whatever reason, gets an ordinary transfer,
-which tries the other sources, blames a corrupt one and reports the error. That is also how blobs are fetched from a
-member of release 0.10, which does not serve batches. A reader never waits for a batch: it starts a transfer of its own.
+which tries the other sources, blames a corrupt one and reports the error. A reader never waits for a batch: it starts
+a transfer of its own.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ SIZE_HEADER = "meridian-size"  # The number of bytes that an upload has received
 UPLOAD_PREFETCH_STREAMS = 4  # The number of parallel connections over which an upload is prefetched.
 UPLOAD_PREFETCH_BLOCK_BYTES = 128 * 1024  # The size of the blocks that are sent round-robin over those connections.
 
-BLOB_BATCH_PATH = "/meridian/peer/v1/blob-batches"  # Release 0.10 responds with 404.
+BLOB_BATCH_PATH = "/meridian/peer/v1/blob-batches"
 MAX_BATCH_BLOBS = 64
 MAX_BATCHED_BLOB_BYTES = 1024 * 1024
 BLOB_SENT = b"\x01"  # In the response to a batch, this precedes the content of a blob.

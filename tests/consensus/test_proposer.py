@@ -23,13 +23,11 @@ from consensus.state.commands import (
     Actor,
     Command,
     CommandResult,
-    RaiseClusterVersion,
     ResultReason,
     ResultStatus,
     StageContent,
 )
 from consensus.state.machine import StateMachine
-from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.content import numbered_digest
 from tests.support.seeds import examples
@@ -221,7 +219,6 @@ async def test_outcome_of_a_lost_response_is_found_although_the_share_has_to_wai
     monkeypatch.setattr(queue, "FREE_SECONDS", -1000)
     monkeypatch.setattr(queue, "MAX_DELAY_SECONDS", 1000)
     async with open_replica(tmp_path) as replica:
-        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         current_actor.set(Actor("someone", share="project:a"))
         assert (await Proposer(FaultyChannel(replica, (OK, RESPONSE_LOST)), "test").propose(record(1))).created
 

@@ -261,12 +261,6 @@ class TestSmallExample:
         with pytest.raises(AssertionError, match="zone_id is a private hosted zone"):
             small.tofu.plan("-refresh=false", f"-var=zone_id={zone_id}")
 
-    def test_state_of_the_previous_release_is_moved(self, small: Deployment) -> None:
-        for address in ("aws_route53_record.validation", 'module.region["eu"].aws_s3_object.bundle'):
-            small.tofu("state", "mv", f"module.meridian.{address}[0]", f"module.meridian.{address}")
-        assert not [address for address, actions in small.tofu.plan().items() if actions != ["update"]]
-        small.tofu.apply("-refresh=false")  # A plan with -target is refused while a move is pending.
-
     def test_backups_are_scheduled_and_their_results_reach_the_alarms(
         self, small: Deployment, cluster: Cluster
     ) -> None:

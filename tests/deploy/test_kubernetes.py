@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -19,7 +18,7 @@ import pytest
 
 from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT
-from tests.support.deploy.chart import EVERY_VALUE, PREVIOUS_RELEASE
+from tests.support.deploy.chart import EVERY_VALUE
 from tests.support.deploy.containers import Podman, private_podman
 from tests.support.deploy.image import IMAGE, PASSWORD, admin_client, build_image, can_log_in
 from tests.support.deploy.kubernetes import CHART, NODE, Kubernetes, build_program_image, running_kubernetes
@@ -57,7 +56,7 @@ ARBITRARY_USER = {"podSecurityContext": ARBITRARY_IDS | {"fsGroupChangePolicy": 
 REGION_VALUES = {"ap": VALUES, "eu": VALUES | ARBITRARY_USER, "us": VALUES | ARBITRARY_USER}
 
 
-def install(cluster: Kubernetes, region: str, values: dict[str, Any], chart: Path = CHART) -> None:
+def install(cluster: Kubernetes, region: str, values: dict[str, Any]) -> None:
     """Follow docs/how-to/deploy-on-kubernetes.md."""
     files = cluster.directory
     cluster.kubectl("", "create", "namespace", region)
@@ -69,7 +68,7 @@ def install(cluster: Kubernetes, region: str, values: dict[str, Any], chart: Pat
     )
     for _ in values["regions"][region]["members"]:
         cluster.add_volume()
-    cluster.helm(region, "install", "meridian", chart, "--values=-", f"--set=region={region}", stdin=json.dumps(values))
+    cluster.helm(region, "install", "meridian", CHART, "--values=-", f"--set=region={region}", stdin=json.dumps(values))
 
 
 def upgrade(cluster: Kubernetes, region: str, values: dict[str, Any], *options: str) -> None:
@@ -130,7 +129,7 @@ def cluster(podman: Podman, tmp_path_factory: pytest.TempPathFactory) -> Iterato
         (cluster.directory / "ca.key").write_text(key)
         cluster.kubectl("", "create", f"--filename={DEPLOY_TOOLS}/gateway-api")
         for region in REGIONS:
-            install(cluster, region, REGION_VALUES[region], PREVIOUS_RELEASE if region == "ap" else CHART)
+            install(cluster, region, REGION_VALUES[region])
         for region in REGIONS:
             wait_for_members(cluster, region)
         meridian(cluster, "apply", "-f", "-", stdin=DURABILITY)
@@ -183,7 +182,6 @@ def losing_no_push(cluster: Kubernetes) -> Iterator[Pushes]:
 
 
 def test_upgrade_under_load_loses_nothing(cluster: Kubernetes) -> None:
-    """The region ap starts with the objects of the previous chart."""
     changes = {"config": {"node": {"gateways": 1}, "limits": {"uploads": 19_000}}, "commonLabels": {"team": "platform"}}
     with losing_no_push(cluster) as pushes:
         for region in REGIONS:

@@ -217,7 +217,7 @@ def peer_message_seeds() -> Iterator[bytes]:
         removed=(),
     )
     yield page.encode()
-    yield SnapshotMeta("c" * 32, 2, 5, 1, 10, bytes(32)).encode()
+    yield SnapshotMeta("c" * 32, 5, 1, 10, bytes(32)).encode()
     yield msgspec.json.encode(PolicyDraft(policy=POLICY))
     yield msgspec.json.encode(
         StoreCopiesRequest(repository="a", blobs=((str(numbered_digest(1)), 1),), wait_seconds=1.0)

@@ -10,7 +10,6 @@ from typing import Any
 
 import httpx
 
-from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.management.app import ManagementApp, with_management
 from node.features.loaded import KINDS, OPERATIONS
@@ -78,7 +77,6 @@ async def managed_node(
     kinds: Sequence[ResourceKind[Any]] = (),
     auditor: Auditor = no_audit,
     caller: Caller = UNRESTRICTED,
-    cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[ManagedNode]:
     """Run the node `eu-1` in the region `eu`, without controllers, for the duration of the block.
@@ -95,7 +93,6 @@ async def managed_node(
                 auditor=auditor,
                 kinds=(*KINDS, *kinds),
                 deadline_seconds=10,
-                cluster_version=cluster_version,
                 **sections,
             )
         )
@@ -123,7 +120,7 @@ def document(kind: str, name: str, spec: Json | None = None, **fields: Any) -> J
 
 
 def drill_summary(**fields: Any) -> Json:
-    """Return the summary of a drill that passed, as `POST /drill-reports` takes it. `fields` replace its fields."""
+    """Return the summary of a drill that passed, as the `report` of its progress. `fields` replace its fields."""
     return {
         "drill": "region-loss",
         "passed": True,

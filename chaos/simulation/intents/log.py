@@ -28,27 +28,22 @@ from consensus.state.commands import (
     Command,
     CommandResult,
     Envelope,
-    RaiseClusterVersion,
     RegisterProposer,
 )
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
 from consensus.system import clock
-from consensus.version import MAX_CLUSTER_VERSION
 
 _HEARTBEAT_SECONDS = 0.5
 _LOSS_PROBABILITY = 0.03  # Of a proposal, and also of its response.
 _DELAY_PROBABILITY = 0.1
 _MAX_DELAY_SECONDS = 2.0
-_FIRST_ENTRIES = (
-    Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("setup")))),
-    Entry(2, encode(Envelope(1, 1, 0, 1, RaiseClusterVersion(MAX_CLUSTER_VERSION)))),
-)
+_FIRST_ENTRIES = (Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("setup")))),)
 
 
 @cache
 def initial_state() -> dict[str, bytes]:
-    """Return the files of a state that has the newest cluster version, because creating one takes long."""
+    """Return the files of a new state, because creating one takes long."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name) / "state"
         state = StateMachine.open(directory, CLUSTER)

@@ -15,7 +15,6 @@ from chaos.simulation.machine import Machine
 from consensus.leases import LEASE_SECONDS, NEVER, drift_margin
 from consensus.raft.core import RaftCore
 from consensus.raft.pysyncobj_pin import RaftRole
-from consensus.version import INITIAL_CLUSTER_VERSION
 
 _FULL_WAIT_SECONDS = LEASE_SECONDS + 2 * drift_margin(LEASE_SECONDS)
 
@@ -102,8 +101,6 @@ class FailoverChecker:
             return "a migration is in progress"
         if machine.boottime() < process.membership_changed_after + _FULL_WAIT_SECONDS:
             return "the membership has just changed"
-        if machine.cluster_version == INITIAL_CLUSTER_VERSION:
-            return "the cluster may have members of an older release"
         return ""
 
 

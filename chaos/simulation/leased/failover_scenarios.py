@@ -20,7 +20,6 @@ from consensus.model.members import EtcdTarget
 from consensus.raft.election import MEMBERSHIP_SETTLE_SECONDS
 from consensus.raft.node import RaftNode
 from consensus.transport.port import Message
-from consensus.version import INITIAL_CLUSTER_VERSION
 
 _ETCD_TARGET = EtcdTarget("simulated", ("http://etcd:2379",), "/meridian", hold=True)
 
@@ -97,17 +96,10 @@ def leader_as_witness(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
 
 
 def witness_without_report(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
-    """Make the witness vote as release 0.10 does, without reporting its silence."""
+    """Make the witness vote without reporting its silence."""
     if split := (yield from _cut_off_minority(lease_driver)):
         split.witness.reports_silence = False
         yield from _elect_among(lease_driver, [split.witness, *split.silent], old_holder=split.leader)
-
-
-def failover_in_upgrade(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
-    """Make the leader fail while the cluster version still allows members of release 0.10."""
-    for machine in lease_driver.driver.others():
-        machine.cluster_version = INITIAL_CLUSTER_VERSION
-    yield from failed_leader(lease_driver)
 
 
 def failover_after_membership_change(lease_driver: LeaseScenarioDriver) -> ScenarioSteps:
@@ -184,7 +176,6 @@ _ALL: tuple[Callable[[LeaseScenarioDriver], ScenarioSteps], ...] = (
     restarted_witness,
     leader_as_witness,
     witness_without_report,
-    failover_in_upgrade,
     failover_after_membership_change,
     failover_in_migration,
 )

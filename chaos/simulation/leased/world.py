@@ -21,7 +21,6 @@ from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.trace import SimulationTrace
 from consensus.state.commands import AddLeaseHolder, Command, CommandResult
-from consensus.version import MAX_CLUSTER_VERSION
 
 # The time until every member has a lease again: the lease duration, two drift margins, and some slack.
 LEASE_RECOVERY_SECONDS = 6.0
@@ -117,7 +116,6 @@ class LeaseWorld:
         self.lease_network.delay_override = None
         for machine in self._world.machines.values():
             machine.applier.batch_seconds = 0.0
-            machine.cluster_version = MAX_CLUSTER_VERSION
             machine.reports_silence = True
             if isinstance(machine, EtcdMachine):
                 machine.watch_stalled = machine.store.frozen = False

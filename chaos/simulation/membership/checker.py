@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from chaos.simulation.storage_monitor import EntryId
 from consensus.model.members import Membership
-from consensus.raft.storage import MEMBERSHIP_KINDS, RaftEntry
+from consensus.raft.storage import MEMBERSHIP, RaftEntry
 
 NodeId = tuple[str, str]  # (name, member id). A wiped node keeps its name and gets a new id.
 
@@ -75,7 +75,7 @@ class MembershipChecker:
         """Record an entry that no log has had before, and check it if it changes the membership."""
         command, index, term = entry
         old, changed_at = self._memberships.get((index - 1, prev_term or 0), (None, 0))
-        new = Membership.decode(command[1:]) if command[:1] in MEMBERSHIP_KINDS else old
+        new = Membership.decode(command[1:]) if command[:1] == MEMBERSHIP else old
         if new is not None and (old is None or new.version != old.version):
             if term:  # The entry that creates the cluster has no leader.
                 self._check_change(old, new, (index, term), changed_at)

@@ -359,9 +359,6 @@ RULES: dict[str, RuleMutation] = {
     "rule 7: the full wait applies near a membership change": RuleMutation(
         RAFT, "failover_after_membership_change", 1, _edit(Election, "_may_use_silence", " or is_near_change", "")
     ),
-    "rule 7: the full wait applies with older members": RuleMutation(
-        RAFT, "failover_in_upgrade", 1, _edit(Election, "_may_use_silence", " or has_older_members", "")
-    ),
     "rule 8: slow members lose their lease": RuleMutation(
         RAFT,
         "slow_node",

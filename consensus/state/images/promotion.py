@@ -14,7 +14,6 @@ from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import POLICY_KINDS
 from consensus.model.projects import project_of
-from consensus.model.rules import DIGEST_TAG_VERSION
 from consensus.state import events, manifests, reachability, resources, tags
 from consensus.state.commands import CommandResult, PromoteImages, Promotion, ResultReason
 from consensus.state.context import (
@@ -83,16 +82,14 @@ class PromotionPlan:
     attachment_tags: list[tuple[Tag, Digest]] = field(default_factory=list)
 
 
-def plan_promotions(
-    connection: sqlite3.Connection, command: PromoteImages, cluster_version: int
-) -> list[PromotionPlan]:
+def plan_promotions(connection: sqlite3.Connection, command: PromoteImages) -> list[PromotionPlan]:
     """Return the plan of each image in the command. This changes nothing.
 
     Raises:
         PromotionRefused: the source lacks a manifest (MANIFEST_UNKNOWN), the target has one under another media type
             (MANIFEST_IN_USE), or the images are too large together (TOO_MANY_REFERENCES).
     """
-    planner = _Planner(connection, cluster_version, sparse=command.sparse)
+    planner = _Planner(connection, sparse=command.sparse)
     withheld = defaultdict[int, set[Digest]](set)
     for position, attachment in command.withheld:
         withheld[position].add(attachment)
@@ -153,11 +150,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
     An attachment's tag that the target already has is left alone, because moving it could drop signatures.
     """
     targets = [(image.target, tag) for image in command.images for tag in image.tags]
-    has_new_fields = (
-        command.withheld or command.plan_digest or command.unchanged or command.scans_digest or command.uncopied_sboms
-    )
-    needs_upgrade = has_new_fields and ctx.cluster_version < command.withheld_since
-    if len({*targets}) < len(targets) or needs_upgrade:
+    if len({*targets}) < len(targets):
         return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
     projects = {project_of(image.target.value) for image in command.images}
     if resources.has_changed_for(ctx, POLICY_KINDS, projects, command.policy_version):
@@ -166,7 +159,7 @@ def promote_images(ctx: ApplyContext, command: PromoteImages) -> CommandResult:
         return resources.conflict(ctx)
 
     try:
-        plans = plan_promotions(ctx.connection, command, ctx.cluster_version)
+        plans = plan_promotions(ctx.connection, command)
     except PromotionRefused as error:
         return ctx.rejected(error.reason, [error.digest], mod_index=ctx.index)
     if command.plan_digest and command.plan_digest != digest_of_plans(plans):
@@ -202,8 +195,7 @@ def _write(ctx: ApplyContext, image: Promotion, plan: PromotionPlan) -> None:
 class _Planner:
     """A walk through the descendants and attachments of images, with one limit for all of them."""
 
-    def __init__(self, connection: sqlite3.Connection, cluster_version: int, *, sparse: bool) -> None:
-        self._cluster_version = cluster_version
+    def __init__(self, connection: sqlite3.Connection, *, sparse: bool) -> None:
         self._connection = connection
         self._sparse = sparse
         self._remaining = MAX_PROMOTED_ROWS
@@ -250,7 +242,7 @@ class _Planner:
 
     def _is_image(self, repository: int | None, tag: Tag | None, digest: Digest) -> bool:
         """Return whether a tag is only named like an attachment, and points to an image."""
-        if tag is None or self._cluster_version < DIGEST_TAG_VERSION:
+        if tag is None:
             return False
         return reachability.is_ordinary_image(self._connection, repository, tag.value, digest.packed)
 

@@ -11,13 +11,11 @@ from typing import NamedTuple
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import project_of
 from consensus.model.rules import (
-    DIGEST_TAG_VERSION,
     PINS,
     RETENTION_KIND,
     attachment_subject,
     pinned_until_ms,
 )
-from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.state import events, gc, manifests, reachability, resources, tags, tombstones
 from consensus.state.commands import CommandResult, PurgeImages, RecordPulls, RemoveImages
 from consensus.state.context import (
@@ -29,7 +27,6 @@ from consensus.state.context import (
 )
 from consensus.state.events import EventType
 from consensus.state.intents.fences import add_fence
-from consensus.state.repositories.commands import REPOSITORIES_VERSION
 from consensus.state.repositories.names import names_since
 
 MAX_EXPIRED_ATTACHMENTS = 1000  # Per subject and per batch. Retention policies remove any others.
@@ -50,10 +47,6 @@ _UNUSED_LINK = (
     "SELECT b.id FROM blobs b CROSS JOIN links l ON l.repository = ?1 AND l.blob = b.id WHERE b.digest = ?2"
     " AND NOT EXISTS (SELECT 1 FROM manifest_blobs n WHERE n.repository = ?1 AND n.blob = b.id)"
     " AND NOT EXISTS (SELECT 1 FROM deleted_manifest_blobs d WHERE d.repository = ?1 AND d.blob = b.id)"
-)
-_REMEMBER_TAG_V10 = (
-    "INSERT OR REPLACE INTO removed_tags (repository, name, digest, time_ms, removed_ms)"
-    " SELECT repository, name, ?, time_ms, ? FROM tags WHERE repository = ? AND name = ?"
 )
 _DELETED_BLOBS = (
     "SELECT b.digest FROM deleted_manifest_blobs d INDEXED BY deleted_manifest_blobs_by_content"
@@ -108,7 +101,7 @@ class _Remover:
     def is_used_since_plan(self, manifest: _Manifest, command: RemoveImages) -> bool:
         """Return whether a manifest was changed or pulled after the removal was planned."""
         is_pulled = manifest.pulled_ms > command.planned_ms
-        if is_pulled and self._ctx.cluster_version >= TAG_ORDER_VERSION:  # A fast clock may have dated an earlier pull.
+        if is_pulled:  # A fast clock may have dated an earlier pull.
             is_pulled = bool(self._ctx.row(_PULL_RECORDED_AFTER, manifest.content, self._id, command.planned_index))
         return is_pulled or manifest.changed_index > command.planned_index
 
@@ -133,8 +126,6 @@ class _Remover:
         if has_subject or self.is_protected(name) or self.is_pinned(digest):
             return
 
-        if self._ctx.cluster_version < TAG_ORDER_VERSION:  # Later versions remember every deleted tag.
-            self._ctx.write(_REMEMBER_TAG_V10, digest.packed, self._ctx.proposed_ms, self._id, tag.name)
         self.remove_tag(tag)
 
     def remove_manifest(self, digest: Digest, manifest: _Manifest) -> None:
@@ -161,7 +152,7 @@ def remove_images(ctx: ApplyContext, command: RemoveImages) -> CommandResult:
         return ctx.done(0)
 
     (named_index,) = ctx.row("SELECT mod_index FROM repositories WHERE id = ?", repository)
-    if named_index > command.planned_index and ctx.cluster_version >= REPOSITORIES_VERSION:
+    if named_index > command.planned_index:
         return ctx.done(ctx.index)  # The plan was made for the repository that had this name before a rename.
 
     remover = _Remover(ctx, repository, command.repository, command.reason)
@@ -221,9 +212,8 @@ def remove_attachments(ctx: ApplyContext, repository: int, content: int) -> int:
     subject = Digest.from_bytes(ctx.row("SELECT digest FROM contents WHERE id = ?", content)[0])
     remover = _Remover(ctx, repository, repository_by_id(ctx, repository).name, SUBJECT_EXPIRED_REASON)
     found = reachability.attachments(ctx.connection, repository, subject, MAX_EXPIRED_ATTACHMENTS)
-    is_checked = ctx.cluster_version >= DIGEST_TAG_VERSION
     for tag, digest in found:
-        if tag and is_checked and reachability.is_ordinary_image(ctx.connection, repository, tag.value, digest.packed):
+        if tag and reachability.is_ordinary_image(ctx.connection, repository, tag.value, digest.packed):
             continue
         if tag is None or remover.is_protected(tag) or remover.is_pinned(digest):
             continue
@@ -247,6 +237,5 @@ def record_pulls(ctx: ApplyContext, command: RecordPulls) -> CommandResult:
     ]
     ctx.write_many(f"UPDATE manifests {_RECORD_PULL}", rows)
     ctx.write_many(f"UPDATE deleted_manifests {_RECORD_PULL}", rows)
-    if ctx.cluster_version >= TAG_ORDER_VERSION:
-        ctx.write_many(_RECORD_PULL_INDEX, [(ctx.index, name, digest) for _, name, digest in rows])
+    ctx.write_many(_RECORD_PULL_INDEX, [(ctx.index, name, digest) for _, name, digest in rows])
     return ctx.done(0)

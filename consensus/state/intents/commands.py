@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 from msgspec import Meta
 
 from consensus.model.names import RepositoryName
 from consensus.state.commands import BlobDescriptor, Command, Index, Label, MountBlob, RecordBlobs, Store
 
-INTENTS_VERSION = 11
 MAX_ENDED_INTENTS = 500  # Per command.
 
 IntentId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
@@ -21,8 +20,6 @@ class OpenIntent(Command, frozen=True):
     It does nothing if the member does not belong to the cluster, or is leaving it.
     """
 
-    since: ClassVar[int] = INTENTS_VERSION
-
     intent: IntentId
     repository: RepositoryName
     member: Label
@@ -31,8 +28,6 @@ class OpenIntent(Command, frozen=True):
 
 class EndIntents(Command, frozen=True):
     """A command that ends intents. Their member has recorded every blob that it acknowledged under them."""
-
-    since: ClassVar[int] = INTENTS_VERSION
 
     intents: Annotated[tuple[IntentId, ...], Meta(max_length=MAX_ENDED_INTENTS)]
 
@@ -43,8 +38,6 @@ class RecordPendingBlob(Command, frozen=True):
     The member had applied the log up to `after_index` when it accepted the blob. The command is SUPERSEDED if the blob
     has been deleted from the repository since then, or if the intent has ended. It is therefore safe to repeat.
     """
-
-    since: ClassVar[int] = INTENTS_VERSION
 
     intent: IntentId
     after_index: Index

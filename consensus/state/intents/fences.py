@@ -10,7 +10,7 @@ from typing import Any
 
 from consensus.model.names import Digest
 from consensus.state.context import ApplyContext
-from consensus.state.intents.commands import INTENTS_VERSION, RecordPendingBlob
+from consensus.state.intents.commands import RecordPendingBlob
 
 _ADD = (
     "INSERT INTO intent_fences SELECT id, ?2, ?3 FROM repositories r"
@@ -25,8 +25,7 @@ _IS_CURRENT = (
 
 def add_fence(ctx: ApplyContext, repository: int, digest: Digest) -> None:
     """Supersede the pending records of a blob that the current entry deletes from a repository."""
-    if ctx.cluster_version >= INTENTS_VERSION:
-        ctx.write(_ADD, repository, digest.packed, ctx.index)
+    ctx.write(_ADD, repository, digest.packed, ctx.index)
 
 
 def is_superseded(rows: Callable[..., list[Any]], record: RecordPendingBlob) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.intents.commands import INTENTS_VERSION, RecordPendingBlob
+from consensus.state.intents.commands import RecordPendingBlob
 from consensus.state.intents.fences import is_superseded
 from consensus.state.view import ReadTxn
 
@@ -61,6 +61,4 @@ def is_current(txn: ReadTxn, record: RecordPendingBlob) -> bool:
 
 
 def _select(txn: ReadTxn, query: str, *values: str) -> list[Intent]:
-    if txn.cluster_version < INTENTS_VERSION:
-        return []
     return list(map(Intent._make, txn.rows(query, *values)))

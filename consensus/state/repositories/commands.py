@@ -6,14 +6,13 @@ a conflict.
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 from msgspec import Meta
 
 from consensus.model.names import RepositoryName
 from consensus.state.commands import Command, Index, Label
 
-REPOSITORIES_VERSION = 11
 MAX_DESCRIPTION_CHARACTERS = 200
 MAX_README_CHARACTERS = 30_000  # At four bytes each, they fit in one command.
 
@@ -28,8 +27,6 @@ class RenameRepository(Command, frozen=True):
         max_cost: The caller's limit on `rename_cost`, if it has one. A higher cost is a conflict.
         needs_unused_target: Whether deleted images or a description under the new name are a conflict.
     """
-
-    since: ClassVar[int] = REPOSITORIES_VERSION
 
     repository: RepositoryName
     repository_id: Index
@@ -48,8 +45,6 @@ class DeleteRepository(Command, frozen=True):
     The result has `created` set if that completed the deletion.
     """
 
-    since: ClassVar[int] = REPOSITORIES_VERSION
-
     repository: RepositoryName
     repository_id: Index
 
@@ -60,8 +55,6 @@ class RestoreRepository(Command, frozen=True):
     The result lists the tags and manifests that were skipped, and has `created` set if this was the last batch.
     """
 
-    since: ClassVar[int] = REPOSITORIES_VERSION
-
     repository: RepositoryName
     deletion: Index
     sparse: bool = False
@@ -69,8 +62,6 @@ class RestoreRepository(Command, frozen=True):
 
 class DescribeRepository(Command, frozen=True):
     """A command that sets the description and the README of a repository that has manifests. None keeps a text."""
-
-    since: ClassVar[int] = REPOSITORIES_VERSION
 
     repository: RepositoryName
     description: Annotated[str, Meta(max_length=MAX_DESCRIPTION_CHARACTERS)] | None = None

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 from consensus.model.manifest import MAX_INTEGER
-from consensus.state.repositories.commands import REPOSITORIES_VERSION
 
 RENAMED_TO = "renamed to "
 RENAMED_FROM = "renamed from "
@@ -29,9 +28,6 @@ _IS_REMOVAL_KEPT = f"SELECT entry < {_REMOVAL_ENTRY} FROM events ORDER BY cursor
 
 
 class _State(Protocol):
-    @property
-    def cluster_version(self) -> int: ...
-
     def rows(self, query: str, *values: object) -> list[Any]: ...
 
 
@@ -54,12 +50,12 @@ class NameTimes(NamedTuple):
 def is_removed(state: _State, repository: int) -> bool:
     """Return whether a repository has had no manifest since its deletion or rename. `tags_mod_index` covers this."""
     query = "SELECT 1 FROM repositories WHERE id = ? AND is_removed"
-    return state.cluster_version >= REPOSITORIES_VERSION and bool(state.rows(query, repository))
+    return bool(state.rows(query, repository))
 
 
 def successor(state: _State, name: str) -> str | None:
     """Return the name that a removed repository got, "" if it was deleted, or None if the event has been trimmed."""
-    if renames := _renames(state, _REMOVING_RENAME, name, name):
+    if renames := state.rows(_REMOVING_RENAME, name, name):
         _, _, detail = renames[0]
         return detail.removeprefix(RENAMED_TO)
     return "" if state.rows(_IS_REMOVAL_KEPT, name) == [(1,)] else None
@@ -68,7 +64,7 @@ def successor(state: _State, name: str) -> str | None:
 def name_periods(state: _State, name: str) -> Iterator[NamePeriod]:
     """Yield the current name of a repository and then its former ones, newest first."""
     before = MAX_INTEGER
-    while renames := _renames(state, _BEFORE, name, before, 1):
+    while renames := state.rows(_BEFORE, name, before, 1):
         ((cursor, _, detail),) = renames
         yield NamePeriod(name, cursor, before)
         if detail.startswith(RENAMED_TO):  # The earlier events of this name belong to another repository.
@@ -90,13 +86,13 @@ def name_times(state: _State, name: str) -> Iterator[NameTimes]:
 
 def renamed_since(state: _State, name: str, time_ms: int) -> dict[str, int]:
     """Return the first repositories that lost `name` after a time: the `until_ms` of each, by its current name."""
-    renames = _renames(state, _MOVES_SINCE, name, time_ms - _MAX_SKEW_MS, _MAX_RECENT_NAMES)
+    renames = state.rows(_MOVES_SINCE, name, time_ms - _MAX_SKEW_MS, _MAX_RECENT_NAMES)
     return {current_name(state, name, cursor - 1): renamed_ms + _MAX_SKEW_MS for cursor, renamed_ms, _ in renames}
 
 
 def current_name(state: _State, name: str, cursor: int) -> str:
     """Return the present name of the repository that was called `name` at the event `cursor`."""
-    while renames := _renames(state, _NEXT_NAME, name, cursor):
+    while renames := state.rows(_NEXT_NAME, name, cursor):
         ((cursor, _, detail),) = renames
         name = detail.removeprefix(RENAMED_TO)
     return name
@@ -106,13 +102,9 @@ def names_since(state: _State, name: str, time_ms: int) -> list[str]:
     """Return `name`, and then the names to which its content may have moved since a Unix time in milliseconds."""
     names = [name]
     for known in names:
-        for _, renamed_ms, detail in _renames(state, _BEFORE, known, MAX_INTEGER, _MAX_RECENT_NAMES):
+        for _, renamed_ms, detail in state.rows(_BEFORE, known, MAX_INTEGER, _MAX_RECENT_NAMES):
             target = detail.removeprefix(RENAMED_TO)
             has_moved = target != detail and renamed_ms >= time_ms - _MAX_SKEW_MS
             if has_moved and target not in names and len(names) < _MAX_RECENT_NAMES:
                 names.append(target)  # noqa: B909
     return names
-
-
-def _renames(state: _State, query: str, *values: object) -> list[tuple[int, int, str]]:
-    return state.rows(query, *values) if state.cluster_version >= REPOSITORIES_VERSION else []

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from consensus.model.project_limits import ProjectLimits, QuotaLimits
-from consensus.model.projects import PROJECTS_VERSION, project_of
+from consensus.model.projects import project_of
 from consensus.model.rules import Violation
 from consensus.state import blobs, commands
 from consensus.state.commands import Command, CommandResult, ResultReason
@@ -43,10 +43,10 @@ def apply_within_rules(
         return handler(ctx, command)
 
     rules = ctx.rules()
-    if not rules and (is_deletion or ctx.cluster_version < PROJECTS_VERSION):
+    if not rules and is_deletion:
         return handler(ctx, command)
 
-    source = LimitSource(ctx.connection, ctx.cluster_version, ctx.project_limits(), ctx.actor.name)
+    source = LimitSource(ctx.connection, ctx.project_limits(), ctx.actor.name)
     limits: list[tuple[str, QuotaLimits]] = []  # Two repositories of one project can have different limits.
     for repository in targets:
         limits += source.of(repository, rules.quotas.of(repository)).items()
@@ -101,18 +101,17 @@ def _missing_project(ctx: ApplyContext, projects: ProjectLimits, targets: list[s
 
 def _growing_repositories(ctx: ApplyContext, command: Command) -> list[str]:
     """Return the sorted repositories to which a command can add. Retention and purges check the rules themselves."""
-    checks_blobs = ctx.cluster_version >= PROJECTS_VERSION
     match command:
         case commands.PutManifest() | commands.PutStagedManifest() | commands.RestoreImages() | RecordPendingBlob():
             return [command.repository.value]
         case commands.RecordBlobs(create_links=True) | commands.MountBlob() | commands.MountBlobIfUnchanged():
-            return [command.repository.value] if checks_blobs else []
+            return [command.repository.value]
         case RestoreRepository() | DescribeRepository():
             return [command.repository.value]
         case RenameRepository():
             return [command.target.value]
         case commands.MoveTags():
-            return sorted({move.repository.value for move in command.moves if move.target or not checks_blobs})
+            return sorted({move.repository.value for move in command.moves if move.target})
         case commands.PromoteImages():
             return sorted({image.target.value for image in command.images})
     return []

@@ -40,7 +40,7 @@ class HistoryUsage(NamedTuple):
 
 
 def add_events(ctx: ApplyContext, count: int) -> None:
-    """Count events for the share of the current command. The cluster version must be at least PROJECTS_VERSION."""
+    """Count events for the share of the current command."""
     ctx.write(_ADD, ctx.proposed_ms // _DAY_MS, ctx.actor.share, count, ctx.proposed_ms)
 
 

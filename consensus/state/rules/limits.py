@@ -7,41 +7,30 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from consensus.model.project_limits import ProjectLimits, QuotaLimits, limits_of_quota
-from consensus.model.projects import PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.projects import project_of, repositories_of
 from consensus.model.rules import Quota
 from consensus.state.context import creator_of_new_project
 
-_PROJECT = "SELECT initial_repositories, initial_metadata_bytes, creator_quota FROM quotas WHERE name = ?"
+_CREATOR = "SELECT creator_quota FROM quotas WHERE name = ?"
 
 
 class LimitSource(NamedTuple):
     """The state from which limits derive. `account` adds the content, and is charged for a project that it starts."""
 
     connection: sqlite3.Connection
-    cluster_version: int
     projects: ProjectLimits
     account: str = ""
 
     def of(self, repository: str, quotas: Mapping[str, Quota]) -> dict[str, QuotaLimits]:
         """Return a repository's limits, by the name under which the usage is counted. `quotas` are its own."""
-        limits = {name: self.of_quota(quota) for name, quota in quotas.items()}
-        if self.cluster_version < PROJECTS_VERSION:
-            return limits
+        limits = {name: limits_of_quota(quota) for name, quota in quotas.items()}
 
         project = project_of(repository)
         name = repositories_of(project)
-        row = self.connection.execute(_PROJECT, (name,)).fetchone()
-        if row is None:
-            row = 0, 0, creator_of_new_project(self.connection, self.projects, project, self.account)
-        initial_repositories, initial_metadata_bytes, creator = row
+        row = self.connection.execute(_CREATOR, (name,)).fetchone()
+        creator = row[0] if row else creator_of_new_project(self.connection, self.projects, project, self.account)
 
-        limits[name] = self.projects.of(repository, initial_repositories, initial_metadata_bytes)
+        limits[name] = self.projects.of(repository)
         if creator:
             limits[creator] = self.projects.of_creator()
         return limits
-
-    def of_quota(self, quota: Quota) -> QuotaLimits:
-        """Return the limits of a Quota at this cluster version."""
-        if self.cluster_version < PROJECTS_VERSION:
-            return QuotaLimits(quota.max_bytes, quota.max_tags)
-        return limits_of_quota(quota)

@@ -4,8 +4,8 @@
 (see `consensus/db/schema.sql`). Uploaded blobs that no manifest references, and deleted manifests, are not counted.
 Gateways limit their blobs separately, with `pending_blobs` and `Usage.deleted_bytes`.
 
-From cluster version 11 on, a quota also counts repositories and metadata (see `consensus.db.usage_schema`), and every
-project is counted like a quota with the name `PROJECT/**`.
+A quota also counts repositories and metadata (see `consensus.db.metadata_prices`), and every project is counted like a
+quota with the name `PROJECT/**`.
 """
 
 from __future__ import annotations
@@ -18,11 +18,9 @@ import msgspec
 from consensus.model import globs
 from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
-from consensus.model.projects import PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.projects import project_of, repositories_of
 from consensus.model.rules import Quota, Rules, Violation
 from consensus.state.context import ApplyContext, add_to_quota
-
-PENDING_BLOBS_VERSION = 11
 
 _COUNT = " ON CONFLICT DO UPDATE SET uses = uses + 1"
 _ADD_BLOBS = (
@@ -70,16 +68,17 @@ class Usage(NamedTuple):
 
 
 def usage(connection: sqlite3.Connection, name: str) -> Usage:
-    """Return the usage of a quota. Before cluster version 11, its repositories, metadata and deleted bytes are 0."""
-    row = connection.execute("SELECT * FROM quotas WHERE name = ?", (name,)).fetchone()
-    if row is None:
-        return Usage()
-    _, _, *counters = row  # The columns after the id and the name depend on the cluster version.
-    return Usage(*counters[: len(Usage._fields)])
+    """Return the usage of a quota."""
+    query = (
+        "SELECT size_bytes, logical_bytes, tags, used_repositories, metadata_bytes, deleted_bytes FROM quotas"
+        " WHERE name = ?"
+    )
+    row = connection.execute(query, (name,)).fetchone()
+    return Usage(*row) if row else Usage()
 
 
 def project_usage(connection: sqlite3.Connection, project: str) -> Usage:
-    """Return the usage of a project. It is zero if the project has no repository, or before cluster version 11."""
+    """Return the usage of a project. It is zero if the project has no repository."""
     return usage(connection, repositories_of(project))
 
 
@@ -110,8 +109,7 @@ def is_manifest_counted(connection: sqlite3.Connection, name: str, manifest: Dig
 def pending_blobs(connection: sqlite3.Connection, name: str, limit: int) -> list[tuple[bytes, int]]:
     """Return the packed digests and sizes of up to `limit` blobs that wait for a manifest in a quota's repositories.
 
-    A blob appears once for each repository. Its size is 0 if the quota already counts it. The cluster version must be
-    at least PENDING_BLOBS_VERSION.
+    A blob appears once for each repository. Its size is 0 if the quota already counts it.
     """
     query = (
         "SELECT b.digest, iif(i.uses > 0, 0, b.size_bytes) FROM quotas q"
@@ -204,8 +202,6 @@ def write_project(ctx: ApplyContext, name: str, old_spec: bytes | None, new_spec
 
 
 def _release_from_creator(ctx: ApplyContext, project_quota: str) -> None:
-    if ctx.cluster_version < PROJECTS_VERSION:
-        return
     query = "SELECT metadata_bytes, creator_quota FROM quotas WHERE name = ? AND creator_quota IS NOT NULL"
     for metadata_bytes, creator in ctx.rows(query, project_quota):
         ctx.write("UPDATE quotas SET metadata_bytes = metadata_bytes - ? WHERE name = ?", metadata_bytes, creator)

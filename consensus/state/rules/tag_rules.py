@@ -6,7 +6,7 @@ import sqlite3
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from consensus.model.rules import COSIGN_SUFFIXES, DIGEST_TAG_VERSION, Rules, TagChange, Violation, attachment_subject
+from consensus.model.rules import COSIGN_SUFFIXES, Rules, TagChange, Violation, attachment_subject
 from consensus.state import reachability
 from consensus.state.context import repository_id_of
 
@@ -23,17 +23,12 @@ class ChangedTag(NamedTuple):
     source: str = ""
 
 
-def check_digest_tag(
-    connection: sqlite3.Connection, rules: Rules, cluster_version: int, tag: ChangedTag
-) -> Violation | None:
+def check_digest_tag(connection: sqlite3.Connection, rules: Rules, tag: ChangedTag) -> Violation | None:
     """Return the first rule that forbids a change to a tag of the form `sha256-<hex>`, with or without a suffix.
 
     A target that the repository does not have yet is assumed to be an attachment. The state machine stores a manifest
     before it sets a tag, so only the early checks of gateways make this assumption.
     """
-    if cluster_version < DIGEST_TAG_VERSION:
-        return None
-
     repository = repository_id_of(connection, tag.repository)
     source = repository_id_of(connection, tag.source) if tag.source else repository
     row = connection.execute(_CURRENT_TARGET, (repository, tag.name)).fetchone()

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from consensus.db.usage_schema import REFERENCE_BYTES
-from consensus.model.projects import PROJECTS_VERSION
+from consensus.db.metadata_prices import REFERENCE_BYTES
 from consensus.state import events, resources
 from consensus.state.commands import CommandResult
 from consensus.state.context import ApplyContext, find_content, find_repository
@@ -31,17 +30,12 @@ _ASSIGN = (
 _FINISH = "DELETE FROM jobs WHERE digest = ? AND kind = ? AND scanner = ? AND repository = ?"
 _TOUCH = "UPDATE repositories SET changed_index = ? WHERE id IN (SELECT repository FROM manifests WHERE content = ?)"
 _OWN_PACKAGES = "SELECT url, id FROM image_packages CROSS JOIN packages ON id = package WHERE content = ?"
+# A result counts as the metadata of one repository. It is never refused.
 _RECORD_LAYER = (
-    "INSERT OR REPLACE INTO layer_results (blob, body) SELECT id, ? FROM blobs WHERE digest = ?"
-    " AND EXISTS (SELECT 1 FROM links WHERE blob = id)"
-)
-_RECORD_RESULT = "INSERT OR REPLACE INTO job_results (content, kind, scanner, body, time_ms) VALUES (?, ?, ?, ?, ?)"
-# From cluster version 11 on, a result counts as the metadata of one repository. It is never refused.
-_RECORD_CHARGED_LAYER = (
     "INSERT OR REPLACE INTO layer_results (blob, body, repository, charged_bytes) SELECT id, ?1, repository, length(?1)"
     " FROM blobs CROSS JOIN links ON blob = id WHERE digest = ?2 ORDER BY repository LIMIT 1"
 )
-_RECORD_CHARGED_RESULT = (
+_RECORD_RESULT = (
     "INSERT OR REPLACE INTO job_results (content, kind, scanner, body, time_ms, repository, charged_bytes)"
     " VALUES (?, ?, ?, ?, ?, ?, ?)"
 )
@@ -70,10 +64,7 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
             charged_bytes += _set_packages(ctx, stored.id, set(command.packages))
 
         row = (stored.id, job.kind.value, job.scanner, command.body, ctx.proposed_ms)
-        if ctx.cluster_version < PROJECTS_VERSION:
-            ctx.write(_RECORD_RESULT, *row)
-        else:
-            ctx.write(_RECORD_CHARGED_RESULT, *row, find_repository(ctx, job.repository), charged_bytes)
+        ctx.write(_RECORD_RESULT, *row, find_repository(ctx, job.repository), charged_bytes)
         ctx.write(_TOUCH, ctx.index, stored.id)
         _record(ctx, command.notices)
     return ctx.done(ctx.index)
@@ -81,8 +72,7 @@ def finish_job(ctx: ApplyContext, command: FinishJob) -> CommandResult:
 
 def record_layer(ctx: ApplyContext, command: RecordLayer) -> CommandResult:
     """Store the result if a repository has the blob."""
-    query = _RECORD_LAYER if ctx.cluster_version < PROJECTS_VERSION else _RECORD_CHARGED_LAYER
-    ctx.write(query, command.body, command.digest.packed)
+    ctx.write(_RECORD_LAYER, command.body, command.digest.packed)
     return ctx.done(ctx.index)
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.commands import Command, Index, Label, OptionalLabel, TimeMs
 
 DAY_MS = 86_400_000
@@ -47,8 +46,6 @@ class RecordUsage(Command, frozen=True):
     With this batch, the state has everything that the file received from `since_ms` to `until_ms`.
     """
 
-    since: ClassVar[int] = PROJECTS_VERSION
-
     source: Label
     sequence: Index
     member: OptionalLabel
@@ -61,8 +58,6 @@ class RecordUsage(Command, frozen=True):
 
 class TrimUsage(Command, frozen=True):
     """A command that deletes some of the counts before `first_day`, and records that sources have left the cluster."""
-
-    since: ClassVar[int] = PROJECTS_VERSION
 
     first_day: Day
     ended_sources: Annotated[tuple[Label, ...], Meta(max_length=MAX_COUNTS)]

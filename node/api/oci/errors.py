@@ -39,7 +39,6 @@ An exception class that is not listed uses the rule of its nearest base class.
     ├── ManifestInUse           405 DENIED, lists the tags
     ├── MediaTypeConflict       409 MANIFEST_INVALID, lists the tags
     ├── TooManyReferences       400 UNSUPPORTED
-    ├── UpgradeUnfinished       400 UNSUPPORTED
     ├── UploadUnknown           404 BLOB_UPLOAD_UNKNOWN
     ├── UploadOutOfOrder        416 BLOB_UPLOAD_INVALID, Range, Location
     ├── UploadLengthMismatch    400 SIZE_INVALID
@@ -199,7 +198,6 @@ RULES: dict[type[BaseException], ErrorRule] = {
     errors.ManifestInUse: ErrorRule(405, "DENIED"),
     errors.MediaTypeConflict: ErrorRule(409, "MANIFEST_INVALID"),
     errors.TooManyReferences: ErrorRule(400, "UNSUPPORTED"),
-    errors.UpgradeUnfinished: ErrorRule(400, "UNSUPPORTED"),
     errors.UploadUnknown: ErrorRule(404, "BLOB_UPLOAD_UNKNOWN"),
     errors.UploadOutOfOrder: ErrorRule(416, "BLOB_UPLOAD_INVALID"),
     errors.UploadLengthMismatch: ErrorRule(400, "SIZE_INVALID"),

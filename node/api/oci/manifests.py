@@ -12,17 +12,15 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
-from consensus.model.tag_order import TAG_ORDER_VERSION
 from consensus.proposer import current_actor
 from consensus.state.commands import SourceTime
 from consensus.state.view import ManifestView
 from node.access import Action
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context
-from node.api.oci.mirrors import has_mirror_header
 from node.api.oci.preconditions import entity_tag, is_fresh, parse_condition, require_match
 from node.api.oci.upstreams import is_helm, may_be_pushing, precedes_push, skips_existing_images, upstreams_for
-from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpgradeUnfinished, UpstreamUnavailable
+from node.errors import ContentTooLarge, ImageRefused, ManifestUnknown, UpstreamUnavailable
 from node.http.errors import (
     BodyTimeout,
     ClientClosedRequest,
@@ -178,10 +176,6 @@ def _source_time(context: Context, request: Request, repository: RepositoryName)
     time_ms = parse_time(text)
     if time_ms is None:
         raise MalformedRequest(f'invalid {TAG_TIME_HEADER} header: expected an RFC 3339 time or "unknown"')
-    if context.registry.cluster_version() < TAG_ORDER_VERSION:
-        if has_mirror_header(request):  # A mirror must keep working while its target is upgraded.
-            return None
-        raise UpgradeUnfinished("importing a tag with its time", TAG_ORDER_VERSION)
 
     if request.header(b"if-match"):
         request.caller.authorize(Action.DELETE, repository.value)

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.model.globs import END, literal_prefix
-from consensus.model.projects import PROJECTS_VERSION, split_name
+from consensus.model.projects import split_name
 from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
 
@@ -156,10 +156,6 @@ class WorkloadIdentity(ResourceSpec, frozen=True):
             raise ValueError(f"{missing} is required, unless both audience and claims are left out")
         if self.claims:
             self._check_claims()
-
-    def needed_version(self) -> int:
-        """Return the version that introduced projects, if the identity only registers its issuer for them."""
-        return 0 if self.claims else PROJECTS_VERSION
 
     def _check_claims(self) -> None:
         if owner_claims := _OWNER_CLAIMS.get(self.issuer):

@@ -37,5 +37,5 @@ def require_known_sender(provider: str, redirect_uri: str, iss: str) -> None:
     if not iss and not location.endswith(OWN_PATH_SUFFIX.format(name=provider)):
         raise InvalidCredentials(
             f"the authorization code may be from another identity provider than {provider}, because the parameter iss "
-            "is missing. If you use the CLI of release 0.10, upgrade it or add --device."
+            "is missing"
         )

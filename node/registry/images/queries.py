@@ -12,7 +12,6 @@ from consensus.db.damage import verified_manifest
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, Tag
 from consensus.state import reachability
-from consensus.state.manifests import ORIGINAL_PUSH_VERSION
 from consensus.state.view import ReadTxn
 
 
@@ -53,13 +52,11 @@ def index_body(txn: ReadTxn, digest: Digest) -> bytes | None:
 
 def manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> ManifestRow | None:
     """Return a manifest, or None if the repository does not have it. Raises ManifestDamaged."""
-    has_first_push = txn.cluster_version >= ORIGINAL_PUSH_VERSION
-    push_time = "coalesce(nullif(m.first_ms, 0), m.time_ms)" if has_first_push else "m.time_ms"
     query = (
-        "SELECT c.id, m.media_type, m.subject, {push_time}, c.bytes FROM contents c"
+        "SELECT c.id, m.media_type, m.subject, coalesce(m.first_ms, m.time_ms), c.bytes FROM contents c"
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
     )
-    rows = txn.query(query.format(push_time=push_time), repository, digest.packed)
+    rows = txn.query(query, repository, digest.packed)
     if not rows:
         return None
 

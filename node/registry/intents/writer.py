@@ -16,7 +16,7 @@ from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
 from consensus.state.cluster import get_membership
 from consensus.state.commands import Actor, BlobDescriptor, Command
-from consensus.state.intents.commands import INTENTS_VERSION, OpenIntent, RecordPendingBlob
+from consensus.state.intents.commands import OpenIntent, RecordPendingBlob
 from consensus.state.intents.queries import fence_index, intents_on
 from consensus.state.view import ReadTxn
 from consensus.system.backoff import Backoff
@@ -135,7 +135,7 @@ class IntentWriter:
 
     def _may_hold_intent(self, repository: RepositoryName, txn: ReadTxn) -> bool:
         """Return whether the repository's blobs may be acknowledged early. Durable copies need recorded blobs."""
-        if txn.cluster_version < INTENTS_VERSION or get_membership(txn) is None:
+        if get_membership(txn) is None:
             return False
         return not self._holder.is_stepping_down(txn) and durability_policy(txn, repository) is None
 

@@ -194,7 +194,7 @@ class BucketStore(NodeStore):
         """Delete the links and the data objects of blobs.
 
         The deletion markers come first, so that later pushes store a new copy, and a crash at any point loses nothing.
-        Release 0.10 ignores the markers, so the links are restored if a push has relied on them all the same.
+        The links of a blob are restored if it has come into use all the same.
         """
         links_by_blob = await self._run(self._links_of_each(digests))
         links = [link for blob_links in links_by_blob for link in blob_links]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import socket
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
@@ -19,8 +18,6 @@ from chaos.drills.probes import Attempt, CanaryImage, ProbeKind
 from chaos.drills.report import earlier_runs, summarize, write_reports
 from chaos.drills.routing import Move, Route
 from chaos.drills.spec import Drill, Fault, Objectives
-from chaos.drills.targets import Target
-from node.client.api import ApiClient
 from node.features.operations.drills.schemas import DrillFault, DrillObjective, DrillSummary
 
 pytestmark = pytest.mark.fast
@@ -182,16 +179,6 @@ def test_summary_fits_the_limits_of_the_api_and_omits_hooks() -> None:
     report = analyze(Drill(name="test", faults=(hook,)), run, "2026-01-01T00:00:00.000Z", TARGET)
     summary = msgspec.json.decode(msgspec.json.encode(summarize(report)), type=DrillSummary)
     assert summary.errors[0] == "aborted: a hook failed; see the runner's report"
-
-
-async def test_cluster_that_hangs_or_is_down_only_gives_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "RECORD_SECONDS", 0.2)
-    report = judge(leader_loss())
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        target = Target(ApiClient(f"http://127.0.0.1:{silent.getsockname()[1]}"))
-        assert await session.record_summary(target, report)
-    assert await session.record_summary(target, report)
-    target.close()
 
 
 def chart_of(run: RunRecord) -> ElementTree.Element:

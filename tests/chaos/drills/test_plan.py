@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from chaos.drills.diagnosis import find_diagnosis, is_repaired
-from chaos.drills.plan import Step, check_step, make_plan, require_cluster_version, require_healthy, select_regions
+from chaos.drills.plan import Step, check_step, make_plan, require_healthy, select_regions
 from chaos.drills.spec import Action, ClusterNotReady, Fault, InvalidDrill, find_drill, load_drill
 from node.features.operations.members.status import ClusterStatus, MemberRow
 from node.features.operations.regions.api import RegionList
@@ -71,13 +71,6 @@ def with_check(status: ClusterStatus, region: str, result: CheckResult) -> Clust
 async def test_clock_jump_is_refused_outside_the_lab(kind: str) -> None:
     with pytest.raises(InvalidDrill, match="runs only in the lab"):
         await make_plan(load_drill(find_drill("clock-jump")), Mock(kind=kind), "canary")
-
-
-def test_partial_failures_are_refused_during_an_upgrade() -> None:
-    status = replace(cluster("us", "eu", "ap"), cluster_version=10)
-    require_cluster_version(load_drill(find_drill("partition")), status)
-    with pytest.raises(InvalidDrill, match="needs cluster version 11, but the cluster has version 10"):
-        require_cluster_version(load_drill(find_drill("store-outage")), status)
 
 
 def test_drill_does_not_start_while_a_check_fails() -> None:

@@ -16,7 +16,7 @@ from chaos.simulation.plan import draw
 from chaos.simulation.world import open_world
 from consensus.model.members import Member, Membership
 from consensus.raft.core import RaftTiming
-from consensus.raft.storage import FIRST_MEMBERSHIP, MEMBERSHIP, NO_OP
+from consensus.raft.storage import MEMBERSHIP, NO_OP
 from tests.support.seeds import SEED
 
 MAX_SEEDS = 150  # A disabled guard must be detected within this many seeds.
@@ -78,7 +78,7 @@ def test_learner_that_caught_up_from_a_snapshot_may_be_promoted() -> None:
 
     checker = RaftChecker("ab")
     checker.members.on_start("b", "id-b")
-    checker.members.on_new_entry((FIRST_MEMBERSHIP + with_learner.encode(), 2, 0), prev_term=0)
+    checker.members.on_new_entry((MEMBERSHIP + with_learner.encode(), 2, 0), prev_term=0)
     checker.members.on_new_entry((NO_OP, 3, 1), prev_term=0)
     checker.members.on_commit(3, 1)
     with pytest.raises(InvariantViolation, match="new voters have caught up"):

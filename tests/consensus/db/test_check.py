@@ -15,7 +15,7 @@ from consensus.db.check import StateCheck, read_check
 from consensus.db.hash import log_hash_at
 from consensus.log.port import Entry
 from consensus.state.codec import encode
-from consensus.state.commands import CheckState, Command, Envelope, RaiseClusterVersion, RegisterProposer
+from consensus.state.commands import CheckState, Command, Envelope, RegisterProposer
 from consensus.state.view import StateReader
 from tests.support.consensus.state_node import open_state, put, snapshot_of
 from tests.support.waiting import eventually
@@ -29,9 +29,7 @@ def entry(index: int, command: Command) -> Entry:
 
 LOG = [
     Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("test")))),
-    entry(2, put(b"before the upgrade", "v1")),
-    entry(3, RaiseClusterVersion(11)),
-    *(entry(index, put(b"%d" % index, "v1")) for index in range(4, CHECK_INDEX)),
+    *(entry(index, put(b"%d" % index, "v1")) for index in range(2, CHECK_INDEX)),
     entry(CHECK_INDEX, CheckState()),
     *(entry(index, put(b"%d" % index, "v1")) for index in range(CHECK_INDEX + 1, LAST_INDEX)),
     Entry(LAST_INDEX, b"", is_noop=True),

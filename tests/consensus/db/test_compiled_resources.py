@@ -18,11 +18,10 @@ from consensus.model import globs
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.model.rules import IMMUTABILITY_KIND, ImmutabilityRule, Rules
 from consensus.state.codec import encode
-from consensus.state.commands import Command, Envelope, RaiseClusterVersion, ResourceWrite, WriteResources
+from consensus.state.commands import Command, Envelope, ResourceWrite, WriteResources
 from consensus.state.context import ApplyContext
 from consensus.state.resources import list_resources, write_resources
 from consensus.state.view import ReadTxn
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.state_node import StateNode, put, snapshot_of
 
 NAMES = ("one", "two", "r/one", "r/two", "s/one", "r/nested/one")
@@ -37,7 +36,7 @@ WRITES = st.dictionaries(st.sampled_from(NAMES), st.none() | SPECS, min_size=1, 
 )
 # A push that moves the tag is rolled back if a rule protects it.
 PUSHES = st.sampled_from([put(b"first", "v1"), put(b"second", "v1")])
-COMMANDS = st.one_of(WRITES, WRITES, PUSHES, st.just(RaiseClusterVersion(MAX_CLUSTER_VERSION)))
+COMMANDS = st.one_of(WRITES, WRITES, PUSHES)
 STEPS = st.tuples(st.lists(COMMANDS, min_size=1, max_size=3), st.sampled_from(["apply", "apply", "fail", "snapshot"]))
 
 
@@ -78,8 +77,8 @@ def read_stored(node: StateNode) -> list[StoredResource]:
 def test_updated_index_equals_a_fresh_one(steps: list[tuple[tuple[list[Command], str], bool]]) -> None:
     with (
         tempfile.TemporaryDirectory() as directory,
-        closing(StateNode(Path(directory, "node"), cluster_version=INITIAL_CLUSTER_VERSION)) as node,
-        closing(StateNode(Path(directory, "leader"), cluster_version=INITIAL_CLUSTER_VERSION)) as leader,
+        closing(StateNode(Path(directory, "node"))) as node,
+        closing(StateNode(Path(directory, "leader"))) as leader,
     ):
         earlier: list[tuple[Rules, list[StoredResource]]] = []
         for (commands, how), is_checked in steps:
@@ -120,15 +119,6 @@ def test_changes_of_an_unfinished_entry_are_not_cached(node: StateNode) -> None:
     write_resources(ctx, rule("r/two", "r/**"))
     assert list(ctx.rules().immutability.all) == ["r/one", "r/two"]
     ctx.write("RELEASE command")
-
-
-def test_deletion_just_before_the_upgrade_is_noticed(tmp_path: Path) -> None:
-    with closing(StateNode(tmp_path, cluster_version=INITIAL_CLUSTER_VERSION)) as node:
-        node.apply(rule("r/one", "r/**"))
-        assert node.views.read(ReadTxn.rules).immutability.all
-        node.apply(rule("r/one", None))
-        node.apply(RaiseClusterVersion(MAX_CLUSTER_VERSION))
-        assert not node.views.read(ReadTxn.rules).immutability.all
 
 
 def test_change_reads_and_decodes_nothing_of_other_projects(node: StateNode) -> None:

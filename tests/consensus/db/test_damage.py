@@ -157,7 +157,7 @@ def test_no_snapshot_is_taken_of_a_damaged_state(directory: Path, tmp_path: Path
 
 
 @each_damage
-def test_damaged_snapshot_from_an_older_release_is_rejected(directory: Path, part: str) -> None:
+def test_damaged_snapshot_is_rejected(directory: Path, part: str) -> None:
     DAMAGES[part](directory)
     path = damage.database_in(directory)
     with pytest.raises(SnapshotDamaged, match="not a valid database"):

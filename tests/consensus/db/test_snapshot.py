@@ -106,7 +106,6 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, SnapshotMeta
 def test_metadata_describes_the_snapshot_file(sample: tuple[Path, SnapshotMeta]) -> None:
     path, metadata = sample
     assert (metadata.cluster_id, metadata.applied, metadata.term) == (CLUSTER, 2000, 7)
-    assert metadata.schema_version == files.SCHEMA_VERSION
     content = path.read_bytes()
     assert metadata.size_bytes == len(content) > 2 * CHUNK_BYTES
     for offset in range(0, len(content), CHUNK_BYTES):
@@ -176,12 +175,10 @@ def test_metadata_must_match_the_snapshot_name(sample: tuple[Path, SnapshotMeta]
 # Verifying
 
 
-def test_snapshot_of_another_cluster_or_schema_is_rejected(sample: tuple[Path, SnapshotMeta]) -> None:
+def test_snapshot_of_another_cluster_is_rejected(sample: tuple[Path, SnapshotMeta]) -> None:
     path, metadata = sample
     with pytest.raises(SnapshotRejected, match="this node belongs to cluster other"):
         snapshot.verify(path, metadata, "other")
-    with pytest.raises(SnapshotRejected, match="schema 99"):
-        snapshot.verify(path, dataclasses.replace(metadata, schema_version=99), CLUSTER)
 
 
 @pytest.mark.parametrize("position", [0, 5000, -1])

@@ -32,4 +32,3 @@ def test_older_rule_keeps_its_meaning_and_its_encoding() -> None:
     rule = msgspec.json.decode(stored, type=ResidencyRule)
     assert rule.denied.among(REGIONS) == {"us"}
     assert msgspec.json.encode(rule) == stored
-    assert rule.needed_version() == 0

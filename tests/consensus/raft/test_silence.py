@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.model.members import EtcdTarget
-from consensus.raft.election import MEMBERSHIP_SETTLE_SECONDS, SILENCE_VERSION
+from consensus.raft.election import MEMBERSHIP_SETTLE_SECONDS
 from consensus.transport.port import Message
 from tests.support.raft.simulated_cluster import (
     BOOTTIME_OFFSET_SECONDS,
@@ -22,15 +22,9 @@ from tests.support.raft.simulated_cluster import (
 def cluster(tmp_path: Path) -> Iterator[SimulatedCluster]:
     """An idle cluster whose leader is `a`, and whose membership has long been unchanged."""
     with simulated_cluster(tmp_path, bootstrap="a") as cluster:
-        set_cluster_version(cluster, SILENCE_VERSION)
         assert cluster.wait_for_roles() is cluster.members["a"]
         cluster.run(MEMBERSHIP_SETTLE_SECONDS)
         yield cluster
-
-
-def set_cluster_version(cluster: SimulatedCluster, version: int) -> None:
-    for member in cluster.members.values():
-        member.core.cluster_version = lambda: version
 
 
 def boottime(cluster: SimulatedCluster) -> float:
@@ -76,7 +70,6 @@ def test_restart_counts_as_a_contact(cluster: SimulatedCluster) -> None:
     cluster.run(5)
     restarted_at = boottime(cluster)
     cluster.start("b")
-    set_cluster_version(cluster, SILENCE_VERSION)
     assert elected_silence(cluster) == pytest.approx(restarted_at, abs=2 * STEP_SECONDS)
 
 
@@ -88,11 +81,6 @@ def test_vote_without_a_valid_silence_means_the_full_wait(cluster: SimulatedClus
         return True
 
     cluster.filter = replace_report
-    assert fail_over(cluster) is None
-
-
-def test_older_cluster_version_means_the_full_wait(cluster: SimulatedCluster) -> None:
-    set_cluster_version(cluster, SILENCE_VERSION - 1)
     assert fail_over(cluster) is None
 
 

@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from consensus.db import files
-from consensus.db.snapshot import SnapshotMeta, VerifiedSnapshot, verify
-from consensus.errors import LogUnavailable, VersionTooOld
+from consensus.db.snapshot import VerifiedSnapshot
+from consensus.errors import LogUnavailable
 from consensus.log.port import Entry, SnapshotTarget
 from consensus.model.members import Membership
 from consensus.proposer import Proposer
@@ -164,29 +164,6 @@ async def test_member_behind_the_compacted_log_installs_a_snapshot(members: Memb
     await members.stop("c")
     await members.start("c")  # The member must also restart from the installed snapshot.
     await members.wait_caught_up(*NAMES)
-    assert len(await members.hashes()) == 1
-
-
-async def test_stored_snapshot_from_before_the_initial_version_is_replaced(
-    members: Members, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    offered = []
-
-    def refuse_first(path: Path, metadata: SnapshotMeta, cluster_id: str) -> VerifiedSnapshot:
-        offered.append(metadata.applied)
-        if metadata.applied == offered[0]:
-            raise VersionTooOld("the data has cluster version 2")
-        return verify(path, metadata, cluster_id)
-
-    monkeypatch.setattr("consensus.snapshots.download.verify", refuse_first)
-    await members.stop("c")
-    await fill(members, "a", 0, 600)
-    await wait_for_compaction(members, "a", "b")
-    await members.start("c")
-    await until(lambda: offered)
-    await fill(members, "a", 600, 50)
-    await members.wait_caught_up(*NAMES)
-    assert offered.count(offered[0]) == 1
     assert len(await members.hashes()) == 1
 
 

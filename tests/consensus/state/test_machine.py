@@ -115,15 +115,6 @@ def test_state_of_another_cluster_is_rejected(directory: Path, state: StateMachi
         StateMachine.open(directory, "other")
 
 
-@pytest.mark.parametrize("version", [0, 1, 6, 99])
-def test_other_schema_version_is_rejected(directory: Path, state: StateMachine, version: int) -> None:
-    state.close()
-    rows(directory, f"UPDATE meta SET schema_version = {version}")
-    for open_state in (lambda: StateMachine.open(directory, "cluster"), lambda: StateReader(directory)):
-        with pytest.raises(StateRejected, match=f"schema {version}.* run the release that wrote the state"):
-            open_state()
-
-
 @pytest.mark.parametrize(
     "content",
     [b"", b"not a database", b"SQLite format 3\x00" + bytes(4080), b"\x00" * 8192],

@@ -135,10 +135,7 @@ def test_any_command_that_encodes_can_be_applied(
     entries: list[Entry], envelopes: list[tuple[Envelope[Command], int]]
 ) -> None:
     """The one exception is a cluster version that this build does not support, at which apply has to stop."""
-    entries = [
-        *entries,
-        Entry(len(entries) + 1, encode(Envelope(1, 999, 0, 0, RaiseClusterVersion(MAX_CLUSTER_VERSION)))),
-    ]
+    entries = list(entries)
     for sequence, (envelope, has_session) in enumerate(envelopes, 1000):
         command = envelope.command
         if isinstance(command, RaiseClusterVersion):

@@ -116,12 +116,9 @@ def test_restore_skips_what_has_expired_and_tags_that_exist(images: ImageNode) -
     assert images.manifests() == {"app", "newer", "index", "kept"}
 
 
-@pytest.mark.parametrize(("version", "limit", "value"), [(10, "MAX_TREE_MANIFESTS", 200), (11, "MAX_READ_COST", 600)])
-def test_restore_does_not_examine_a_broken_tree_for_every_step(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, limit: str, value: int
-) -> None:
-    monkeypatch.setattr(history, limit, value)
-    with closing(ImageNode(tmp_path / "state", version)) as images:
+def test_restore_does_not_examine_a_broken_tree_for_every_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "MAX_READ_COST", 600)
+    with closing(ImageNode(tmp_path / "state")) as images:
         check_restore_of_broken_trees(images)
 
 

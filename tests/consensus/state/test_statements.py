@@ -5,27 +5,20 @@ import pkgutil
 import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from unittest.mock import Mock
 
 import pytest
 
 from consensus import state
 from consensus.db import files
 from consensus.db.upgrades import UPGRADES
-from consensus.model.tag_order import TAG_ORDER_VERSION
-from consensus.state.catalog import with_tag_order
-from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import create_state
 
 # These tables may be scanned, because they have one row or a small size limit.
 BOUNDED_TABLES = {"meta", "staged", "proposers", "lease_holders", "resource_kinds", "webhooks", "usage_sources"}
 _STATEMENT = re.compile(r"(?:SELECT|WITH RECURSIVE|DELETE FROM|UPDATE|INSERT) .*", re.DOTALL)
-# The tables, indexes and columns that cluster version 11 adds.
-_LATER_NAMES = re.findall(r"(?:CREATE TABLE|CREATE INDEX|ADD COLUMN) (\w+)", " ".join(UPGRADES[11]))
 _FIRST_OR_LAST_EVENT = re.compile(r"FROM events ORDER BY cursor( DESC)? LIMIT 1$")
 
 
@@ -53,10 +46,7 @@ def statements() -> list[str]:
     """Return the SQL statements of the state modules, including the ones that are composed from fragments."""
     modules = [import_module(each.name) for each in pkgutil.walk_packages(state.__path__, f"{state.__name__}.")]
     found = {text for module in (*modules, files) for text in strings(module) if _STATEMENT.fullmatch(text)}
-    templates = {text for text in found if "{set_index}" in text}
-    for version in (TAG_ORDER_VERSION - 1, TAG_ORDER_VERSION):
-        found.update(with_tag_order(Mock(cluster_version=version), template) for template in templates)
-    return sorted(found - templates)
+    return sorted(found)
 
 
 def trigger_statements() -> list[str]:
@@ -105,14 +95,6 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
     assert scanned <= BOUNDED_TABLES | own_rows | one_row, plan
     assert scanned - one_row or not any("TEMP B-TREE" in line for line in plan), plan
     assert not any("AUTOMATIC" in line for line in plan), plan
-
-
-def test_statements_also_run_on_the_initial_schema(tmp_path: Path) -> None:
-    """A new build uses the old schema until all members have been upgraded."""
-    with closing(files.open_reader(create_state(tmp_path, "cluster", INITIAL_CLUSTER_VERSION))) as connection:
-        for statement in STATEMENTS:
-            if not any(name in statement for name in _LATER_NAMES):
-                query_plan(connection, statement)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import tomllib
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,6 +11,7 @@ from pathlib import Path
 import msgpack
 import pytest
 from msgspec.structs import replace
+from packaging.version import Version
 
 from consensus.db import files
 from consensus.db.upgrades import UPGRADES
@@ -31,7 +33,7 @@ from consensus.state.commands import (
 from consensus.state.lookup_cache import LookupCache
 from consensus.state.machine import StateMachine
 from consensus.state.view import ReadTxn, StateReader
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from consensus.version import FIRST_RELEASES, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
 
 NEXT = MAX_CLUSTER_VERSION + 1
@@ -46,7 +48,7 @@ NEW_COMMAND = SaveCursor("test", 1)
 
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[StateNode]:
-    with closing(StateNode(tmp_path / "state", cluster_version=INITIAL_CLUSTER_VERSION)) as node:
+    with closing(StateNode(tmp_path / "state")) as node:
         yield node
 
 
@@ -100,7 +102,7 @@ UNSUPPORTED = {
 def test_apply_stops_at_an_unsupported_entry(node: StateNode, tmp_path: Path, case: str) -> None:
     payload, message = UNSUPPORTED[case]
     batch = [entry(2, AddLeaseHolder("before")), Entry(3, payload), entry(4, AddLeaseHolder("after"))]
-    with closing(StateNode(tmp_path / "expected", cluster_version=INITIAL_CLUSTER_VERSION)) as expected:
+    with closing(StateNode(tmp_path / "expected")) as expected:
         expected.state.apply(batch[:1])
         for entries in (batch, batch[1:]):  # The second attempt is what a restarted node makes.
             with pytest.raises(VersionUnsupported, match=message):
@@ -192,14 +194,10 @@ async def test_propose_never_appends_an_entry_that_would_stop_it(
 @pytest.mark.parametrize(
     ("script", "message"),
     [
-        (  # Release 0.1 had no cluster version.
-            "UPDATE meta SET schema_version = 6; ALTER TABLE meta DROP COLUMN cluster_version",
-            "the state has schema 6, which Meridian .* cannot read or upgrade: run the release that wrote the state",
-        ),
         (f"UPDATE meta SET cluster_version = {NEXT}", f"version {NEXT}, .* install a newer release"),  # noqa: S608
-        ("UPDATE meta SET cluster_version = 9", r"start or restore it with Meridian 0\.10 first"),
+        ("UPDATE meta SET cluster_version = 11", "version 11, which is too old .* `meridian import"),
     ],
-    ids=["release 0.1", "next release", "release 0.9"],
+    ids=["newer", "older"],
 )
 def test_state_of_an_unsupported_release_is_refused_and_unchanged(tmp_path: Path, script: str, message: str) -> None:
     path = files.create(tmp_path, "cluster")
@@ -207,7 +205,21 @@ def test_state_of_an_unsupported_release_is_refused_and_unchanged(tmp_path: Path
         connection.executescript(script)
     before = path.read_bytes()
     with pytest.raises(VersionUnsupported, match=message):
+        files.check_version(tmp_path)
+    with pytest.raises(VersionUnsupported, match=message):
         StateMachine.open(tmp_path, "cluster")
     with pytest.raises(VersionUnsupported, match=message):
         StateReader(tmp_path)
     assert path.read_bytes() == before
+
+
+def test_every_cluster_version_has_an_upgrade_and_a_first_release() -> None:
+    versions = list(range(INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION + 1))
+    assert sorted(UPGRADES) == versions[1:]
+    assert list(FIRST_RELEASES) == versions
+    assert Version(FIRST_RELEASES[MAX_CLUSTER_VERSION]) <= Version(RELEASE)
+
+
+def test_release_is_the_version_of_the_package() -> None:
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    assert project["version"] == RELEASE == str(Version(RELEASE))

@@ -116,7 +116,7 @@ def test_member_of_another_cluster_with_the_same_names_gets_no_lease_or_snapshot
         assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("id-a"))
         assert "different clusters" in service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("other", "second"))
         assert service.probe_sender(channel, TIMEOUT_SECONDS, MemberIds("other", "cluster")) == ""
-        assert service.probe_sender(channel, TIMEOUT_SECONDS) == ""  # Release 0.10 sends no id.
+        assert service.probe_sender(channel, TIMEOUT_SECONDS) == ""  # A node that has not joined sends no id.
 
 
 def test_snapshot_download_identifies_the_receiver(server: TransportMember, tmp_path: Path) -> None:

@@ -8,15 +8,12 @@ import re
 import shutil
 import signal
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import httpx
 import pytest
 
 from chaos.harness.procfs import is_alive
-from consensus.state.view import StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.local.cluster import stop
 from tests.support.cli import meridian, read_files
 from tests.support.local.machine import Machine, read_until, with_cleanup
@@ -217,9 +214,6 @@ def test_large_log_is_rotated_at_start(machine: Machine) -> None:
 def test_three_regions_restart_one_at_a_time_after_a_crash(three_regions: Machine) -> None:
     terminal = three_regions.up()
     lines = read_until(terminal, "ready")
-    for region in three_regions.cluster.regions:
-        with closing(StateReader(region.directory.path / "data" / "state")) as reader:
-            assert reader.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION
     for line, name in zip(lines, ("eu", "us", "ap"), strict=False):
         assert line.startswith(f"region {name}: starting, pid ")
     assert sorted(path.name for path in three_regions.cluster.data.iterdir() if path.is_dir()) == ["ap", "eu", "us"]

@@ -37,7 +37,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     assert "meridian user create" in succeeds(directory, "cluster", "create", *member_options("eu"))
     try:
         first.start_and_wait()
-        eventually(first.is_upgraded)
+        eventually(first.is_initialized)
         yield first
     finally:
         first.kill()

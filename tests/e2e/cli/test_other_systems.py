@@ -24,7 +24,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
     node = NodeProcess(tmp_path_factory.mktemp("node"), {"node.gateways": 1, "auth.mode": "rbac"})
     try:
         node.start_and_wait()
-        eventually(node.is_upgraded)
+        eventually(node.is_initialized)
         command = [*MERIDIAN, "user", "create", "alice", "--role=admin", "--password-stdin"]
         subprocess.run(command, cwd=node.directory, env=clean_environment({}), input=PASSWORD, text=True, check=True)
         yield node

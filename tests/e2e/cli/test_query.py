@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import httpx
@@ -13,7 +12,6 @@ import pytest
 from chaos.harness.client import NO_TLS
 from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from chaos.harness.ports import free_base_port
-from consensus.state.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.local.cluster import LocalCluster, LocalRegion, stop
 from tests.support.cli import meridian, succeeds
@@ -34,8 +32,6 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalRegion]:
     try:
         result = meridian("local", "start", "eu", cwd=directory, **variables)
         assert result.returncode == 0, result.stderr
-        with closing(StateReader(local_region.directory.path / "data" / "state")) as reader:
-            eventually(lambda: reader.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION)
         with httpx.Client(base_url=f"http://{local_region.address}", trust_env=False, verify=NO_TLS) as client:
             for name in REPOSITORIES:
                 push(client, name, TAGS if name == "team/app" else ["latest"])

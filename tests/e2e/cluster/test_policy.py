@@ -247,7 +247,7 @@ def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) 
 
 def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
-    eventually(eu.is_upgraded)
+    eventually(eu.is_initialized)
     with eu.client() as at_eu, ap.client() as at_ap:
         older = push_layers(at_ap, "older", b"before the rule", repository="hr/payroll")
         set_policy(eu, residency=[{"repositories": ["hr/**"], "allowed_regions": ["eu", "us"]}])

@@ -133,7 +133,7 @@ def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(
     with running_node(tmp_path, gateways=1, settings=access.RBAC, start=False) as node:
         move_to_volume(node, volume)
         node.start_and_wait()
-        eventually(node.is_upgraded)
+        eventually(node.is_initialized)
         robot = access.create_robot(node, "ci", "admin")
         leaked = access.create_robot(node, "leaked", "admin")
         layer = bytes(20 * MIB)

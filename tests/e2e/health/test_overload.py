@@ -31,6 +31,11 @@ SLOW_JOBS = """
 import os, sys, time
 
 if "node.supervisor.forkserver" in sys.orig_argv:
+    from consensus import version
+
+    if {is_migrating}:
+        version.MAX_CLUSTER_VERSION += 1
+
     from consensus.db import upgrades
     from consensus.state.machine import StateMachine
 
@@ -53,7 +58,7 @@ if "node.supervisor.forkserver" in sys.orig_argv:
 
     StateMachine.install = slow_install
     if {is_migrating}:
-        upgrades.UPGRADES[11] = SlowUpgrade(upgrades.UPGRADES[11])
+        upgrades.UPGRADES[version.MAX_CLUSTER_VERSION] = SlowUpgrade()
 """
 
 
@@ -128,7 +133,7 @@ def test_overload_and_long_jobs_cause_no_restart(
         record_property("during_load", f"{pushes} pushes, {pulls.succeeded} pulls, {len(pulls.errors)} failed pulls")
         assert recovery_seconds < RECOVERY_SECONDS
 
-        eventually(migrating.is_upgraded)
+        migrating.wait_for("cluster_version_raised")
         for member in REGIONS:
             regions.pull(member, regions.push(member, "team/after"))
         for node in (*regions.cluster.nodes.values(), migrating):

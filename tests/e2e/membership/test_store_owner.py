@@ -92,7 +92,7 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         node.stop()
         volume = node.data_dir.rename(tmp_path / "volume")
 
-        for missing_records in ([], ["OWNER"]):  # Release 0.10 does not record the owner.
+        for missing_records in ([], ["OWNER"]):  # The record of the owner can be lost.
             bucket.s3.wait(bucket.s3.delete(missing_records))
             objects = bucket.objects()
             start_and_expect_refusal(node)
@@ -131,7 +131,7 @@ def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStore
     shared = {**node_settings(bucket.config), "node.region": "eu", "gc.grace_seconds": 0}
     settings: dict[str, Settings] = {"eu-1": shared, "eu-2": shared, "us": {"gc.grace_seconds": 0}}
     with unattended_nodes(tmp_path, settings) as (first, second, us):
-        eventually(first.is_upgraded)
+        eventually(first.is_initialized)
         secret = push(first, b"secret")
         assert pull(us, secret) == b"secret"
         eventually(lambda: secret in blobs_at(us))

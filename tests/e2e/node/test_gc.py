@@ -30,6 +30,7 @@ from consensus.system import clock
 from node.features.placement.gc import controller
 from node.maintenance.clock_skew import ClockSkewCheck
 from node.storage.filesystem import FilesystemStore
+from node.storage.protection import log_replaced_ms
 from replication.peers.directory import PeerUnreachable
 from replication.peers.messages import PeerRequest, PeerResponse
 from replication.stores import StoreUnavailable
@@ -174,12 +175,12 @@ async def test_restored_log_keeps_blobs_already_in_the_bucket(s3_server: Seaweed
     async with store_with_log(tmp_path, bucket=bucket) as fixture:
         (before,) = await fixture.push(b"before")
         await fixture.log.propose(DeleteBlob(APP, before))
-        checkpoint = f"{fixture.views.applied() + 1} 0"
+        checkpoint = str(fixture.views.applied() + 1)
         await fixture.store.write_gc_checkpoint(checkpoint)
         await asyncio.sleep(2)  # S3 timestamps have a resolution of one second.
 
         async def restore_was_detected() -> bool:
-            return (await fixture.store.read_gc_checkpoint()).split()[1] != "0"
+            return await log_replaced_ms(fixture.store) > 0
 
         async with fixture.collecting(0.2):
             await until(restore_was_detected)

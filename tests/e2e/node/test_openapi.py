@@ -423,8 +423,8 @@ def check_fault_operations(call: ValidatingClient) -> None:
     assert call("GET /faults", 200)["faults"]
     call(f"DELETE {fault}", 404, region="zz")
     assert not call(f"DELETE {fault}", 200, region="eu")["faults"]
-    record = call("POST /drill-reports", 200, {"report": drill_summary()})
-    assert call("GET /drill-reports", 200)["items"] == [record]
+    call("PUT /drill-runs/{id}", 200, {"progress": drill_progress(report=drill_summary())}, id="0")
+    assert [record["id"] for record in call("GET /drill-reports", 200)["items"]] == ["0"]
 
     call("GET /regions", 200, until=lambda content: all(each["members"][0]["healthy"] for each in content["regions"]))
     assert call("GET /drill-options", 200)["refusal"] == ""

@@ -24,7 +24,6 @@ from node.api.management import slots
 from node.features.content.history import events, rollback
 from node.features.content.history.trimming import plan_trim
 from tests.support.access import Credentials, SecuredNode, headers_of, secured_node, set_throttle_clock
-from tests.support.gateway.node import in_process_node
 from tests.support.management import document
 from tests.support.waiting import until
 
@@ -166,15 +165,6 @@ async def test_flood_of_events_is_slowed_down_and_erases_no_history(node: Secure
 
     await node.admin.apply(document("HistoryPolicy", "default", {"max_events": 5000}))
     assert (await put(node, flooder, "a/app", index_of(), **TAGS)).status_code == 201
-
-
-async def test_entries_have_no_share_while_members_of_the_previous_release_read_them(data_dir: Path) -> None:
-    async with in_process_node(data_dir, cluster_version=10) as node:
-        await node.push_image("a/app", "v1")
-        entries = await anext(node.log.entries(node.replica.applied - 1))
-    assert b"put_manifest" in entries[-1].payload
-    assert b"share" not in entries[-1].payload
-    assert b"cheap_only" not in entries[-1].payload
 
 
 async def test_robots_of_a_project_have_one_share_of_the_streams(

@@ -38,7 +38,7 @@ async def test_random_histories(
     random = Random(seed)
     listing = StoreListing(store)
     digests = [typed_digest(content) for content in CONTENTS]
-    with closing(StateNode(tmp_path / "state", cluster_version=10)) as node:
+    with closing(StateNode(tmp_path / "state")) as node:
         for _ in random_history(node, random, tmp_path):
             if random.random() < 0.2:
                 add_blob(store, random.choice(CONTENTS))

@@ -16,7 +16,7 @@ from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser, Document, console_node, paths
 from tests.support.console.images import push_built
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
-from tests.support.management import document, drill_summary
+from tests.support.management import document, drill_progress, drill_summary
 
 pytestmark = pytest.mark.usefixtures("quick_usage_reports")
 
@@ -117,7 +117,8 @@ async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
         texts = {"description": SCRIPT, "readme": f"{SCRIPT}\n\n[a](javascript:alert(1)) [b](//example.com)"}
         (await node.admin.client.put("/repository-descriptions/team/app", json=texts)).raise_for_status()
         report = drill_summary(errors=[SCRIPT], faults=[{"title": SCRIPT, "phases": {"<xss>": 1}}])
-        drill = await node.admin.post("/drill-reports", report=report)
+        recorded = await node.admin.client.put("/drill-runs/1", json={"progress": drill_progress(report=report)})
+        drill = recorded.raise_for_status().json()
         await node.client.get("/token", auth=(SCRIPT, SCRIPT))
         with running_issuer() as issuer:
             provider = document("OidcProvider", "corp", {"issuer": issuer.url, "client_id": CLIENT_ID})

@@ -171,15 +171,5 @@ async def test_a_claim_cannot_silently_replace_another(browser: Browser) -> None
     assert (response.status_code, "no other entry" in response.text) == (400, True)
 
 
-@pytest.mark.parametrize("version", [10, 11])
-async def test_deprecated_field_is_offered_until_its_successor_works(data_dir: Path, version: int) -> None:
-    async with managed_node(data_dir, cluster_version=version) as api:
-        browser = Browser(api, "http://localhost")
-        editor = await browser.get("/ui/settings/ResidencyRule/new")
-        assert ('name="spec.regions"' in editor.text) == (version == 10)
-        fields = {"spec.repositories": "a/**", "spec.regions": "us"}
-        assert (await browser.submit(editor, "Preview", name="a", apply="yes", **fields)).status_code == 303
-
-
 async def test_severities_are_in_ascending_order(browser: Browser) -> None:
     assert "lowmediumhighcritical" in Document(await browser.get("/ui/settings/AdmissionPolicy/new")).text

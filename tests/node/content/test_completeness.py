@@ -40,7 +40,7 @@ WITHOUT_CONTENT = """
     list_robot_keys list_tag_history list_tags list_upstreams list_users list_webhook_deliveries list_webhooks
     locate_images log_out member_health member_trust mirror_report move_leader pending_pulls pin_images
     plan_replication_policy plans post preview_admission preview_admission_draft preview_retention pull_stats
-    pulls purge_digest put_resource quotas readiness recent_activity record_drill remove_feed remove_member
+    pulls purge_digest put_resource quotas readiness recent_activity remove_feed remove_member
     remove_pin replace_member replication retention rotate_ca rotate_signing_key run_retention save_profiles
     scan-planner scan-summaries search_contents search_repositories search_tags set_password signing-key
     list_tag_details list_verdicts count_pulls recent_pulls list_packages check_pull check_member

@@ -12,12 +12,9 @@ from typing import Any, cast
 import pytest
 
 from consensus.errors import LogUnavailable
-from consensus.state.commands import RaiseClusterVersion, ResourceWrite, SaveCursor, TrimEvents, WriteResources
-from consensus.state.events import anchor, controller_cursor
+from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
+from consensus.state.events import controller_cursor
 from consensus.state.resources import StoredResource
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
-from node.features.content.history import trimming
-from node.features.operations.members import upgrade
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
 from node.metadata import jobs, watch
@@ -237,21 +234,6 @@ async def test_controller_waits_for_its_cluster_version(api: ManagedNode, monkey
         await until(lambda: job.calls)
 
 
-async def test_events_that_identify_restores_are_kept_until_cluster_version_11(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, kinds=[TOY], cluster_version=10) as api:
-        await create(api, "abc")
-        await api.apply(document("HistoryPolicy", "default", {"max_events": 1, "rollback_window_seconds": 0}))
-
-        def trimmed_events() -> int:
-            return api.services.state.read(anchor).cursor
-
-        async with running(api, trimming.CONTROLLER) as metadata:
-            await metadata.wait_for_polls()
-            assert trimmed_events() == 0
-            await api.services.proposer.propose(RaiseClusterVersion(11))
-            await until(trimmed_events)
-
-
 async def test_controller_is_the_actor_of_its_commands(api: ManagedNode) -> None:
     async def write(context: ControllerContext) -> None:
         await context.propose(WriteResources((ResourceWrite("Toy", "a", b"{}"),)))
@@ -273,12 +255,6 @@ async def test_controller_reads_resources_with_their_secrets(api: ManagedNode) -
     await api.apply(document("Hook", "a", {"url": "x", "token": "secret"}), document("Hook", "b", {"url": "y"}))
     assert await context_of(api, FakeMetadata()).resources(HOOK) == {"a": Hook("x", "secret"), "b": Hook("y")}
     assert api.services.state.read(lambda txn: HOOK.get(txn, "a")) == Hook("x")
-
-
-async def test_new_cluster_raises_its_version_at_once(data_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upgrade, "FIRST_INTERVAL_SECONDS", 3600)
-    async with managed_node(data_dir, cluster_version=INITIAL_CLUSTER_VERSION) as api, running(api, upgrade.CONTROLLER):
-        await until(lambda: api.services.state.read(lambda txn: txn.cluster_version) == MAX_CLUSTER_VERSION)
 
 
 async def test_controller_with_its_own_cursor_learns_what_it_missed_and_saves_nothing(api: ManagedNode) -> None:

@@ -24,7 +24,7 @@ from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
 
-@pytest.mark.parametrize("serves_batches", [True, False], ids=["this release", "release 0.10"])
+@pytest.mark.parametrize("serves_batches", [True, False], ids=["batch", "failed batch"])
 @on_uvloop
 async def test_second_copies_arrive_in_one_batch_or_else_one_by_one(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, serves_batches: bool

@@ -12,7 +12,6 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
 from consensus.state.commands import BlobDescriptor, Command, CommandResult, MountBlobIfUnchanged
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index
@@ -64,17 +63,13 @@ async def secret_in_eu(cluster: InProcessCluster) -> AsyncIterator[tuple[Cluster
         assert not await us.has_blob(DIGEST)
 
 
-@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 @on_uvloop
-async def test_refused_mount_looks_like_missing_blob_in_every_region(
-    cluster: InProcessCluster, cluster_version: int
-) -> None:
+async def test_refused_mount_looks_like_missing_blob_in_every_region(cluster: InProcessCluster) -> None:
     def visible(response: httpx.Response) -> object:
         unique = ("location", "docker-upload-uuid", "x-request-id", "date")
         headers = [(name, len(value) if name in unique else value) for name, value in response.headers.items()]
         return response.status_code, response.content, headers
 
-    cluster.cluster_version = cluster_version
     async with secret_in_eu(cluster) as (eu, us):
         for node in (us, eu):
             for source in ("hr/a", ""):
@@ -85,12 +80,9 @@ async def test_refused_mount_looks_like_missing_blob_in_every_region(
         assert "peer_blob" not in peer_routes(eu)
 
 
-@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
 @pytest.mark.parametrize("names_source", [True, False])
-async def test_chain_of_mounts_can_only_add_denied_regions(
-    data_dir: Path, cluster_version: int, names_source: bool
-) -> None:
-    async with in_process_node(data_dir, cluster_version=cluster_version) as node:
+async def test_chain_of_mounts_can_only_add_denied_regions(data_dir: Path, names_source: bool) -> None:
+    async with in_process_node(data_dir) as node:
         await node.proposer.propose(replace_policy(node.state_reader, POLICY))
         await node.push_blob("hr/a", SECRET)
         for source, target, status in (

@@ -13,9 +13,8 @@ from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, de
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, DeleteBlob, RaiseClusterVersion, RecordBlobs
+from consensus.state.commands import BlobDescriptor, DeleteBlob, RecordBlobs
 from consensus.state.view import ReadTxn, StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import BlobUnknown, ManifestUnknown, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.purposes import CONTINUATION
@@ -136,7 +135,6 @@ async def test_unconfirmed_state_finds_blobs_but_never_reports_them_missing(tmp_
 @pytest.mark.parametrize("source", [APP, None])
 async def test_blob_pushed_on_another_member_can_be_mounted(tmp_path: Path, source: RepositoryName | None) -> None:
     async with standalone_replica(tmp_path) as (replica, views):
-        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         if source is None:
             await record_layer(replica)
         lagging = LaggingConsistency(views, lambda: record_layer(replica))

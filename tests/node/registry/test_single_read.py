@@ -13,9 +13,8 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.proposer import Proposer
-from consensus.state.commands import BlobDescriptor, RaiseClusterVersion, RecordBlobs
+from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.view import ReadTxn, StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import ManifestIncomplete, RegistryError
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush
@@ -98,7 +97,6 @@ USE_CASES: dict[str, tuple[int, UseCase]] = {
 @pytest.mark.parametrize(("times", "use_case"), USE_CASES.values(), ids=USE_CASES)
 async def test_operation_makes_expected_number_of_reads(tmp_path: Path, times: int, use_case: UseCase) -> None:
     async with standalone_replica(tmp_path) as (replica, views):
-        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         blob = BlobDescriptor(LAYER_DIGEST, len(LAYER))
         await Proposer(replica, "before").propose(RecordBlobs(APP, StoreId("b" * 32), (blob,)))
         await make_registry(replica, views).push_manifest(APP, manifest_push(b"one"))

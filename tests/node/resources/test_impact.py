@@ -270,31 +270,6 @@ async def test_cached_images_can_lose_the_names_of_their_upstream(repo: Repo) ->
     assert await preview(repo.api, document("Upstream", "hub", spec | {"tag_ttl_seconds": 1})) == []
 
 
-async def test_previews_and_image_views_work_at_cluster_version_10(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=10) as api:
-        await Repo(api).images("v1", "v2")
-        for resource in (
-            rule("AdmissionPolicy", vulnerabilities={}),
-            rule("ResidencyRule", regions=["eu"]),
-            rule("ReplicationRule", regions=["eu"], tags=["v*"]),
-            rule("ImmutabilityRule", tags=["v1"]),
-            rule("Quota", max_tags=1),
-            rule("Mirror", url=URL),
-            rule("RoleBinding", subjects=["anonymous"], role="reader"),
-            document("Upstream", "hub", {"url": URL, "prefix": "team", "overwrite_tags": True}),
-            policy(keep_last=1),
-        ):
-            assert await preview(api, resource), resource
-
-        await api.apply(rule("Quota", max_tags=5))
-        assert await preview(api, rule("Quota", max_tags=1)) == [("restrict", 1)]
-        assert len(await api.items("/tag-details/team/app")) == 2
-        assert (await api.get("/pull-checks/team/app", reference="v1"))["digest"]
-        assert (await api.get("/packages/team/app", reference="v1"))["scan"] == "not_scanned"
-        assert not (await api.get("/comparisons/team/app", reference="v1", old_reference="v2"))["identical"]
-        assert (await api.get("/choices"))["regions"] == ["eu"]
-
-
 async def test_effective_spec_has_no_secrets(repo: Repo) -> None:
     result = await repo.api.apply(rule("Mirror", url=URL, username="a", password="hunter2"), dry_run=True)
     assert result["changes"][0]["effective_spec"]["paused"] is False

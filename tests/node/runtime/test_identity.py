@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from node.config.schema import ClusterConfig, Config, NodeConfig
-from node.runtime.identity import IdentityError, NodeIdentity
+from node.runtime.identity import DATA_FORMAT, IdentityError, NodeIdentity
+from node.supervisor.handles import lock_data_directory
 
 
 def test_identity_is_generated_once_and_persisted(tmp_path: Path) -> None:
@@ -48,7 +49,7 @@ def test_blobs_on_an_empty_volume_are_rejected_with_advice_to_mount_the_original
     assert [path.name for path in tmp_path.iterdir()] == ["blobs"]
 
 
-@pytest.mark.parametrize("content", [b"", b"{}", b"\xff", b"[1]", b'{"format":1,"cluster_id":"x"}'])
+@pytest.mark.parametrize("content", [b"", b"{}", b"\xff", b"[1]", b'{"format":3,"cluster_id":"x"}'])
 def test_corrupt_identity_file_is_rejected(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "identity").write_bytes(content)
     with pytest.raises(IdentityError, match="is corrupt"):
@@ -58,9 +59,21 @@ def test_corrupt_identity_file_is_rejected(tmp_path: Path, content: bytes) -> No
 def test_newer_identity_format_is_rejected(tmp_path: Path) -> None:
     NodeIdentity.load_or_create(tmp_path)
     path = tmp_path / "identity"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 3, "more": True}))
-    with pytest.raises(IdentityError, match="format 3"):
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"format": DATA_FORMAT + 1, "more": True}))
+    with pytest.raises(IdentityError, match="upgrade Meridian"):
         NodeIdentity.load_or_create(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["identity", "next/identity", "restoring/identity"])
+def test_older_format_is_refused_before_the_directory_is_locked(tmp_path: Path, name: str) -> None:
+    path = tmp_path / name
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps({"format": DATA_FORMAT - 1}))
+    before = set(tmp_path.rglob("*"))
+
+    with pytest.raises(IdentityError, match=r"too old .* `meridian import"), lock_data_directory(tmp_path):
+        pass
+    assert set(tmp_path.rglob("*")) == before
 
 
 CLUSTER, OTHER = "c" * 32, "d" * 32

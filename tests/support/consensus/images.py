@@ -14,7 +14,6 @@ from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import commands as c
 from consensus.state.codec import encode
-from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import REPOSITORY, STORES, StateNode
 from tests.support.content import typed_digest
@@ -72,8 +71,8 @@ def resource(kind: str, name: str = "rule", **spec: object) -> c.WriteResources:
 class ImageNode(StateNode):
     """A `StateNode` that checks the invariants when it is closed. `now_ms` is the proposer's clock."""
 
-    def __init__(self, directory: Path, cluster_version: int = MAX_CLUSTER_VERSION) -> None:
-        super().__init__(directory, cluster_version=cluster_version)
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
         self.connection = open_reader(directory)
         self.now_ms = 1
 

@@ -144,7 +144,7 @@ _QUOTA_CONTENT = """
 _ORPHANS = """
     SELECT quota FROM quota_items UNION SELECT quota FROM quota_repositories EXCEPT SELECT id FROM quotas
     UNION ALL SELECT item FROM quota_items
-    WHERE uses < iif(item > 0 AND (SELECT cluster_version FROM meta) >= 11, 0, 1)
+    WHERE uses < iif(item > 0, 0, 1)
     UNION ALL SELECT content FROM deleted_attachments
     WHERE (content, repository) NOT IN (SELECT content, repository FROM deleted_manifests)"""
 
@@ -209,23 +209,17 @@ def check(connection: sqlite3.Connection) -> None:
     assert not connection.execute(_ORPHANS).fetchall(), "a quota or a deleted manifest has left rows behind"
     query = "SELECT name, size_bytes, logical_bytes, tags FROM quotas WHERE name NOT GLOB 'projects of *'"
     assert {name: tuple(usage) for name, *usage in connection.execute(query)} == recount_quotas(connection)
-    if _counts_projects(connection):
-        for rule, query in _USAGE_VIOLATIONS.items():
-            rows = connection.execute(f"{query} LIMIT 3").fetchall()
-            assert not rows, f"invariant violated: {rule}: {rows}"
-
-
-def _counts_projects(connection: sqlite3.Connection) -> bool:
-    return bool(connection.execute("SELECT cluster_version >= 11 FROM meta").fetchone()[0])
+    for rule, query in _USAGE_VIOLATIONS.items():
+        rows = connection.execute(f"{query} LIMIT 3").fetchall()
+        assert not rows, f"invariant violated: {rule}: {rows}"
 
 
 def recount_quotas(connection: sqlite3.Connection) -> dict[str, tuple[int, int, int]]:
     """Return the distinct bytes, the logical bytes and the tags of each quota and project, from their content."""
     quotas = connection.execute("SELECT name, spec FROM resources WHERE kind = 'Quota'")
     selectors = {name: tuple(json.loads(spec)["repositories"]) for name, spec in quotas}
-    if _counts_projects(connection):
-        projects = {name.split("/")[0] for (name,) in connection.execute("SELECT name FROM repositories")}
-        selectors |= {f"{project}/**": (project, f"{project}/**") for project in projects}
+    projects = {name.split("/")[0] for (name,) in connection.execute("SELECT name FROM repositories")}
+    selectors |= {f"{project}/**": (project, f"{project}/**") for project in projects}
 
     usages = {}
     for name, patterns in selectors.items():

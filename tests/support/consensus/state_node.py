@@ -34,9 +34,9 @@ STORES = [StoreId(letter * 32) for letter in "abc"]
 V1 = Tag("v1")
 
 
-def create_state(directory: Path, cluster_id: str, cluster_version: int = MAX_CLUSTER_VERSION) -> Path:
-    """Create an empty state at a cluster version, without the log entry and the event that would have raised it."""
-    return write_state(directory, _empty_database(cluster_id, cluster_version))
+def create_state(directory: Path, cluster_id: str) -> Path:
+    """Create an empty state at the highest cluster version, without any log entry or event."""
+    return write_state(directory, _empty_database(cluster_id))
 
 
 def write_state(directory: Path, database: bytes) -> Path:
@@ -50,13 +50,13 @@ def write_state(directory: Path, database: bytes) -> Path:
 
 
 @cache
-def _empty_database(cluster_id: str, cluster_version: int) -> bytes:
+def _empty_database(cluster_id: str) -> bytes:
     """Return the file of an empty state. Building its schema takes longer than most tests, so it is done only once."""
     with TemporaryDirectory() as directory:
         path = files.create(Path(directory), cluster_id)
         with closing(sqlite3.connect(path)) as connection, connection:
             connection.execute("BEGIN")
-            upgrade_schema(connection, INITIAL_CLUSTER_VERSION, cluster_version)
+            upgrade_schema(connection, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION)
         return path.read_bytes()
 
 
@@ -69,10 +69,8 @@ def mark_as_restored(directory: Path) -> None:
 class StateNode:
     """A state machine that has one registered proposer, and a reader of its state."""
 
-    def __init__(
-        self, directory: Path, commit_counter: CommitCounter | None = None, cluster_version: int = MAX_CLUSTER_VERSION
-    ) -> None:
-        create_state(directory, "cluster", cluster_version)
+    def __init__(self, directory: Path, commit_counter: CommitCounter | None = None) -> None:
+        create_state(directory, "cluster")
         self.state = StateMachine.open(directory, "cluster", commit_counter)
         self.views = StateReader(directory)
         self.state.apply([Entry(1, encode(Envelope(0, 0, 0, 1, RegisterProposer("test"))))])

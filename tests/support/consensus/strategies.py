@@ -55,7 +55,7 @@ from consensus.state.commands import (
     WriteResources,
 )
 from consensus.state.repositories import commands as repositories
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
+from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.policies import policies, write_policy
 from tests.support.content import typed_digest
@@ -318,21 +318,12 @@ MOSTLY_IMAGE_OPERATIONS = st.sampled_from(_IMAGE_OPERATIONS * 4 + _OTHER_OPERATI
 def logs(
     draw: st.DrawFn, operations: st.SearchStrategy[tuple[Command, ...]] = OPERATIONS, min_size: int = 0
 ) -> list[Entry]:
-    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops.
-
-    Most logs raise the cluster version at once. The others raise it later or never.
-    """
+    """Generate a log that registers two proposers and then has any commands, duplicates, clock jumps and no-ops."""
     groups = draw(st.lists(operations, min_size=min_size, max_size=MAX_OPERATIONS))
     commands = [command for group in groups for command in group]
     payloads = [encode(Envelope(0, 0, 0, 5_000, RegisterProposer(name))) for name in ("one", "two")]
-    sequences, version = {1: 0, 2: 0}, INITIAL_CLUSTER_VERSION
-    if draw(st.integers(0, 3)) < 3:
-        commands.insert(0, RaiseClusterVersion(MAX_CLUSTER_VERSION))
+    sequences = {1: 0, 2: 0}
     for command in commands:
-        if command.since > version:
-            continue
-        if isinstance(command, RaiseClusterVersion):
-            version = max(version, command.version)
         time_ms = draw(st.sampled_from([0, 5_000, 30_000, 10**12]))
         if isinstance(command, RegisterProposer):
             payloads.append(encode(Envelope(0, 0, 0, time_ms, command)))

@@ -7,8 +7,5 @@ from typing import Any
 
 import yaml
 
-# A chart with the objects that release 0.10's chart rendered for the region ap of test_kubernetes.py.
-PREVIOUS_RELEASE = Path(__file__).with_name("previous_release")
-
 # Every optional value that needs no operator. The kinds of the Gateway API are included.
 EVERY_VALUE: dict[str, Any] = yaml.safe_load(Path(__file__).with_name("every_value.yaml").read_text())

@@ -25,10 +25,9 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import PartHasher
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, RaiseClusterVersion, RecordBlobs
+from consensus.state.commands import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.api.node_health import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config
@@ -177,7 +176,6 @@ class InProcessCluster:
     sections: dict[str, Any] = field(default_factory=dict)
     # The region of each member. A member that is not listed is in a region named after itself.
     regions: dict[str, str] = field(default_factory=dict)
-    cluster_version: int = MAX_CLUSTER_VERSION
 
     def add(self, name: str) -> MemberEndpoint:
         listener = socket.create_server(("127.0.0.1", 0), backlog=256)
@@ -205,7 +203,7 @@ class InProcessCluster:
     def prepare_data_dir(self, name: str) -> Path:
         """Create the member's data directory, using the shared identity and blob store for its name."""
         data_dir = self.directory / name
-        create_state(data_dir / "state", STATE_CLUSTER_ID, self.cluster_version)
+        create_state(data_dir / "state", STATE_CLUSTER_ID)
         shared = self.stores / name
         if not shared.exists():
             shared.mkdir(parents=True)
@@ -239,7 +237,7 @@ class InProcessCluster:
             stack.callback(state_reader.close)
             replica = await stack.enter_async_context(Replica.open(log, state))
             proposer, metadata_service = Proposer(replica, name), MetadataService(replica)
-            await proposer.propose(RaiseClusterVersion(self.cluster_version))
+            await replica.sync()
             metadata_server = await stack.enter_async_context(AsyncExitStack())
             await metadata_server.enter_async_context(serve_metadata(metadata_service, spec.metadata_socket))
             await metadata_server.enter_async_context(metadata_service.track_caught_up(lambda: None))

@@ -26,10 +26,8 @@ from consensus.log.standalone import StandaloneLog
 from consensus.model.names import StoreId
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, Proposer
 from consensus.replica import Replica
-from consensus.state.commands import RaiseClusterVersion
 from consensus.state.machine import StateMachine
 from consensus.state.view import StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.node_health import Health
 from node.api.oci.app import OciApp, create_app
@@ -142,12 +140,11 @@ async def in_process_node(
     auditor: Auditor = no_audit,
     kinds: Sequence[ResourceKind[Any]] = KINDS,
     deadline_seconds: float = DEFAULT_DEADLINE_SECONDS,
-    cluster_version: int = MAX_CLUSTER_VERSION,
     **sections: dict[str, Any],
 ) -> AsyncIterator[InProcessNode]:
     """Run a node for the duration of the block. `sections` overrides keys of the default configuration.
 
-    Every request comes from `caller`. A new node starts at `cluster_version`, and without any event.
+    Every request comes from `caller`. A new node starts without any event.
 
     A write that the log has not accepted within `deadline_seconds` gets a 503. Use a short deadline only in tests that
     stop the log, because any disk is occasionally slow.
@@ -155,14 +152,14 @@ async def in_process_node(
     sections["node"] = {"data_dir": str(directory), **sections.get("node", {})}
     config = msgspec.convert(sections, Config)
     if files.current(directory / "state") is None:
-        create_state(directory / "state", CLUSTER_ID, cluster_version)
+        create_state(directory / "state", CLUSTER_ID)
     async with AsyncExitStack() as stack:
         state = stack.enter_context(closing(StateMachine.open(directory / "state", CLUSTER_ID)))
         log = StandaloneLog.open(directory / "wal")
         stack.push_async_callback(log.close)
         replica = await stack.enter_async_context(Replica.open(log, state))
         state_watch = await stack.enter_async_context(watching(replica, directory / "state"))
-        await Proposer(replica, "upgrade").propose(RaiseClusterVersion(cluster_version))
+        await replica.sync()
 
         proposer = Proposer(replica, "test", deadline_seconds=deadline_seconds)
         inputs = replace(_open_inputs(config, proposer, state_watch, stack), audit=auditor, kinds=kinds)

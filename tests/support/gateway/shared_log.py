@@ -26,12 +26,10 @@ from consensus.state.commands import (
     Actor,
     Command,
     CommandResult,
-    RaiseClusterVersion,
     ResourceWrite,
     WriteResources,
 )
 from consensus.state.view import StateReader
-from consensus.version import MAX_CLUSTER_VERSION
 from node.api.oci.app import create_app
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.registry.intents.holder import CommitRequest, commit_pending
@@ -151,7 +149,6 @@ async def shared_log_cluster(directory: Path) -> AsyncIterator[SharedLogCluster]
     async with AsyncExitStack() as stack:
         replica, state = await stack.enter_async_context(standalone_replica(directory))
         cluster = SharedLogCluster(HeldLog(replica), Proposer(replica, "direct"), state)
-        await cluster.direct.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
         await cluster.set_membership()
 
         shared_store = MemoryStore(StoreId("b" * 32))

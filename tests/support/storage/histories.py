@@ -10,7 +10,6 @@ from random import Random
 from consensus.log.port import Entry
 from consensus.state import commands
 from consensus.state.codec import encode
-from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.state_node import NAMES, STORES, StateNode, snapshot_of
 from tests.support.content import typed_digest
 
@@ -19,10 +18,8 @@ STEPS = 120
 
 
 def random_history(node: StateNode, random: Random, directory: Path) -> Iterator[None]:
-    """Yield after each of a series of changes. They include an upgrade and the installation of a snapshot."""
+    """Yield after each of a series of changes. They include the installation of a snapshot."""
     for step in range(STEPS):
-        if step == 10:
-            _apply(node, commands.RaiseClusterVersion(MAX_CLUSTER_VERSION))
         for _ in range(random.randint(1, 3)):
             _apply(node, _random_command(random))
         if step == STEPS // 2:

@@ -144,11 +144,6 @@ resource "aws_s3_object" "bundle" {
   }
 }
 
-moved {
-  from = aws_s3_object.bundle
-  to   = aws_s3_object.bundle[0]
-}
-
 locals {
   bundle_url = var.bundle == null ? "s3://${aws_s3_object.bundle[0].bucket}/${aws_s3_object.bundle[0].key}" : var.bundle.url
 }

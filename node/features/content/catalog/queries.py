@@ -11,18 +11,21 @@ import msgspec
 
 from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest
-from consensus.state.catalog import MAX_LISTED_TAGS, ListedManifest, ListedRepository, ListedTag, with_tag_order
+from consensus.state.catalog import MAX_LISTED_TAGS, TAG_SET_INDEX, ListedManifest, ListedRepository, ListedTag
 from consensus.state.view import ReadTxn
 
 _REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
 _REPOSITORY_SORT_COLUMNS = {"updated": "updated_ms", "size": "size_bytes"}
 _SELECT_TAGS = (
-    "SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {set_index}, {source_ms} FROM tags t"
+    f"SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {TAG_SET_INDEX}, t.source_ms"  # noqa: S608
+    " FROM tags t"
     " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
     " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ?1"
 )
 # The order of `consensus.model.tag_order`: no tag that was set here precedes one that is earlier in the log.
-_TAG_RANK = "coalesce({source_ms}, max(iif({source_ms} IS NULL, t.time_ms, 0)) OVER (ORDER BY {set_index}, t.time_ms))"
+_TAG_RANK = (
+    f"coalesce(t.source_ms, max(iif(t.source_ms IS NULL, t.time_ms, 0)) OVER (ORDER BY {TAG_SET_INDEX}, t.time_ms))"
+)
 _SELECT_MANIFESTS = (
     "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
     " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
@@ -72,7 +75,7 @@ class TagCount(NamedTuple):
 
 def get_tag(txn: ReadTxn, repository: int, name: str) -> ListedTag | None:
     """Return a tag, or None if it does not exist."""
-    rows = txn.query(f"{with_tag_order(txn, _SELECT_TAGS)} AND t.name = ?2", repository, name)
+    rows = txn.query(f"{_SELECT_TAGS} AND t.name = ?2", repository, name)
     return ListedTag(*rows[0]) if rows else None
 
 
@@ -127,10 +130,10 @@ def find_tags(txn: ReadTxn, repository: int, listing: Listing) -> list[ListedTag
     """Return a page of the matching tags. This can scan all tags of the repository."""
     size = "(SELECT image_bytes FROM manifests m WHERE m.content = t.content AND m.repository = ?1)"
     direction = "DESC" if listing.descending else "ASC"
-    updated = with_tag_order(txn, f"{_TAG_RANK} {direction}, {{set_index}}")
+    updated = f"{_TAG_RANK} {direction}, {TAG_SET_INDEX}"
     if listing.sort == "updated" and not _has_imported_tags(txn, repository):
         # The rank then follows the log, which is several times faster to sort by.
-        updated = with_tag_order(txn, f"{{set_index}} {direction}, t.time_ms")
+        updated = f"{TAG_SET_INDEX} {direction}, t.time_ms"
     sort_columns = {"updated": updated, "size": size}
     order = _order(sort_columns.get(listing.sort), "t.name", listing.descending)
 
@@ -161,8 +164,8 @@ def find_manifests(txn: ReadTxn, repository: int, listing: Listing, *, only_unta
 
 
 def _has_imported_tags(txn: ReadTxn, repository: int) -> bool:
-    query = "SELECT 1 FROM tags t WHERE t.repository = ?1 AND {source_ms} IS NOT NULL LIMIT 1"
-    return bool(txn.query(with_tag_order(txn, query), repository))
+    query = "SELECT 1 FROM tags t WHERE t.repository = ?1 AND t.source_ms IS NOT NULL LIMIT 1"
+    return bool(txn.query(query, repository))
 
 
 def _order(column: str | None, unique_column: str, descending: bool) -> str:

@@ -18,7 +18,6 @@ import msgspec
 from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
 from consensus.state import events
 from consensus.state.commands import TrimEvents
-from consensus.state.manifests import ORIGINAL_PUSH_VERSION
 from consensus.state.view import ReadTxn, ResourceRows
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
@@ -125,5 +124,4 @@ async def trim_events(context: ControllerContext) -> None:
                 metrics.metrics().controller_missed_events.labels(name).inc(count)
 
 
-# In earlier versions, only the events distinguish the restore of a manifest from its push. Admission depends on that.
-CONTROLLER = Controller("history", trim_events, since=ORIGINAL_PUSH_VERSION)
+CONTROLLER = Controller("history", trim_events)

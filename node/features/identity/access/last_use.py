@@ -16,7 +16,6 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.history import DAY_SECONDS
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.commands import ResourceWrite, WriteResources
 from consensus.state.resources import StoredResource, get_resource, list_resources
 from consensus.state.view import ReadTxn
@@ -132,4 +131,4 @@ def _due_writes(
     return tuple(writes[:MAX_WRITES])
 
 
-CONTROLLER = Controller("key-uses", log_key_uses, since=PROJECTS_VERSION, on_every_member=True, needs_store=False)
+CONTROLLER = Controller("key-uses", log_key_uses, on_every_member=True, needs_store=False)

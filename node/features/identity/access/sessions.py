@@ -78,14 +78,14 @@ class AuthorizationRequest(DeviceLoginRequest, frozen=True):
 
 
 class AuthorizationUrl(Schema, frozen=True):
-    """The URL to open in a browser, and the redirect URI that it names. Release 0.10 omits the latter.
+    """The URL to open in a browser, and the redirect URI that it names.
 
     `redirect_uri` is the requested one, with `/provider/NAME` added if the provider needs its own. A client must refuse
     a code that arrives anywhere else.
     """
 
     url: str
-    redirect_uri: str = ""
+    redirect_uri: str
 
 
 @operation("GET", "/auth/identity", Action.CONNECT)

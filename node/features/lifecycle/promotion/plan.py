@@ -24,7 +24,7 @@ from consensus.state.images.promotion import (
 )
 from consensus.state.resources import Section, section_mod_index
 from consensus.state.view import ReadTxn
-from node.errors import Conflict, ManagementError, TooLarge, UpgradeUnfinished
+from node.errors import Conflict, ManagementError, TooLarge
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies
 from node.features.security.admission.verdict import needs_scan
@@ -89,15 +89,11 @@ def preview_promotion(
     """
     if len(withheld) > MAX_WITHHELD:
         raise TooLarge(f"cannot promote images with more than {MAX_WITHHELD} blocked attachments. Delete them first.")
-    if withheld and txn.cluster_version < PromoteImages.withheld_since:
-        raise Conflict(
-            str(UpgradeUnfinished("promoting an image with a blocked attachment", PromoteImages.withheld_since))
-        )
 
     current = txn.policy()
     command = PromoteImages(images, current.version, sparse, tuple(withheld))
     try:
-        plans = txn.inspect(partial(plan_promotions, command=command, cluster_version=txn.cluster_version))
+        plans = txn.inspect(partial(plan_promotions, command=command))
     except PromotionRefused as error:
         raise refusal_error(error.reason, error.digest) from error
 
@@ -119,12 +115,11 @@ def preview_promotion(
             policies += image_policies
             attachments += [(position, digest) for digest in sorted(plan.attachments, key=str)]
 
-    if txn.cluster_version >= PromoteImages.withheld_since:
-        unchanged = _settings_of(txn, images)
-        plan_digest = digest_of_plans(plans) if policies else None
-        command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
-        if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
-            command = _with_scans_digest(txn, command, plans)
+    unchanged = _settings_of(txn, images)
+    plan_digest = digest_of_plans(plans) if policies else None
+    command = replace(command, plan_digest=plan_digest, unchanged=unchanged)
+    if any(policy.mode == "enforce" and needs_scan(policy) for policy in policies):
+        command = _with_scans_digest(txn, command, plans)
     return PromotionPreview(command, described, additions, current.policy, attachments)
 
 

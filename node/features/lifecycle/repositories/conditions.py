@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import project_of
-from consensus.state.repositories.commands import REPOSITORIES_VERSION
 from consensus.state.rules.history_usage import read_policy
 from consensus.state.view import ReadTxn
 from node.config.schema import Config
@@ -12,15 +11,6 @@ from node.errors import Conflict
 from node.units import format_count, format_duration
 
 RESERVED_PREFIX = f"{project_of(ADVISORY_REPOSITORY)}/"
-
-
-def require_version(txn: ReadTxn) -> None:
-    """Raise Conflict until all members can apply the commands on repositories."""
-    if txn.cluster_version < REPOSITORIES_VERSION:
-        raise Conflict(
-            f"this needs cluster version {REPOSITORIES_VERSION}, but the cluster has version {txn.cluster_version}. "
-            "Upgrade every member first, and see `meridian cluster version`."
-        )
 
 
 def require_removable(config: Config, repository: str) -> None:

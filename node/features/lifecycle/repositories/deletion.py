@@ -23,7 +23,7 @@ from node.access import Action
 from node.errors import Conflict, NotFound, RuleViolated
 from node.features.content.catalog.api import TagQuery, require_repository
 from node.features.lifecycle.repositories import queries
-from node.features.lifecycle.repositories.conditions import require_removable, require_version, undo_notes
+from node.features.lifecycle.repositories.conditions import require_removable, undo_notes
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -143,7 +143,6 @@ async def list_deletions(services: Services, query: TagQuery) -> RestorableConte
     """List the deletions of a repository and of its tags that are within the rollback window."""
 
     def read(txn: ReadTxn) -> RestorableContent:
-        require_version(txn)
         repository = require_repository(txn, query.repository)
         deletions = tuple(
             RestorableDeletion(row.id, timestamp(row.time_ms), row.tags, row.manifests)
@@ -207,7 +206,6 @@ async def _propose_batches(services: Services, command: Command, progress: str) 
 
 def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[queries.RepositoryCounts, tuple[str, ...]]:
     """Check the whole repository, so that a rule does not stop the deletion halfway. Return its consequences."""
-    require_version(txn)
     counts = queries.counts(txn, name)
     if continued:  # The first request has checked the tags, and apply checks each batch.
         newest = queries.deletions(txn, counts.id, MAX_INTEGER, limit=1)
@@ -245,7 +243,6 @@ def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[quer
 
 
 def _find_deletion(name: str, deletion: int | None, txn: ReadTxn) -> queries.DeletionRow:
-    require_version(txn)
     found = queries.deletions(txn, require_repository(txn, name), deletion or MAX_INTEGER, limit=1)
     if not found or deletion not in (None, found[0].id):
         subject = f"deletion {deletion}" if deletion else "deletion"

@@ -12,7 +12,6 @@ from consensus.state.commands import ResultStatus
 from consensus.state.repositories.commands import (
     MAX_DESCRIPTION_CHARACTERS,
     MAX_README_CHARACTERS,
-    REPOSITORIES_VERSION,
     DescribeRepository,
 )
 from consensus.state.repositories.descriptions import read_texts
@@ -20,7 +19,6 @@ from consensus.state.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
 from node.features.content.catalog.api import require_present
-from node.features.lifecycle.repositories.conditions import require_version
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Repository
@@ -72,7 +70,6 @@ async def set_repository_description(services: Services, update: DescriptionUpda
     if any(character < " " for character in update.description or ""):
         raise InvalidRequest(Problem("expected one line without control characters", "description"))
 
-    await services.read(require_version)
     old = await services.read(partial(_read, services.caller, name))
     if not update.dry_run:
         command = DescribeRepository(RepositoryName(name), update.description, update.readme)
@@ -91,6 +88,4 @@ async def set_repository_description(services: Services, update: DescriptionUpda
 
 def _read(caller: Caller, name: str, txn: ReadTxn) -> RepositoryDescription:
     repository = require_present(txn, caller, name)
-    if txn.cluster_version < REPOSITORIES_VERSION:
-        return RepositoryDescription(name, description="", readme="")
     return RepositoryDescription(name, *txn.inspect(partial(read_texts, repository=repository)))

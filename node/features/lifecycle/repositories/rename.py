@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from consensus.db.usage_schema import REPOSITORY_BYTES
+from consensus.db.metadata_prices import REPOSITORY_BYTES
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import PROJECT_KIND, project_of
@@ -36,7 +36,7 @@ from node.auth.kinds import REPOSITORY_ACTIONS, ROLE
 from node.auth.principal import Principal
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem, RuleViolated, TooLarge
 from node.features.lifecycle.repositories import queries
-from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable, require_version
+from node.features.lifecycle.repositories.conditions import RESERVED_PREFIX, require_removable
 from node.features.lifecycle.repositories.rule_changes import RuleChanges, selecting_kinds
 from node.http.errors import ClientLimitExceeded, Overloaded
 from node.management.operation import operation
@@ -144,7 +144,6 @@ def _exposure(caller: Caller, old: str, new: str) -> list[str]:
 
 
 def _plan(services: Services, old: RepositoryName, new: RepositoryName, txn: ReadTxn) -> _Plan:
-    require_version(txn)
     counts = queries.counts(txn, old.value)
     if not counts.manifests:
         raise NotFound(f"repository {old} not found")

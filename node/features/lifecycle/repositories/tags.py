@@ -16,7 +16,7 @@ from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolate
 from node.features.content.catalog.api import require_repository
 from node.features.content.history.rollback import RollbackResult, move_tags_back
 from node.features.lifecycle.repositories import queries
-from node.features.lifecycle.repositories.conditions import require_version, undo_notes
+from node.features.lifecycle.repositories.conditions import undo_notes
 from node.management.operation import operation
 from node.management.reads import read_in_background
 from node.management.services import Services
@@ -103,7 +103,6 @@ async def _authorize(services: Services, request: TagSelection, purpose: Purpose
         if expected.setdefault(name, selected.digest) != selected.digest:
             raise InvalidRequest(Problem(f"{name} is listed with different digests", "tags"))
 
-    await services.read(require_version)
     return expected
 
 

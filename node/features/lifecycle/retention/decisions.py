@@ -325,7 +325,7 @@ class Decisions:
 
         tracked_since_ms = self._given.tracked_since_ms
         if manifest.time_ms < tracked_since_ms and self._is_within(tracked_since_ms, pull_seconds):
-            return f"pulls are unknown before an upgrade or restore {self._ago(tracked_since_ms)}"
+            return f"pulls are unknown before a restore {self._ago(tracked_since_ms)}"
         if self._given.unknown_regions:
             return f"waiting for the pulls of region {', '.join(self._given.unknown_regions)}"
         return ""

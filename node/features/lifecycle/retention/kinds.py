@@ -12,8 +12,7 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
-from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from, since
-from consensus.model.tag_order import TAG_ORDER_VERSION
+from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from
 from consensus.state.view import ReadTxn
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
@@ -42,12 +41,10 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     ] = ()
     except_tags: Annotated[
         TagGlobs,
-        since(TAG_ORDER_VERSION),
         Meta(description="Globs of the tags that are left out of this policy's `tags` and `keep_tags`."),
     ] = ()
     per_image: Annotated[
         bool,
-        since(TAG_ORDER_VERSION),
         Meta(
             description="Whether to judge images instead of tags. `keep_last` then counts images, an image is as new "
             "as its newest tag, and its tags stay as long as one of them stays or it belongs to another image."
@@ -82,7 +79,6 @@ class RetentionPolicy(ScopedSpec, frozen=True):
     ] = None
     undated_tags: Annotated[
         Literal["keep", "oldest"],
-        since(TAG_ORDER_VERSION),
         Meta(
             description="Whether the tags that were imported without a usable time all stay, or count as the oldest. "
             "They are then ordered by name, and their age counts from the import."

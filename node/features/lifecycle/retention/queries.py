@@ -15,8 +15,7 @@ import msgspec
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
 from consensus.model.rules import PIN_KIND, Pin
-from consensus.model.tag_order import TAG_ORDER_VERSION
-from consensus.state.catalog import with_tag_order
+from consensus.state.catalog import TAG_SET_INDEX
 from consensus.state.commands import MAX_TIME_MS
 from consensus.state.repositories.names import current_name, name_periods
 from consensus.state.resources import StoredResource
@@ -139,21 +138,20 @@ def repository_sizes(txn: ReadTxn, prefix: str, *, excluded: str) -> dict[str, i
 def tags(txn: ReadTxn, repository: int) -> list[StoredTag]:
     """Return all tags of a repository, sorted by name."""
     query = (
-        "SELECT t.name, c.digest, t.time_ms, t.mod_index, {set_index}, {source_ms} FROM tags t"
+        f"SELECT t.name, c.digest, t.time_ms, t.mod_index, {TAG_SET_INDEX}, t.source_ms FROM tags t"  # noqa: S608
         " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? ORDER BY t.name"
     )
-    return [StoredTag(*row) for row in txn.query(with_tag_order(txn, query), repository)]
+    return [StoredTag(*row) for row in txn.query(query, repository)]
 
 
 def manifests(txn: ReadTxn, repository: int) -> list[StoredManifest]:
     """Return all manifests of a repository, sorted by id."""
     query = (
         "SELECT c.digest, c.id, m.subject, m.artifact_type, m.time_ms, max(m.mod_index, m.used_index), m.pulled_ms,"
-        " m.untagged_ms, m.repushed_ms, {pulled_index} FROM manifests m CROSS JOIN contents c ON c.id = m.content"
+        " m.untagged_ms, m.repushed_ms, m.pulled_index FROM manifests m CROSS JOIN contents c ON c.id = m.content"
         " WHERE m.repository = ? ORDER BY m.content"
     )
-    pulled_index = "m.pulled_index" if txn.cluster_version >= TAG_ORDER_VERSION else txn.applied + 1
-    return [StoredManifest(*row) for row in txn.query(query.format(pulled_index=pulled_index), repository)]
+    return [StoredManifest(*row) for row in txn.query(query, repository)]
 
 
 def restorable_manifests(txn: ReadTxn, repository: int) -> list[RestorableManifest]:

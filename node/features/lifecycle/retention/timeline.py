@@ -40,7 +40,7 @@ class Timeline:
 
     @cached_property
     def tracked_since_ms(self) -> int:
-        """The time of the upgrade or restore before which any manifest may have been pulled or untagged."""
+        """The time of the restore before which any manifest may have been pulled or untagged."""
         time_ms = queries.tracked_since_ms(self._txn)
         if not clock.is_future(time_ms, self._now_ms):
             return time_ms

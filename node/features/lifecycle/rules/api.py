@@ -10,8 +10,8 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName, Tag
-from consensus.model.project_limits import QuotaLimits, is_project_quota
-from consensus.model.projects import PROJECTS_VERSION, OptionalProject, project_of, repositories_of
+from consensus.model.project_limits import QuotaLimits, is_project_quota, limits_of_quota
+from consensus.model.projects import OptionalProject, project_of, repositories_of
 from consensus.model.rules import (
     IMMUTABILITY_KIND,
     NAMING_KIND,
@@ -128,8 +128,6 @@ def quota_selectors(project: str, txn: ReadTxn) -> dict[str, tuple[str, ...]]:
     selectors = {name: quota.repositories for name, quota in txn.rules().quotas.all.items()}
     if project:
         selectors = {name: patterns for name, patterns in selectors.items() if _concerns(patterns, project)}
-    if txn.cluster_version < PROJECTS_VERSION:
-        return selectors
 
     limits = txn.project_limits()
     if project:
@@ -171,7 +169,7 @@ def quota_statuses(txn: ReadTxn, names: list[str] | None = None) -> Iterator[Quo
     source = limit_source(txn)
     for name in specs if names is None else names:
         if name in specs:
-            limits = source.of_quota(specs[name])
+            limits = limits_of_quota(specs[name])
         elif is_project_quota(name):
             limits = source.of(name, {})[name]
         else:

@@ -7,7 +7,6 @@ import heapq
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.rules import metrics, queries
@@ -57,9 +56,6 @@ async def report_quotas(context: ControllerContext) -> None:
 
 def _statuses_to_report(txn: ReadTxn) -> list[QuotaStatus]:
     """Return the status of every Quota, and of the projects and their creators that are closest to a limit."""
-    if txn.cluster_version < PROJECTS_VERSION:
-        return list(quota_statuses(txn))
-
     projects = quota_statuses(txn, queries.project_quota_names(txn))
     fullest_projects = heapq.nlargest(MAX_REPORTED_PROJECTS, projects, key=_fullness)
     fullest_creators = heapq.nlargest(MAX_REPORTED_CREATORS, _creator_statuses(txn), key=_fullness)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 from consensus.model.project_limits import is_project_quota
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.rules.quotas import Usage
 from consensus.state.view import ReadTxn
 
@@ -36,8 +35,6 @@ def usage_of_repositories(txn: ReadTxn, repository_ids: list[int]) -> Usage:
     )
     ((size_bytes, tags),) = txn.query(query, ids)
 
-    metadata_bytes = 0
-    if txn.cluster_version >= PROJECTS_VERSION:
-        query = "SELECT total(metadata_bytes) FROM repositories WHERE id IN (SELECT value FROM json_each(?))"
-        ((metadata_bytes,),) = txn.query(query, ids)
+    query = "SELECT total(metadata_bytes) FROM repositories WHERE id IN (SELECT value FROM json_each(?))"
+    ((metadata_bytes,),) = txn.query(query, ids)
     return Usage(int(size_bytes), tags=int(tags), repositories=len(repository_ids), metadata_bytes=int(metadata_bytes))

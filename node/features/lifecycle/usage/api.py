@@ -11,7 +11,7 @@ from typing import Annotated, Literal, TypeVar
 from msgspec import Meta
 
 from consensus.model.globs import END
-from consensus.model.projects import PROJECT_PATTERN, PROJECTS_VERSION, project_of, repositories_of
+from consensus.model.projects import PROJECT_PATTERN, project_of, repositories_of
 from consensus.state.usage.commands import DAY_MS, UsageKind
 from consensus.system import clock
 from node.access import Action, Caller, Forbidden
@@ -248,7 +248,6 @@ async def _prepare(services: Services, query: UsageQuery | ProjectUsageQuery, *,
 
     Raises:
         InvalidRequest: the period is empty, or is completely outside the history.
-        Conflict: the cluster has not finished its upgrade.
     """
     today = clock.cluster_ms() // DAY_MS
     oldest = first_kept_day(today)
@@ -259,9 +258,6 @@ async def _prepare(services: Services, query: UsageQuery | ProjectUsageQuery, *,
     if first > last:
         raise InvalidRequest(f"the first day {date_of(first)} is after the last day {date_of(last)}")
     days = Days(max(first, oldest), last)
-
-    if await services.read(lambda txn: txn.cluster_version) < PROJECTS_VERSION:
-        raise Conflict(f"usage reports need cluster version {PROJECTS_VERSION}. Finish the upgrade of all members.")
 
     members = frozenset((services.this_member.member, *services.cluster.others))
     sources = current_sources(await services.read(queries.usage_sources), members)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.usage.commands import DAY_MS, MAX_COUNTS, TrimUsage
 from consensus.system import clock
 from node.features.lifecycle.usage import queries
@@ -47,4 +46,4 @@ async def trim_usage(context: ControllerContext) -> None:
         await trim_once(context)
 
 
-CONTROLLER = Controller("usage-history", trim_usage, since=PROJECTS_VERSION)
+CONTROLLER = Controller("usage-history", trim_usage)

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.usage.commands import DAY_MS, UsageKind
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -70,4 +69,4 @@ async def report_usage(context: ControllerContext) -> None:
             gauge.replace_series({})  # The next leader reports them.
 
 
-CONTROLLER = Controller("usage-metrics", report_usage, since=PROJECTS_VERSION)
+CONTROLLER = Controller("usage-metrics", report_usage)

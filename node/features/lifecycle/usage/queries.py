@@ -1,4 +1,4 @@
-"""The feature's queries on the replicated state. Those on counts and sources need cluster version 11."""
+"""The feature's queries on the replicated state."""
 
 from __future__ import annotations
 

@@ -12,10 +12,9 @@ from functools import partial
 from pathlib import Path
 
 from consensus.errors import ConsensusError
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.proposer import Proposer, current_actor
 from consensus.state.commands import Actor
-from consensus.state.usage.commands import DAY_MS, MAX_COUNTS, RecordUsage
+from consensus.state.usage.commands import MAX_COUNTS, RecordUsage
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember
@@ -23,7 +22,6 @@ from node.cluster.inventory_db import inventory_file
 from node.cluster.this_member import ThisMember
 from node.errors import RegistryError
 from node.features.lifecycle.usage import counting, queries
-from node.features.lifecycle.usage.history import first_kept_day
 from node.features.lifecycle.usage.stored import measure_store
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.management.controllers import Controller, ControllerContext
@@ -63,10 +61,6 @@ class UsageSender:
         """Measure the store, and add the figures that have changed to the file."""
         counts = await measure_store(self._member, inventory)
         await threads.run(self._worker, partial(self._file.add, counts))
-
-    async def forget_old_counts(self) -> None:
-        """Delete the counts that are too old for any report."""
-        await threads.run(self._worker, partial(self._file.forget_before, first_kept_day(clock.cluster_ms() // DAY_MS)))
 
     async def send(self) -> None:
         """Send all counts that the file has now, in at least one batch.
@@ -159,11 +153,8 @@ async def send_usage(context: ControllerContext) -> None:
         pause_seconds = SEND_INTERVAL_SECONDS
 
         async with open_sender(context.cluster.this_member, context.proposer) as sender:
-            if await context.read(lambda txn: txn.cluster_version >= PROJECTS_VERSION):
-                await sender.add_stored_bytes(context.inventory)
-                await sender.send()
-            elif await context.is_clock_in_sync():
-                await sender.forget_old_counts()
+            await sender.add_stored_bytes(context.inventory)
+            await sender.send()
 
 
 CONTROLLER = Controller("usage", send_usage, on_every_member=True)

@@ -82,10 +82,6 @@ class UsageFile:
         with self._transaction() as connection:
             add_counts(connection, counts)
 
-    def forget_before(self, day: int) -> None:
-        """Delete the counts of earlier days, which bounds the file of a member that cannot write to the log."""
-        self._connection.execute("DELETE FROM usage_counts WHERE day < ?", (day,))
-
     def claim_flush(self, interval_ms: int) -> bool:
         """Return True, unless any process of the member got True within the interval."""
         update = "UPDATE source SET claimed_ms = ?1 WHERE abs(?1 - claimed_ms) >= ?2"

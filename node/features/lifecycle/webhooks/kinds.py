@@ -16,8 +16,8 @@ from msgspec.structs import force_setattr
 
 from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
-from consensus.model.projects import PROJECTS_VERSION, repositories_of
-from consensus.model.spec import ResourceSpec, choices_from, since
+from consensus.model.projects import repositories_of
+from consensus.model.spec import ResourceSpec, choices_from
 from consensus.state.notifications.webhooks import WEBHOOK_KIND
 from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
@@ -45,12 +45,10 @@ class Webhook(ResourceSpec, frozen=True):
     ]
     format: Annotated[
         FormatName,
-        since(PROJECTS_VERSION),
         Meta(description="The kind of receiver, which determines the body and the headers of the requests."),
     ] = "cloudevents"
     secret_path: Annotated[
         Secret,
-        since(PROJECTS_VERSION),
         Meta(description="The end of the URL, from a `/` or `?` on, if it is a credential. It is appended to `url`."),
     ] = ""
     events: Annotated[

@@ -27,6 +27,7 @@ from msgspec import Meta
 from consensus.errors import DECODE_ERRORS, VersionUnsupported
 from consensus.model.names import Digest
 from consensus.system import entropy
+from consensus.version import IMPORT_ADVICE, RELEASE
 from node.config.buckets import bucket_type
 from node.features.operations.backup import state
 from node.features.operations.backup.destination import Destination, DirectoryDestination
@@ -43,7 +44,7 @@ from node.features.operations.backup.streams import (
 )
 from replication.stores import StoreError
 
-FORMAT = 1
+FORMAT = 2
 HEADER_FILE = "meridian-backup.json"
 MANIFESTS = "backups/"
 STATES = "states/"
@@ -71,7 +72,7 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
     `configured_id` is the value of `cluster.id`, which differs from `cluster_id` after a bootstrap or a recovery.
     `generation` counts how often the cluster's log has gone back, as it does when a disk is restored from a snapshot.
     `region` is the region that the destination counted as for residency rules, and `source_region` is that of the node
-    that took the backup. Both are "" in a backup of release 0.10.
+    that took the backup.
     """
 
     id: str
@@ -311,7 +312,12 @@ async def _unlock(destination: Destination, location: str, passphrase: str) -> B
             "For a first backup, the destination must be empty"
         ) from error
 
-    if header.format != FORMAT:
+    if header.format < FORMAT:
+        raise BackupError(
+            f"{location} has format {header.format}, which is too old for Meridian {RELEASE}. It is unchanged, and new "
+            f"backups need another destination. {IMPORT_ADVICE}"
+        )
+    if header.format > FORMAT:
         raise BackupError(f"{location} has format {header.format}, which this version cannot read: upgrade Meridian")
     if header.salt and not passphrase:
         raise BackupError(f"{location} is encrypted: give its passphrase")

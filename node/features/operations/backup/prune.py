@@ -110,13 +110,8 @@ def _superseded(manifests: list[BackupManifest], cluster_id: str, schedule: str,
     protected = complete[-1:]
     if complete and complete[-1].denied_blobs:
         # The leader may have moved to a region that cannot back up what the previous leaders could.
-        newest_by_regions = {(backup.source_region, backup.region): backup for backup in complete if backup.region}
+        newest_by_regions = {(backup.source_region, backup.region): backup for backup in complete}
         protected += newest_by_regions.values()
-
-        # Release 0.10 recorded no regions. Of its backups that left out the fewest blobs, the newest stays.
-        without_region = [manifest for manifest in reversed(complete) if not manifest.region]
-        if without_region:
-            protected.append(min(without_region, key=lambda manifest: manifest.denied_blobs))
     return [manifest for manifest in current[:-keep] if manifest not in protected]
 
 

@@ -32,7 +32,7 @@ from node.features.operations.backup.streams import BackupError
 from node.management.controllers import Controller, ControllerContext
 from node.management.operation import operation
 from node.management.services import Services
-from node.resources.kinds import KindGroup, ResourceKind, Review, Secret
+from node.resources.kinds import KindGroup, ResourceKind, Secret
 from node.schemas.api import ApiRequest
 from node.schemas.base import Schema
 from replication.stores import StoreError
@@ -40,7 +40,6 @@ from replication.stores import StoreError
 RETRY_SECONDS = 900
 STATUS_KIND = "BackupStatus"  # An internal kind, with one resource for each schedule that has run.
 
-_CLOUDS_VERSION = 11  # A leader with release 0.10 runs no schedule at all if one names Azure or Google Cloud.
 
 log = logging.getLogger(__name__)
 
@@ -72,25 +71,12 @@ class BackupSchedule(ResourceSpec, frozen=True):
     passphrase: Annotated[Secret, Meta(description="The passphrase that encrypts the destination.")] = ""
 
 
-async def _review(review: Review) -> None:
-    cluster_version = await review.this_member.read(lambda txn: txn.cluster_version)
-    for _, name, stored in sorted(set(review.after) - set(review.before)):
-        destination = msgspec.json.decode(stored)["destination"]
-        if destination.startswith(("az://", "gs://")) and cluster_version < _CLOUDS_VERSION:
-            raise ValueError(
-                f"BackupSchedule/{name}: an az:// or gs:// destination needs cluster version {_CLOUDS_VERSION}. "
-                "Upgrade every member first"
-            )
-
-
 BACKUP_SCHEDULE = ResourceKind(
     "BackupSchedule",
     BackupSchedule,
     group=KindGroup.CLUSTER,
     max_count=16,
     secret_scope=("destination",),
-    review=_review,
-    related=("BackupSchedule",),
 )
 
 

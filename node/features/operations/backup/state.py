@@ -7,7 +7,6 @@ Its only store is the backup, so `blob_locations` lists exactly the blobs that t
 from __future__ import annotations
 
 import asyncio
-import re
 import sqlite3
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -81,7 +80,8 @@ def validate(path: Path, index: int | None) -> None:
             meta = files.read_meta(connection)
             empty.executescript(files.SCHEMA)
             upgrade_schema(empty, INITIAL_CLUSTER_VERSION, meta.cluster_version)
-            if _schema(connection) != _schema(empty) or index not in (None, meta.applied):
+            has_expected_schema = set(queries.schema_objects(connection)) == set(queries.schema_objects(empty))
+            if not has_expected_schema or index not in (None, meta.applied):
                 raise DamagedContent("the database has an unexpected schema or log index")
             if not queries.is_intact(connection):
                 raise DamagedContent("the database is corrupt")
@@ -94,11 +94,6 @@ def validate(path: Path, index: int | None) -> None:
         raise
     except (sqlite3.DatabaseError, StateRejected, InvalidName, KeyError, TypeError) as error:
         raise DamagedContent("the file is not a state database") from error
-
-
-def _schema(connection: sqlite3.Connection) -> set[str]:
-    """Describe each table, index and trigger. Release 0.10 created the same triggers with other line breaks."""
-    return {re.sub(r"\n *", " ", " ".join(row)) for row in queries.schema_objects(connection)}
 
 
 def linked_blob_sizes(path: Path) -> dict[Digest, int]:

@@ -2,31 +2,24 @@
 
 from __future__ import annotations
 
-import hashlib
-from datetime import datetime
 from functools import partial
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.globs import END
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
 from node.access import Action
 from node.errors import Conflict, NotFound
 from node.features.operations.drills.forwarding import forward, has_fault
 from node.features.operations.drills.runs import (
-    MAX_RECORDS,
-    RECORD_KIND,
     all_runs,
     commit,
     find_run,
     progress_change,
     stop_change,
 )
-from node.features.operations.drills.schemas import DrillProgress, DrillRecord, DrillRun, DrillSummary
+from node.features.operations.drills.schemas import DrillProgress, DrillRecord, DrillRun
 from node.management.operation import operation
 from node.management.services import Services
 from node.schemas.api import ApiRequest, Page
@@ -82,41 +75,9 @@ async def stop_drill(services: Services, request: DrillRunId) -> DrillRun:
     return await commit(services, partial(stop_change, request.id, services.caller.name))
 
 
-class RecordDrillRequest(ApiRequest, frozen=True):
-    """A request to store the summary of a run."""
-
-    report: DrillSummary
-
-
-@operation("POST", "/drill-reports", Action.DRILL)
-async def record_drill(services: Services, request: RecordDrillRequest) -> DrillRecord:
-    """Store the summary of a drill that has no recorded run. The cluster keeps the 100 that started last.
-
-    A summary that is already stored is returned unchanged, so the request can be retried.
-    """
-    record = DrillRecord(_id_of(request.report), services.caller.name, request.report)
-    resources = await services.read(lambda txn: list_resources(txn, RECORD_KIND))
-    stored = {resource.name: resource.spec for resource in resources}
-    if record.id in stored:
-        return msgspec.json.decode(stored[record.id], type=DrillRecord)
-
-    # Concurrent requests can leave a few records too many, which the next request deletes.
-    obsolete = sorted([*stored, record.id])[:-MAX_RECORDS]
-    deletions = dict.fromkeys(obsolete, None)
-    specs = {record.id: msgspec.json.encode(record)} | deletions
-    writes = tuple(ResourceWrite(RECORD_KIND, name, spec) for name, spec in specs.items())
-    await services.proposer.propose(WriteResources(writes))
-    return record
-
-
 @operation("GET", "/drill-reports", Action.INSPECT)
 async def list_drill_reports(services: Services, _: ApiRequest) -> Page[DrillRecord]:
     """List the summaries of the last 100 drills in one page, newest first."""
     runs = await services.read(all_runs)
     records = (DrillRecord(run.id, run.started_by, run.progress.report) for run in runs if run.progress.report)
     return Page(items=tuple(records), next=None)
-
-
-def _id_of(report: DrillSummary) -> str:
-    content_hash = hashlib.sha256(msgspec.json.encode(report)).hexdigest()
-    return f"{datetime.fromisoformat(report.started):%Y%m%dT%H%M%S.%f}Z-{content_hash[:12]}"

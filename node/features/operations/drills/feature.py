@@ -15,13 +15,12 @@ def _server_parts() -> ServerParts:
             api.get_drill_run,
             api.put_drill_progress,
             api.stop_drill,
-            api.record_drill,
             api.list_drill_reports,
         ),
         controllers=(interruption.CONTROLLER,),
         peer_calls=(forwarding.forwarded_drill_request, start.listener_certificate),
         pages=(pages.PAGES,),
-        internal_kinds=(InternalKind(runs.RUN_KIND), InternalKind(runs.RECORD_KIND)),
+        internal_kinds=(InternalKind(runs.RUN_KIND),),
     )
 
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from consensus.system import clock
 from node.features.operations.drills.runs import RUN_KIND, all_runs, commit, interruption_change
-from node.features.operations.drills.schemas import RUNS_VERSION, DrillRun
+from node.features.operations.drills.schemas import DrillRun
 from node.features.operations.faults.member import clear_faults_of
 from node.management.controllers import Controller, ControllerContext
 from node.management.services import Services
@@ -57,4 +57,4 @@ async def interrupt_silent_runs(context: ControllerContext) -> None:
             await interrupt(context, run, f"the runner has not reported for {timeout_seconds:g} s")
 
 
-CONTROLLER = Controller("drill-timeout", interrupt_silent_runs, since=RUNS_VERSION, needs_store=False)
+CONTROLLER = Controller("drill-timeout", interrupt_silent_runs, needs_store=False)

@@ -15,13 +15,12 @@ from consensus.state.view import ReadTxn
 from consensus.system import clock, entropy
 from node.cluster.drains import DRAIN_KIND, Drain
 from node.errors import Conflict, NotFound
-from node.features.operations.drills.schemas import RUNS_VERSION, DrillProgress, DrillRecord, DrillRun, DrillState
+from node.features.operations.drills.schemas import DrillProgress, DrillRun, DrillState
 from node.management.controllers import ControllerContext
 from node.management.services import Services
 from node.telemetry.logs import timestamp
 
 RUN_KIND = "DrillRun"
-RECORD_KIND = "DrillRecord"  # A summary without a run, as release 0.10 stores it. Its name sorts by start time.
 MAX_RECORDS = 100
 MAX_ATTEMPTS = 5
 
@@ -41,7 +40,6 @@ def new_run_id() -> str:
 def all_runs(txn: ReadTxn) -> list[DrillRun]:
     """Return up to MAX_RECORDS runs: the running one, and then the others, newest first."""
     runs = [msgspec.json.decode(stored.spec, type=DrillRun) for stored in list_resources(txn, RUN_KIND)]
-    runs += [_run_of_record(stored.spec) for stored in list_resources(txn, RECORD_KIND)]
     runs.sort(key=lambda run: (run.state == "running", datetime.fromisoformat(run.started)), reverse=True)
     return runs[:MAX_RECORDS]
 
@@ -50,8 +48,6 @@ def find_run(run_id: str, txn: ReadTxn) -> DrillRun:
     """Return a run, or raise NotFound."""
     if stored := get_resource(txn, RUN_KIND, run_id):
         return msgspec.json.decode(stored.spec, type=DrillRun)
-    if stored := get_resource(txn, RECORD_KIND, run_id):
-        return _run_of_record(stored.spec)
     raise NotFound(f"there is no such drill. Only the newest {MAX_RECORDS} are kept.")
 
 
@@ -65,11 +61,6 @@ def why_busy(runs: Iterable[DrillRun]) -> str:
 
 def why_no_new_run(txn: ReadTxn) -> str:
     """Return the reason why no run can begin, or ""."""
-    if txn.cluster_version < RUNS_VERSION:
-        return (
-            f"this needs cluster version {RUNS_VERSION}, but the cluster has version {txn.cluster_version}. Upgrade "
-            "every member first, or use `meridian drill run`."
-        )
     return why_busy(all_runs(txn))
 
 
@@ -146,10 +137,3 @@ def _state_of(progress: DrillProgress, stopped_by: str) -> DrillState:
     if progress.report and not (progress.report.errors or progress.error):  # It has completed before any stop.
         return "passed" if progress.report.passed else "failed"
     return "stopped" if stopped_by else "failed"
-
-
-def _run_of_record(spec: bytes) -> DrillRun:
-    record = msgspec.json.decode(spec, type=DrillRecord)
-    report = record.report
-    progress = DrillProgress(report.drill, seconds=report.seconds, report=report)
-    return DrillRun(record.id, _state_of(progress, ""), report.started, record.recorded_by, report.started, progress)

@@ -16,7 +16,6 @@ MAX_ERRORS = 10
 MAX_TITLE_LENGTH = 200
 MAX_ERROR_LENGTH = 500
 MAX_EVENTS = 400
-RUNS_VERSION = 11  # The cluster version from which runs are recorded while they are in progress.
 TIMEOUT_SECONDS = 30
 
 DrillState = Literal["running", "passed", "failed", "stopped", "interrupted"]
@@ -58,7 +57,7 @@ class DrillSummary(Schema, frozen=True, omit_defaults=True):
         pull_rto_seconds, push_rto_seconds: The longest time in which a client could not pull or push.
         lost_tags, unavailable_blobs: The acknowledged pushes whose tag or blob could not be pulled.
         errors: The reasons why the drill did not complete.
-        rpo_seconds: How long before its fault the oldest unavailable push was acknowledged. Release 0.10 omits it.
+        rpo_seconds: How long before its fault the oldest unavailable push was acknowledged.
     """
 
     drill: _Label

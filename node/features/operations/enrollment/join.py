@@ -32,7 +32,7 @@ from node.pki.certificates import cluster_id_of, fingerprint
 from node.pki.credentials import credential_paths
 
 CA_PATH = "/meridian/join/v1/ca"
-JOIN_PATH = "/meridian/join/v1/certificate"
+JOIN_PATH = "/meridian/join/v2/certificate"
 MAX_REQUEST_BYTES = 4096
 MAX_RESPONSE_BYTES = 65536
 CONNECT_SECONDS = 5.0
@@ -112,6 +112,9 @@ def request_certificate(token: Token, ca: x509.Certificate, request: JoinRequest
             status, body = _send(tls, "POST", url, msgspec.json.encode(request), host)
             if status == 200:
                 return msgspec.json.decode(body, type=JoinReply)
+
+            if status == 404:
+                raise JoinFailed(f"cannot join: {name} runs a build of Meridian that is incompatible with this one")
 
             reason = body.decode(errors="replace")
             if status < 500:

@@ -24,9 +24,7 @@ from node.telemetry.audit import AuditType
 
 MAX_SECONDS = 3600
 MAX_DELAY_MS = 2000
-PARTIAL_FAILURE_VERSION = 11  # The cluster version from which every member knows all types of faults.
 
-_TYPES_OF_VERSION_10 = ("isolate", "refuse-clients", "delay")
 _TYPES_THAT_AFFECT_VOTERS = frozenset({"isolate", "delay", "hang"})
 _PATH = "/regions/{region}/fault"
 
@@ -44,7 +42,7 @@ class FaultRequest(FaultRegion, frozen=True):
         faults: "isolate" cuts the links to other regions, "refuse-clients" answers /healthz and /v2/ with 503, and
             "delay" delays the messages to other regions by `delay_ms`. "ignore-clients" leaves the requests of
             clients unanswered, "store-outage" makes the blob store fail, "disk-full" makes the members treat their
-            disks as full, and "hang" stops their `process`. These four need cluster version 11.
+            disks as full, and "hang" stops their `process`.
         seconds: The time after which the faults end by themselves.
     """
 
@@ -94,7 +92,6 @@ async def inject_fault(services: Services, request: FaultRequest) -> FaultList:
         raise InvalidRequest(Problem("the fault hang needs a process, and no other fault takes one", "process"))
     if not services.config.cluster.members:
         raise Conflict("cannot inject a fault into a standalone node, because no other region can take over")
-    require_known_types(request.faults, services.state.read(lambda txn: txn.cluster_version))
 
     before = await _call(services, regions, fault_state, NoArguments())
     if reason := _refusal(services, request, members, before):
@@ -137,19 +134,6 @@ async def clear_fault(services: Services, request: FaultRegion) -> FaultList:
     _members_of(request.region, regions)  # Raises NotFound for an unknown region.
     states = await _clear(services, request.region, regions)
     return _fault_list(services, states)
-
-
-def require_known_types(faults: Iterable[FaultType], cluster_version: int) -> None:
-    """Raise Conflict if a member of the cluster may not know one of the faults.
-
-    That also matters for members in other regions, which could not read the fault, and so would allow a second one.
-    """
-    newer = [name for name in faults if name not in _TYPES_OF_VERSION_10]
-    if newer and cluster_version < PARTIAL_FAILURE_VERSION:
-        raise Conflict(
-            f"the fault {newer[0]} needs cluster version {PARTIAL_FAILURE_VERSION}, but the cluster has version "
-            f"{cluster_version}. Upgrade every member first, and see `meridian cluster version`."
-        )
 
 
 async def _clear(services: Services, region: str, members: Iterable[str]) -> dict[str, MemberFault]:

@@ -16,7 +16,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.model.projects import PROJECTS_VERSION, project_of
+from consensus.model.projects import project_of
 from consensus.state.repositories.names import NameTimes, name_times
 from consensus.state.usage.commands import DAY_MS
 from consensus.state.view import ReadTxn
@@ -43,11 +43,11 @@ class ManifestPulls(Schema, frozen=True):
     """The pulls of a manifest in all regions, by any tag or by its digest.
 
     Attributes:
-        pulls: Its downloads in the last 30 days. It is null below cluster version 11.
+        pulls: Its downloads in the last 30 days.
         last_pull: The time that retention policies use. It includes HEAD requests, and honors `ignore_pulls_by`.
     """
 
-    pulls: int | None
+    pulls: int
     last_pull: Time | None
 
 
@@ -124,8 +124,7 @@ async def collect_pull_counts(services: Services, repository: RepositoryName, di
 def _add_logged_pulls(
     repository: RepositoryName, digests: list[Digest], replies: list[RecentPulls], txn: ReadTxn
 ) -> dict[str, ManifestPulls]:
-    has_counts = txn.cluster_version >= PROJECTS_VERSION
-    logged_batches = queries.logged_batches(txn) if has_counts else {}
+    logged_batches = queries.logged_batches(txn)
     recent = Counter[str]()
     for reply in replies:
         for unsent in reply.unsent:
@@ -135,10 +134,8 @@ def _add_logged_pulls(
     days_by_name = _counted_days(_recent_names(repository.value, txn))
     images = {}
     for digest in digests:
-        pulls = None
-        if has_counts:
-            logged = sum(queries.logged_pulls(txn, name, digest, days) for name, days in days_by_name.items())
-            pulls = logged + recent[str(digest)]
+        logged = sum(queries.logged_pulls(txn, name, digest, days) for name, days in days_by_name.items())
+        pulls = logged + recent[str(digest)]
         times_ms = [reply.last_pulls_ms.get(str(digest), 0) for reply in replies]
         last_ms = max([queries.logged_last_pull_ms(txn, repository, digest), *times_ms])
         images[str(digest)] = ManifestPulls(pulls, timestamp(last_ms) if last_ms else None)

@@ -12,7 +12,7 @@ from consensus.state.view import ReadTxn
 
 
 def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int:
-    """Return the downloads of a manifest that the log has for a name and days. This needs cluster version 11."""
+    """Return the downloads of a manifest that the log has for a name and days."""
     query = (
         "SELECT coalesce(sum(amount), 0) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"
         " AND kind = ? AND project = ? AND subject = ? AND detail = ?"
@@ -22,7 +22,7 @@ def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int
 
 
 def logged_batches(txn: ReadTxn) -> dict[str, int]:
-    """Return the number of the last batch that the log has of each usage file. This needs cluster version 11."""
+    """Return the number of the last batch that the log has of each usage file."""
     return dict(txn.rows("SELECT id, sequence FROM usage_sources"))
 
 

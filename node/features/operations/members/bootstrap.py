@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from consensus.model.members import Membership
 from consensus.state.cluster import get_membership
 from consensus.state.view import ReadTxn
@@ -11,8 +9,6 @@ from node.config.loader import bootstrap_list
 from node.features.operations.members.members import change_membership
 from node.management.controllers import Controller, ControllerContext
 from node.metadata.watch import MEMBERSHIP
-
-OLD_LEADER_RETRY_SECONDS = 30.0
 
 
 async def record_bootstrap_list(context: ControllerContext) -> None:
@@ -30,8 +26,6 @@ async def record_bootstrap_list(context: ControllerContext) -> None:
     while True:
         await context.until(is_outdated, MEMBERSHIP)
         await change_membership(context.read, context.metadata, change)
-        if await context.read(is_outdated):  # A leader that runs release 0.10 drops the field.
-            await asyncio.sleep(OLD_LEADER_RETRY_SECONDS)
 
 
 CONTROLLER = Controller("bootstrap-list", record_bootstrap_list, on_every_member=True, needs_store=False)

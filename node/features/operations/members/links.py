@@ -47,8 +47,7 @@ class PortProbe(Schema, frozen=True):
         problem: The reason why the connection failed. Empty if it worked.
         skew_seconds: How far the target's clock is ahead of the source's, to within about a second. Only the peer API
             reports its time.
-        responded: Whether a node with the target's certificate responded, even if there is a problem. Release 0.10
-            does not report it.
+        responded: Whether a node with the target's certificate responded, even if there is a problem.
     """
 
     source: str

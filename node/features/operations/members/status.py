@@ -132,7 +132,7 @@ class ClusterStatus(Schema, frozen=True):
         """Return whether a member has responded to a query, or to a probe of either port. It need not be `up`."""
         has_reported = any(row.member == name and row.release for row in self.members)
         probes = [link for link in self.links if link.target == name]
-        return has_reported or any(probe.responded or not probe.problem for probe in probes)
+        return has_reported or any(probe.responded for probe in probes)
 
 
 @calls.peer_call("inspection", processing_seconds=lambda _: 1.0, needs_store=False)

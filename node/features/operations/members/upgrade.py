@@ -15,7 +15,6 @@ from msgspec import Meta
 from consensus.model.spec import ResourceSpec
 from consensus.state.commands import RaiseClusterVersion
 from consensus.state.view import ReadTxn
-from consensus.system.backoff import Backoff
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
@@ -28,7 +27,6 @@ from node.schemas.api import ApiRequest
 from node.schemas.base import NoArguments, Schema
 
 INTERVAL_SECONDS = 1.0
-FIRST_INTERVAL_SECONDS = 0.05  # The interval doubles from here, so that a new cluster is not kept waiting.
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +93,6 @@ async def get_cluster_version(services: Services, _: ApiRequest) -> ClusterVersi
 
 async def raise_version(context: ControllerContext) -> None:
     """Raise the cluster version as far as all members allow, until it is the highest that this build supports."""
-    backoff = Backoff(FIRST_INTERVAL_SECONDS, INTERVAL_SECONDS)
     while await context.read(lambda txn: txn.cluster_version) < MAX_CLUSTER_VERSION:
         await context.until(lambda txn: not _is_held(txn), UPGRADE_POLICY)
         members = await _member_versions(context.cluster)
@@ -107,7 +104,7 @@ async def raise_version(context: ControllerContext) -> None:
             await context.propose(RaiseClusterVersion(supported))
             log.info("cluster_version_raised", extra={"version": supported})
 
-        await asyncio.sleep(backoff.next_delay())
+        await asyncio.sleep(INTERVAL_SECONDS)
         await context.metadata.sync()
 
 

@@ -62,7 +62,7 @@ def return_obstacles(status: ClusterStatus, before: MemberRow, release: str | No
     if release and member.release != release:
         return [f"{name} runs release {member.release}, not {release}"]
 
-    # A command may return before the node stops. Members with release 0.10 neither report nor relay a start time.
+    # A command may return before the node stops.
     has_new_start = None not in (before.started_ms, member.started_ms) and member.started_ms != before.started_ms
     if member.release == before.release and not has_new_start:
         return [f"{name} has not restarted"]

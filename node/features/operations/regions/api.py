@@ -92,7 +92,7 @@ class DrainStatus(Schema, frozen=True):
         remaining_blobs: The number of blobs that must still be copied to another region.
         active_uploads: The number of unfinished uploads in the region that were recently active.
         ends_by_itself: Whether the drain has a time limit.
-        since_ms: The Unix time at which the drain began. Release 0.10 does not report it.
+        since_ms: The Unix time at which the drain began, or null if the region is not drained.
     """
 
     region: str

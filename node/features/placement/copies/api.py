@@ -75,7 +75,7 @@ class BlobSafety(Schema, frozen=True):
         lost_blobs: The number of blobs of images that no member has.
         unreachable_blobs: The number of blobs of images that only unreachable members have.
         truncated: Whether there may be more images than are listed.
-        default_copies: The number of regions that should store a blob if no CopyRule matches. Release 0.10 omits it.
+        default_copies: The number of regions that should store a blob if no CopyRule matches.
     """
 
     single_copy_blobs: int
@@ -86,7 +86,7 @@ class BlobSafety(Schema, frozen=True):
     members: tuple[MemberBlobs, ...]
     images: tuple[AffectedImage, ...]
     truncated: bool
-    default_copies: int | None = None
+    default_copies: int
 
 
 @operation("GET", "/cluster/blobs", Action.INSPECT)

@@ -83,7 +83,7 @@ async def _agreed_grace_seconds(context: ControllerContext) -> float:
 
     initial = await context.read(initial_settings) or await safest_configured(context)
     if initial is None:
-        log.warning("gc_failed", extra={"reason": "the grace period is unknown until all members are up and upgraded"})
+        log.warning("gc_failed", extra={"reason": "the grace period is unknown until all members are up"})
         return 0.0
     return initial.gc_grace_seconds
 

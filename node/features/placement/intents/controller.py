@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus.state.intents.commands import INTENTS_VERSION
 from consensus.state.intents.queries import newest_intent_index
 from consensus.system import clock
 from consensus.system.tasks import run_all
@@ -82,4 +81,4 @@ async def keep_intents(context: ControllerContext) -> None:
             await new_intents.wait()
 
 
-CONTROLLER = Controller("write-intents", keep_intents, since=INTENTS_VERSION, on_every_member=True)
+CONTROLLER = Controller("write-intents", keep_intents, on_every_member=True)

@@ -67,7 +67,7 @@ def blobs_to_pull(txn: ReadTxn, image: ImageId, limit: int) -> list[Digest] | No
 
 
 def _tracked_since(txn: ReadTxn) -> tuple[int, int]:
-    """Return the Unix milliseconds and the log index that exclude the tags from before an upgrade or a restore."""
+    """Return the Unix milliseconds and the log index that exclude the tags from before a restore."""
     ((time_ms,),) = txn.rows(_TRACKED_SINCE)
     if not clock.is_future(time_ms, clock.cluster_ms()):
         return time_ms, 0

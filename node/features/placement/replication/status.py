@@ -20,7 +20,7 @@ from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember
 from node.cluster.this_member import BlobRecord
-from node.errors import InvalidRequest, MemberUnknown, NotFound, Problem, StateUnconfirmed, TooLarge
+from node.errors import MemberUnknown, NotFound, StateUnconfirmed, TooLarge
 from node.features.placement.replication.explain import (
     BlobDetails,
     lost_stores,
@@ -42,7 +42,6 @@ from node.features.placement.replication.schemas import (
 from node.management.services import Services
 from node.metadata.lease_reads import read_options
 from node.registry.checks import denied_by_rule
-from node.resources.validation import needs_upgrade
 from node.schemas.base import NoArguments
 from node.schemas.replication import (
     MAX_IMAGE_BLOBS,
@@ -232,15 +231,7 @@ class ReplicationStatus:
         )
 
     async def plan(self, policy: ReplicationPolicy) -> PolicyPlan:
-        """Estimate the blobs that each member would have to fetch under `policy`.
-
-        Raises:
-            InvalidRequest: the policy has fields that members of an older release cannot read.
-        """
-        cluster_version = await self._this_member.read(lambda txn: txn.cluster_version)
-        if policy.needed_version() > cluster_version:
-            raise InvalidRequest(Problem(needs_upgrade("a rule", policy.needed_version(), cluster_version), "policy"))
-
+        """Estimate the blobs that each member would have to fetch under `policy`."""
         result = await self._cluster.call_all(calls.plans, PolicyDraft(policy=policy))
         return PolicyPlan(
             members=tuple(map(_to_member_plan, result)),

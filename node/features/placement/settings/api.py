@@ -62,7 +62,7 @@ class SettingsReport(Schema, frozen=True):
     Attributes:
         initial: The values of the fields that ClusterSettings leaves out, or null until the cluster has recorded them.
         differing_keys: The configuration keys of which the leader's value applies, and on which the members disagree.
-        unchecked_members: The members that are unreachable or run release 0.10.
+        unchecked_members: The members that are unreachable.
     """
 
     effective: SettingValues

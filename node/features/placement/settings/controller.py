@@ -14,7 +14,6 @@ from consensus.system.backoff import Backoff
 from node.cluster.settings import (
     INITIAL_SETTINGS_KIND,
     SETTINGS_KINDS,
-    SETTINGS_VERSION,
     SettingValues,
     initial_settings,
 )
@@ -64,5 +63,5 @@ async def log_ignored_keys(context: ControllerContext) -> None:
         logged = current
 
 
-RECORDER = Controller("initial-settings", record_initial_settings, since=SETTINGS_VERSION)
+RECORDER = Controller("initial-settings", record_initial_settings)
 REPORTER = Controller("ignored-settings", log_ignored_keys, on_every_member=True)

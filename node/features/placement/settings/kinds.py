@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from node.cluster.settings import (
     SETTINGS_KIND,
-    SETTINGS_VERSION,
     ClusterSettings,
     SettingValues,
     decode_settings,
@@ -67,7 +66,6 @@ CLUSTER_SETTINGS = ResourceKind(
     SETTINGS_KIND,
     ClusterSettings,
     group=KindGroup.CLUSTER,
-    since=SETTINGS_VERSION,
     singleton=True,
     review=review_settings,
     related=(SETTINGS_KIND,),

@@ -65,7 +65,7 @@ class _Contents(msgspec.Struct):
 
 
 class _Unrecorded(msgspec.Struct):
-    """The digests that a repository reaches through the entries that other tools or release 0.10 have added.
+    """The digests that a repository reaches through the entries that other tools have added.
 
     `manifests` has those that a copy may read as manifests, and `proven` those that the repository must have had.
     """

@@ -165,7 +165,10 @@ class RegistryWriter(RegistryClient):
 
         received = response.headers
         if needs_time and TAG_TIME_HEADER not in received:
-            raise RemoteError("set the tag without its time. Upgrade all members, and import again with --reset-times")
+            raise RemoteError(
+                "set the tag without its time. Check that no proxy removes the header "
+                f"{TAG_TIME_HEADER}, and import again with --reset-times"
+            )
         if received.get("Docker-Content-Digest", str(manifest.digest)) != str(manifest.digest):
             raise RemoteError(f"stored the manifest {manifest.digest} under another digest")
         if "OCI-Subject" not in received:

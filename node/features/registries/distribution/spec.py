@@ -13,7 +13,7 @@ from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
 from consensus.system.tls import verifying_context
 from node.outbound import is_valid_url
-from node.resources.kinds import Review, Secret
+from node.resources.kinds import Secret
 
 # A change to one of these fields could send the secrets elsewhere, so it must supply them again.
 SECRET_SCOPE = ("url", "token_hosts", "ca_certificate", "ecr_region")
@@ -24,8 +24,6 @@ NamePrefix = Annotated[
     str, Meta(max_length=128, pattern=rf"^([a-z0-9]+((\.|__?|-+|/)[a-z0-9]+)*)?{END}", examples=["dockerhub"])
 ]
 
-_EXTENDED_VERSION = 11  # Release 0.10 cannot read a URL with a path, or a timeout above the next value.
-_MAX_EARLIER_TIMEOUT_SECONDS = 120
 
 _URL_PATTERN = rf"^https?://[^/?#\s]+(/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*/?{END}"
 _DOCKER_HUB = ("docker.io", "index.docker.io", "registry-1.docker.io")
@@ -99,15 +97,6 @@ class RemoteRegistry(ResourceSpec, frozen=True, kw_only=True):
     @property
     def _base_path(self) -> str:
         return urlsplit(self.url).path.removesuffix("/").removesuffix("/v2")
-
-    async def require_cluster_version(self, review: Review) -> None:
-        """Raise ValueError if a member with an earlier release could not read this spec."""
-        is_extended = urlsplit(self.url).path.strip("/") or self.timeout_seconds > _MAX_EARLIER_TIMEOUT_SECONDS
-        if is_extended and await review.this_member.read(lambda txn: txn.cluster_version) < _EXTENDED_VERSION:
-            raise ValueError(
-                f"a url with a path, or timeout_seconds above {_MAX_EARLIER_TIMEOUT_SECONDS}, needs cluster version "
-                f"{_EXTENDED_VERSION}. Upgrade every member first"
-            )
 
     def trusts_token_service(self, realm: str) -> bool:
         """Return whether the credentials may be sent to a token URL that the registry has named."""

@@ -47,7 +47,7 @@ class _ListedTag(msgspec.Struct):
     digest: str
     updated: str
     updated_by: str
-    set_index: int = 0  # Release 0.10 lacks this field and the following ones.
+    set_index: int = 0  # This field and the following ones have defaults so that older nodes can be imported.
     imported: bool = False
     undated: bool = False
 

@@ -12,7 +12,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from consensus.model.projects import PROJECTS_VERSION, qualified_name
+from consensus.model.projects import qualified_name
+from consensus.version import MAX_CLUSTER_VERSION
 from node.auth.kinds import PROJECT, ROBOT, USER
 from node.errors import InvalidRequest
 from node.features.registries.harbor.schemas import KINDS
@@ -178,7 +179,7 @@ class Draft:
         fields = {"kind": kind, "name": name, "project": project, "owner": owner, "imported_from": self._owner}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
-            valid_spec = validate(document, KINDS, PROJECTS_VERSION)
+            valid_spec = validate(document, KINDS, MAX_CLUSTER_VERSION)
         except msgspec.ValidationError:
             raise Unconvertible(f"the name is not valid for a {kind} in Meridian") from None
         except InvalidRequest as error:

@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.names import Digest
-from consensus.model.projects import PROJECTS_VERSION, ProjectName, repositories_of
+from consensus.model.projects import ProjectName, repositories_of
 from consensus.state.catalog import manifests_added_since
 from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
 from consensus.state.view import ReadTxn
@@ -65,9 +65,6 @@ async def get_reservation(services: Services, query: ReservationQuery) -> Reserv
 
 
 def _read_page(query: ReservationQuery, txn: ReadTxn) -> ReservationPage:
-    if txn.cluster_version < PROJECTS_VERSION:
-        raise Conflict(f"projects need cluster version {PROJECTS_VERSION}; finish the upgrade first")
-
     reservation, _ = find_reservation(query.project, txn)
     repository, _, position = query.after.partition(":")
     after = (repository, int(position or 0))

@@ -59,7 +59,6 @@ class Mirror(RemoteRegistry, frozen=True, kw_only=True):
 async def _review(review: Review) -> None:
     for _, name, stored in sorted({*review.after} - {*review.before}):
         spec = convert(MIRROR.without_secrets(stored), Mirror)
-        await spec.require_cluster_version(review)
         if spec.url.startswith("http:") and spec.username:
             review.warnings.append(f"Mirror/{name} sends its credentials without TLS")
 

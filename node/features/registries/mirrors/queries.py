@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from consensus.model.names import RepositoryName, Tag
-from consensus.state.catalog import with_tag_order
 from consensus.state.view import ReadTxn
 
 
@@ -24,8 +23,8 @@ def tag_names(txn: ReadTxn, repository: RepositoryName, after: str, limit: int, 
 
 def tag_time(txn: ReadTxn, repository: RepositoryName, tag: Tag) -> int | None:
     """Return the source time for a copy of a tag, in Unix milliseconds, or None if the tag does not exist."""
-    query = "SELECT coalesce({source_ms}, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
-    rows = txn.query(with_tag_order(txn, query), txn.repository_id(repository), tag.value)
+    query = "SELECT coalesce(t.source_ms, t.time_ms) FROM tags t WHERE repository = ? AND name = ?"
+    rows = txn.query(query, txn.repository_id(repository), tag.value)
     return rows[0][0] if rows else None
 
 

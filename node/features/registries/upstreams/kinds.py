@@ -150,7 +150,6 @@ async def _review(review: Review) -> None:
 
     changed = {name for _, name, _ in set(review.after) - set(review.before)}
     for position, (name, spec, _) in enumerate(routes):
-        await spec.require_cluster_version(review)
         for other in routes[:position]:
             if other.spec.prefix == spec.prefix and not other.spec.repositories:
                 raise ValueError(f"Upstream/{name} would never be used, because {other.name} has the same prefix")

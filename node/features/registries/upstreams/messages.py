@@ -21,7 +21,7 @@ class JobRequest(Schema, frozen=True):
         after: The tag after which a list continues.
         job: The id from an earlier reply, to get the result of that job even if it has failed.
         accepts_early: Whether the caller can use content that has not been stored yet.
-        share: The share of the client, which a new job uses for its slots. Release 0.10 sends none.
+        share: The share of the client, which a new job uses for its slots.
     """
 
     type: JobType

@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from consensus.model.globs import ends_in_single_star
-from consensus.model.projects import PROJECTS_VERSION, split_name
+from consensus.model.projects import split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
-from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
 from consensus.state.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
@@ -73,11 +73,6 @@ class VulnerabilityRule(ResourceSpec, frozen=True):
             return self.unknown_severity == "deny"
         return SEVERITIES.index(severity) >= SEVERITIES.index(self.deny_severity)
 
-    @property
-    def needs_vendors(self) -> bool:
-        """Whether a scan without vendors blocks an image. A grace period would cover whatever a rescan adds."""
-        return self.third_party == "deny" and self.unscanned == "deny" and not self.grace_period_seconds
-
     def denies_gap(self, reason: GapReason) -> bool:
         """Return whether content that the scan does not cover for this reason blocks an image."""
         if reason == "third_party":
@@ -121,7 +116,6 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     ] = ""
     allow_project_exceptions: Annotated[
         bool,
-        since(PROJECTS_VERSION),
         Meta(description="Whether the vulnerability exceptions of projects count against this cluster-wide policy."),
         CLUSTER_WIDE_ONLY,
     ] = False
@@ -142,10 +136,6 @@ class AdmissionPolicy(ScopedSpec, frozen=True):
     def denies_third_party(self) -> bool:
         """Whether it refuses third-party software."""
         return self.vulnerabilities is not None and self.vulnerabilities.third_party == "deny"
-
-    def needed_version(self) -> int:
-        """Release 0.10 cannot decode `vulnerabilities.third_party`."""
-        return PROJECTS_VERSION if self.denies_third_party else super().needed_version()
 
     @property
     def signer_groups(self) -> list[Signers]:

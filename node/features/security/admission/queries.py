@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from consensus.db.upgrades import PUSHES_FROM_EVENTS
 from consensus.model.names import Digest, RepositoryName
-from consensus.state import events
-from consensus.state.manifests import ORIGINAL_PUSH_VERSION
 from consensus.state.view import ReadTxn
 
 
@@ -32,47 +29,14 @@ class Push(NamedTuple):
     actor: str
 
 
-def original_push(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push | None:
-    """Return the push of an existing manifest. A restore is not a push.
-
-    The result is None if the manifest was deleted before cluster version 11 and the event of its push was trimmed.
-    """
-    if txn.cluster_version < ORIGINAL_PUSH_VERSION:
-        return _push_in_version_10(txn, repository, digest)
-
+def original_push(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push:
+    """Return the push of an existing manifest. A restore is not a push."""
     query = (
-        "SELECT coalesce(m.first_ms, m.time_ms), m.actor, m.first_ms IS 0 FROM contents c"
+        "SELECT coalesce(m.first_ms, m.time_ms), m.actor FROM contents c"
         " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
     )
-    ((time_ms, actor, is_unknown),) = txn.query(query, txn.repository_id(repository), digest.packed)
-    return None if is_unknown else Push(time_ms, actor)
-
-
-def _push_in_version_10(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> Push | None:
-    """This version writes the same row for a restore as for a push, so only the events distinguish them."""
-    query = (
-        "SELECT m.time_ms, m.actor, m.mod_index FROM contents c"
-        " CROSS JOIN manifests m ON m.content = c.id AND m.repository = ? WHERE c.digest = ?"
-    )
-    ((time_ms, actor, mod_index),) = txn.query(query, txn.repository_id(repository), digest.packed)
-
-    # No index has the digest, so this searches only the last run of events that have the time of the row.
-    restore = (
-        "WITH run(last) AS (SELECT max(cursor) FROM events WHERE cursor < ?5 AND time_ms = ?3)"
-        " SELECT 1 FROM run CROSS JOIN events WHERE cursor <= last"
-        " AND cursor > coalesce((SELECT max(cursor) FROM events WHERE cursor < last AND time_ms <> ?3), 0)"
-        " AND repository = ?1 AND digest = ?2 AND actor = ?4 AND type = 'manifest.restored'"
-    )
-    manifest = (repository.value, digest.packed)
-    end = events.cursor_after_entry(txn, mod_index)
-    if not txn.query(restore, *manifest, time_ms, actor, end):
-        return Push(time_ms, actor)
-
-    pushes = txn.query(PUSHES_FROM_EVENTS.format(condition="digest = ?2 AND repository = ?1"), *manifest)
-    if not pushes:
-        return None
-    ((_, _, pushed_ms, pusher, _),) = pushes
-    return Push(pushed_ms, pusher)
+    ((time_ms, actor),) = txn.query(query, txn.repository_id(repository), digest.packed)
+    return Push(time_ms, actor)
 
 
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:

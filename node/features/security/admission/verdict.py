@@ -337,8 +337,6 @@ class _Facts:
             yield f"its scan failed: {report.reason}"
         elif report.status == "pending" and rule.unscanned == "deny":
             yield "it has not been scanned yet"
-        elif rule.needs_vendors and not self._builder.knows_vendors:
-            yield "it has not been scanned for third-party software yet"
 
         blocking = [finding for finding in report.findings if self._blocks(rule, finding)]
         if blocking:
@@ -424,10 +422,9 @@ class _Facts:
             "media_type": manifest.media_type,
             "annotations": manifest.annotations,
         }
-        # Without these fields, an expression that depends on them cannot be evaluated, and so it blocks the image.
-        if push := original_push(self._reader.txn, self._reader.repository, self._digest):
-            image["pushed_by"] = push.actor
-            image["age_seconds"] = max(0, now_ms - push.time_ms) // 1000
+        push = original_push(self._reader.txn, self._reader.repository, self._digest)
+        image["pushed_by"] = push.actor
+        image["age_seconds"] = max(0, now_ms - push.time_ms) // 1000
         return image
 
     def _signatures_variable(self, policy: AdmissionPolicy) -> list[dict[str, str]]:

@@ -174,8 +174,7 @@ async def publish_feeds(services: Services, request: PublishFeedsRequest) -> Pag
 
     new = {}
     for name, content in zip(names, request.feeds, strict=True):
-        feed = await feeds.put_feed(services.read, services.registry.artifacts, name, content)
-        new[name] = feed if content.newest_ms else replace(feed, revision=0)  # The CLI of release 0.10 sends no times.
+        new[name] = await feeds.put_feed(services.read, services.registry.artifacts, name, content)
     await feeds.change_feeds(services.read, services.proposer, new)
     await services.proposer.propose(feeds.write_task(feeds.MATCHING, None))  # Failed matching is retried at once.
     return Page(items=tuple(names), next=None)

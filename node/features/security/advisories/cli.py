@@ -7,10 +7,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import click
-from msgspec import structs
 
 from consensus.system import clock
-from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiError, ApiUnavailable, RequestFailed
+from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient, ApiUnavailable, RequestFailed
 from node.client.connection import load_outbound_settings, pass_client
 from node.client.options import Duration
 from node.client.output import json_option, printable, row_of, show_json, show_table, spinner, warn
@@ -205,7 +204,7 @@ def import_files(client: ApiClient, paths: tuple[Path, ...], no_wait: bool, as_j
     with tempfile.TemporaryDirectory() as work:
         contents = _upload(client, files, work)
 
-    names = _publish(client, contents)
+    names = client.call(api.publish_feeds, api.PublishFeedsRequest(tuple(contents))).items
 
     current = client.call(api.get_advisory_status, ApiRequest())
     while current.matching == "running" and not no_wait:
@@ -220,19 +219,6 @@ def import_files(client: ApiClient, paths: tuple[Path, ...], no_wait: bool, as_j
     _show(current, as_json)
     if current.error and not no_wait:
         raise click.ClickException(f"the files were imported, but packages cannot be matched: {current.error}")
-
-
-def _publish(client: ApiClient, contents: list[feeds.FeedContent]) -> tuple[str, ...]:
-    """Publish the feeds, and return their names. A node with release 0.10 rejects `newest_ms`."""
-    try:
-        return client.call(api.publish_feeds, api.PublishFeedsRequest(tuple(contents))).items
-    except ApiError as error:
-        if "newest_ms" not in error.message:
-            raise
-
-    warn("the node has an older release. Import the files again after its upgrade.")
-    without_times = tuple(structs.replace(content, newest_ms={}) for content in contents)
-    return client.call(api.publish_feeds, api.PublishFeedsRequest(without_times)).items
 
 
 def _files_in(path: Path) -> list[Path]:

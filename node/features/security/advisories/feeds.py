@@ -6,7 +6,6 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta
-from msgspec.structs import replace
 
 from consensus.model.globs import END
 from consensus.model.names import Digest, RepositoryName, Tag
@@ -48,8 +47,7 @@ class FeedContent(ApiRequest, frozen=True):
 class Feed(Schema, frozen=True):
     """A stored feed. `is_synced` means that it belongs to the AdvisorySource of the same name.
 
-    `revision` is the FEED_REVISION of the release that stored it, and 0 if release 0.10 converted or stored it.
-    `newest_ms` is stored outside `content`, in which release 0.10 rejects unknown fields.
+    `revision` is the FEED_REVISION of the release that stored it.
     """
 
     content: FeedContent
@@ -57,7 +55,6 @@ class Feed(Schema, frozen=True):
     time_ms: int
     is_synced: bool = False
     revision: int = 0
-    newest_ms: dict[str, int] = {}  # noqa: RUF012
 
     @property
     def is_outdated(self) -> bool:
@@ -73,7 +70,7 @@ class AdvisoryTask(Schema, frozen=True):
     failures: int = 0
     error: str = ""
     conditions: dict[str, str] = {}  # The headers of the next conditional request.  # noqa: RUF012
-    synced_ms: int = 0  # The time of the last successful sync. Release 0.10 does not store it.
+    synced_ms: int = 0  # The time of the last successful sync.
 
 
 def has_feeds(txn: ReadTxn) -> bool:
@@ -128,8 +125,7 @@ async def put_feed(read: BackgroundReader, writer: ArtifactWriter, name: str, co
 
     title = {"org.opencontainers.image.title": name}  # No two feeds may share a manifest.
     manifest = await writer.put_artifact(REPOSITORY, MEDIA_TYPE, layers, Tag(name), annotations=title)
-    stored = replace(content, newest_ms={})
-    return Feed(stored, str(manifest), clock.cluster_ms(), revision=FEED_REVISION, newest_ms=content.newest_ms)
+    return Feed(content, str(manifest), clock.cluster_ms(), revision=FEED_REVISION)
 
 
 async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapping[str, Feed | None]) -> None:
@@ -140,7 +136,7 @@ async def change_feeds(read: BackgroundReader, proposer: Proposer, changes: Mapp
     for name, new in changes.items():
         old = stored.get(name)
         has_same_parts = old and new and old.manifest == new.manifest
-        if old and new and has_same_parts and not old.is_outdated and old.newest_ms == new.newest_ms:
+        if old and new and has_same_parts and not old.is_outdated and old.content.newest_ms == new.content.newest_ms:
             continue
         writes.append(ResourceWrite(FEED_KIND, name, msgspec.json.encode(new) if new else None))
         if old and not has_same_parts:

@@ -32,7 +32,7 @@ class _Value(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Cataloger(_Value, frozen=True):
-    """The programs that list packages: a CATALOG_REVISION, which is 0 for release 0.10, and syft's version or ""."""
+    """The programs that list packages: a CATALOG_REVISION, and syft's version or ""."""
 
     revision: int = 0
     syft: str = ""

@@ -58,7 +58,7 @@ async def request_scan(services: Services, request: ScanRequest) -> ScanReport:
         builder = _builder(request, txn)
         jobs = list(builder.jobs) if request.rescan else builder.jobs_to_request()
         _, digest = request.resolve(txn)
-        return digest, plan_jobs(txn, jobs, JobPriority.REQUEST, services.cluster.this_member.member)
+        return digest, plan_jobs(txn, jobs, JobPriority.REQUEST)
 
     digest, jobs = await read_in_background(services, plan)
     await assign(services.proposer, jobs, JobPriority.REQUEST)

@@ -17,7 +17,6 @@ from replication.placement.rules import denied_regions
 
 BATCH_SIZE = 200  # Jobs per command.
 NO_MEMBER = ""  # A standalone node runs these jobs. In a cluster, they wait until the leader finds a member.
-CONTENT_CHECK_VERSION = 11  # From this cluster version on, every member checks the content of attachments.
 
 Assignments = list[tuple[Job, str]]
 
@@ -52,22 +51,15 @@ def choose_member(txn: ReadTxn, job: Job, unreachable: Container[str] = ()) -> s
 
 
 def plan_jobs(
-    txn: ReadTxn, jobs: Sequence[Job], priority: JobPriority, own_name: str, unreachable: Container[str] = ()
+    txn: ReadTxn, jobs: Sequence[Job], priority: JobPriority, unreachable: Container[str] = ()
 ) -> Assignments:
-    """Return a member for each job, except for those that are already queued with at least this priority.
-
-    During an upgrade, verifications go to this member, `own_name`, because others may not check the content yet.
-    """
-    is_upgrading = txn.cluster_version < CONTENT_CHECK_VERSION and bool(get_membership(txn))
-
+    """Return a member for each job, except for those that are already queued with at least this priority."""
     assignments = []
     for job in jobs:
         queued = queries.queued_priority(txn, job)
         if queued is not None and queued <= priority:  # A lower value is more urgent.
             continue
-        must_run_here = is_upgrading and job.kind is JobKind.SIGNATURE
-        member = own_name if must_run_here else choose_member(txn, job, unreachable)
-        assignments.append((job, member))
+        assignments.append((job, choose_member(txn, job, unreachable)))
     return assignments
 
 

@@ -34,7 +34,6 @@ from node.schemas.base import NoArguments, Schema
 from replication.placement.rules import denied_regions
 
 CHOICE_KIND = "CatalogerChoice"  # An internal kind with one resource.
-CHOICE_VERSION = 11  # From this cluster version on, every member reports its cataloger.
 SYFT_SECONDS = 60.0  # The limit on `syft --version`.
 MAX_VERSION_CHARACTERS = 64
 
@@ -92,7 +91,7 @@ async def member_cataloger(context: MemberContext, _: NoArguments) -> MemberCata
 
 
 async def ask_members(cluster: ClusterClient, unfit: Container[str] = ()) -> Reports:
-    """Return the cataloger of each member. The members in `unfit`, and those of release 0.10, count as silent."""
+    """Return the cataloger of each member. The members in `unfit` count as silent."""
     replies = await cluster.call_all(member_cataloger, NoArguments())
     return {
         reply.member: None if isinstance(reply, UnreachableMember) or reply.member in unfit else reply.cataloger
@@ -129,7 +128,7 @@ def choose(previous: CatalogerChoice | None, reports: Reports) -> CatalogerChoic
 
 
 def recorded_choice(txn: ReadTxn) -> CatalogerChoice | None:
-    """Return the leader's choice. There is none before CHOICE_VERSION, or before the cluster first scans."""
+    """Return the leader's choice. There is none before the cluster first scans."""
     return txn.compiled((CHOICE_KIND,), _decode_choice)
 
 

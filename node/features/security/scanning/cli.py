@@ -86,8 +86,8 @@ def scan(  # noqa: PLR0913
         click.get_current_context().exit(NOT_READY)
     if report.status == "failed":
         raise click.ClickException(f"the scan of {image} failed: {printable(report.reason)}")
-    if require_coverage and (gaps := _gap_details(report)):
-        raise click.ClickException(f"the scan does not cover all of {image}: {printable(gaps[0])}")
+    if require_coverage and report.gaps:
+        raise click.ClickException(f"the scan does not cover all of {image}: {printable(report.gaps[0].detail)}")
     if fail_on:
         _check_threshold(report, image, fail_on)
 
@@ -110,13 +110,8 @@ def _check_threshold(report: ScanReport, image: str, fail_on: Severity) -> None:
     outdated = [gap for gap in report.gaps if gap.reason in ("stale_feed", "not_matched")]
     for gap in outdated:
         warn(f"--fail-on may miss findings, because {printable(gap.detail)}")
-    if len(_gap_details(report)) > len(outdated):
+    if len(report.gaps) > len(outdated):
         warn("--fail-on ignores the content that is not covered. Add --require-coverage to fail on it.")
-
-
-def _gap_details(report: ScanReport) -> list[str]:
-    """A node with release 0.10 reports only `not_covered`."""
-    return [gap.detail for gap in report.gaps] or list(report.not_covered)
 
 
 def _poll(
@@ -162,7 +157,7 @@ def _request(client: ApiClient, report: ScanReport, *, rescan: bool) -> ScanRepo
 def _show(report: ScanReport, levels: tuple[Severity, ...]) -> None:
     counts = ", ".join(f"{count} {level}" for level, count in report.counts.items() if count)
     counts = counts.replace("unknown", "of unknown severity")
-    gaps = _gap_details(report)
+    gaps = [gap.detail for gap in report.gaps]
     is_covered = report.status == "completed" and not gaps
     header = {
         "image": f"{report.repository}@{report.digest}",

@@ -26,7 +26,6 @@ from node.units import format_duration
 
 TASK_KIND = "AdvisoryTask"
 MAX_GAPS = 50  # For each reason.
-_NOT_ECOSYSTEMS = frozenset({"EPSS", "KEV", "withdrawn"})  # The other labels of a feed's records.
 
 GapReason = Literal[
     "no_feed", "stale_feed", "not_scanned", "scan_failed", "not_matched", "unknown_content", "third_party", "unknown_id"
@@ -56,8 +55,8 @@ NOT_MATCHED = CoverageGap("not_matched", "packages have not been matched against
 
 
 class _StoredContent(msgspec.Struct):
-    records: dict[str, int]
     parts: tuple[str, ...]
+    newest_ms: dict[str, int] = {}
 
 
 class _StoredFeed(msgspec.Struct):
@@ -67,19 +66,11 @@ class _StoredFeed(msgspec.Struct):
     manifest: str
     time_ms: int
     is_synced: bool = False
-    newest_ms: dict[str, int] = {}
-
-    @property
-    def ecosystems(self) -> Iterable[str]:
-        """Release 0.10 did not store `newest_ms`."""
-        return self.newest_ms or self.content.records.keys() - _NOT_ECOSYSTEMS
 
 
 class _StoredTask(msgspec.Struct):
     """The fields that this module needs of `advisories.feeds.AdvisoryTask`."""
 
-    time_ms: int = 0
-    failures: int = 0
     synced_ms: int = 0
 
 
@@ -98,13 +89,12 @@ def _decode_feeds(rows: ResourceRows) -> FeedTimes:
     parts: list[str] = []
     current_ms: dict[str, list[int]] = {}
     for name, feed in sorted(feeds.items(), key=lambda item: len(item[1].content.parts)):
-        if feed.ecosystems:
+        if feed.content.newest_ms:
             parts += feed.content.parts
 
         task = tasks.get(name, _StoredTask())
-        synced_ms = task.synced_ms if task.failures else task.time_ms  # Release 0.10 stores only the last attempt.
-        for ecosystem in feed.ecosystems:
-            known_ms = synced_ms if feed.is_synced else feed.newest_ms.get(ecosystem)
+        for ecosystem, newest_ms in feed.content.newest_ms.items():
+            known_ms = task.synced_ms if feed.is_synced else newest_ms
             current_ms.setdefault(ecosystem, []).append(known_ms or feed.time_ms)
     return FeedTimes(tuple(parts), current_ms)
 

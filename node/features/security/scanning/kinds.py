@@ -11,9 +11,8 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.model.rules import ScopedSpec
-from consensus.model.spec import ResourceSpec, choices_from, since
+from consensus.model.spec import ResourceSpec, choices_from
 from consensus.state.view import ResourceRows
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
@@ -59,7 +58,6 @@ class ScanPolicy(ResourceSpec, frozen=True):
     max_advisory_age_seconds: Annotated[
         int,
         Meta(ge=1, le=10**9, description="The age at which advisories are reported as stale. No image is refused."),
-        since(11),
     ] = 5 * 86_400
 
 
@@ -127,10 +125,6 @@ class VulnerabilityException(ScopedSpec, frozen=True):
             raise ValueError("vulnerabilities or packages is required")
         if not all(re.search(r"[^*?/]", pattern) for pattern in self.packages):
             raise ValueError("packages must not have a glob of only wildcards, unless vulnerabilities is set")
-
-    def needed_version(self) -> int:
-        """Return the version from which an exception may list no vulnerabilities, if it lists none."""
-        return 0 if self.vulnerabilities else PROJECTS_VERSION
 
 
 class Signers(ResourceSpec, frozen=True):

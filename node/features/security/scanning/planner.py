@@ -149,7 +149,7 @@ class _Planner:
 
     async def choose_cataloger(self) -> None:
         """Keep the cluster's cataloger recorded. A cluster that does not scan makes no calls and no writes for it."""
-        changes = self._context.watch(*_SWEEP_KINDS, CLUSTER_VERSION, MEMBERSHIP, has_jobs)
+        changes = self._context.watch(*_SWEEP_KINDS, MEMBERSHIP, has_jobs)
         while True:
             if await self._context.read(_needs_cataloger):
                 await catalogers.update_choice(self._context, self._unreachable)
@@ -204,7 +204,7 @@ class _Planner:
 
         if jobs and priority is JobPriority.BACKLOG and not are_matched(txn):
             jobs = self._without_rescans(txn, jobs)
-        assignments = plan_jobs(txn, jobs, priority, self._context.config.node.name, self._unreachable)
+        assignments = plan_jobs(txn, jobs, priority, self._unreachable)
 
         digests = {digest for _, digest in manifests}
         to_link = [digest for digest in digests if has_withdrawals(txn, digest)]
@@ -262,7 +262,7 @@ def _is_in_use(txn: ReadTxn) -> bool:
 
 
 def _needs_cataloger(txn: ReadTxn) -> bool:
-    return txn.cluster_version >= catalogers.CHOICE_VERSION and (_is_in_use(txn) or has_jobs(txn))
+    return _is_in_use(txn) or has_jobs(txn)
 
 
 def _needed_verifications(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> list[Job]:
@@ -283,11 +283,11 @@ def _lacks_verification(reader: ManifestReader, attachment: ManifestInfo, trust:
     if not (attachment.has_signatures and trust.fingerprint):
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult, trust.project)
-    return stored is None or not stored.result.is_for(trust.fingerprint)
+    return stored is None or stored.result.signers != trust.fingerprint
 
 
 def _has_unrecorded_withdrawals(reader: ManifestReader, attachment: ManifestInfo, settings: ScanSettings) -> bool:
-    """An attestation may have been verified by release 0.10, or before its VexSource existed."""
+    """An attestation may have been verified before its VexSource existed."""
     if not settings.vex.all:
         return False
     stored = stored_result(reader, attachment, JobKind.SIGNATURE, SignatureResult)

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from consensus.db.upgrades import PROJECT_OF_JOB
 from consensus.model.names import Digest, RepositoryName
 from consensus.state.scans.commands import Job, JobKind, JobPriority
 from consensus.state.scans.handlers import job_key
 from consensus.state.view import ReadTxn
 
+# The project of a row of `jobs`. This must be the expression of the index `jobs_by_project`.
+_PROJECT = "substr(repository, 1, instr(repository || '/', '/') - 1)"
 _QUEUE = "FROM jobs WHERE member = ? AND kind = ? AND priority = ?"
-_NEXT_PROJECT = f"SELECT {PROJECT_OF_JOB} {_QUEUE} AND {PROJECT_OF_JOB} > ? ORDER BY 1 LIMIT 1"
-_OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {PROJECT_OF_JOB} = ? ORDER BY time_ms LIMIT ?"
+_NEXT_PROJECT = f"SELECT {_PROJECT} {_QUEUE} AND {_PROJECT} > ? ORDER BY 1 LIMIT 1"
+_OLDEST_JOBS = f"SELECT kind, repository, digest, scanner {_QUEUE} AND {_PROJECT} = ? ORDER BY time_ms LIMIT ?"
 
 
 class ResultRow(NamedTuple):

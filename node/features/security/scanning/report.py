@@ -239,11 +239,6 @@ class ReportBuilder:
             sboms=tuple(scan.result.sbom for scan in self._scans if has_sbom(self._reader, scan.result)),
         )
 
-    @property
-    def knows_vendors(self) -> bool:
-        """Whether the report shows third-party software, which the scans of release 0.10 did not record."""
-        return all(scan.result.cataloger.revision for scan in self._scans)
-
     def jobs_to_request(self) -> list[Job]:
         """Return the jobs that a request would queue or move ahead, including those that wait in the backlog."""
         jobs = []
@@ -340,9 +335,6 @@ class ReportBuilder:
 
     def _built_in_findings(self, image: ManifestInfo) -> Iterator[ScanFinding]:
         scan = self._result(image, JobKind.SCAN, ScanResult)
-        if scan and not (scan.result.engine or scan.result.error):  # Release 0.10 read this image as an SBOM.
-            self.missing[Job(JobKind.SCAN, self._reader.repository, image.digest)] = None
-            scan = None
         if scan is None:
             self._is_pending = True
             self._add_gap("not_scanned", "there is no scan yet", image.digest)

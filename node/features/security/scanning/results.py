@@ -18,8 +18,6 @@ from node.registry.images.manifests import ManifestInfo
 
 ALWAYS_RETRY = -1  # No ScanPolicy has this version.
 MAX_ADDITIONS = 4000  # These fit in a command beside the package URLs. Further ones get no grace period.
-# Release 0.10 stored this reason after "layer N: ".
-_COSE_REJECTION = "COSE envelopes are not supported; sign with notation sign --signature-format jws"
 
 T = TypeVar("T")
 
@@ -92,21 +90,16 @@ class SignatureResult(_Stored, frozen=True):
     """The result of verifying an attachment against the trusted signers whose fingerprint is `signers`.
 
     `content_problem` is why the attachment has content other than documents, or "" if it has only documents. It is None
-    if the content has not been checked, as in all results of release 0.10.
+    if the content has not been checked.
     """
 
     signers: str
     verification: Verification
     content_problem: str | None = None
 
-    def is_for(self, fingerprint: str) -> bool:
-        """Return whether the result is for these trusted signers, and from a release that could read every layer."""
-        reasons = [rejection.partition(": ")[2] for rejection in self.verification.rejected]
-        return self.signers == fingerprint and _COSE_REJECTION not in reasons
-
     def is_current(self, fingerprint: str, now_ms: int) -> bool:
         """Return whether the result is for these trusted signers, and its rejections hold at this Unix time."""
-        return self.is_for(fingerprint) and self.verification.applies_at(now_ms)
+        return self.signers == fingerprint and self.verification.applies_at(now_ms)
 
 
 class StoredResult(NamedTuple, Generic[T]):
@@ -165,8 +158,6 @@ def successful_scan(job: Job, txn: ReadTxn) -> EarlierScan | None:
 
     stored = stored_result(reader, manifest, JobKind.SCAN, ScanResult)
     if stored is None or stored.result.error:
-        return None
-    if not (stored.result.engine or manifest.sbom_layers):  # Release 0.10 read this image as an SBOM.
         return None
     return EarlierScan(stored.result, queries.packages_of(txn, manifest.content))
 

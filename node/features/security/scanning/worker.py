@@ -221,7 +221,7 @@ class _Worker:
 
 
 def _awaits_cataloger(txn: ReadTxn) -> bool:
-    return txn.cluster_version >= catalogers.CHOICE_VERSION and catalogers.recorded_choice(txn) is None
+    return catalogers.recorded_choice(txn) is None
 
 
 def _project_of_job(job: Job) -> str:

@@ -1,18 +1,14 @@
 """Tests that applying commands counts the usage of projects, and enforces their limits."""
 
-from contextlib import closing
-from pathlib import Path
-
 import pytest
 
 from consensus.model import project_limits
 from consensus.model.names import RepositoryName
-from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND, Violation
+from consensus.model.rules import SETTINGS_KIND, Violation
 from consensus.state import commands as c
 from consensus.state import manifests
 from consensus.state.rules import quotas
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, RecordLayer
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, steps
 from tests.support.consensus.state_node import STORES, V1
 
@@ -55,24 +51,6 @@ def test_refused_blob_is_recorded_for_garbage_collection_but_in_no_repository(im
     assert result.violation == Violation("repositories", "team/**", usage=0, needed=1, limit=0)
     counts = "SELECT (SELECT count(*) FROM blob_locations), (SELECT count(*) FROM links), count(*) FROM repositories"
     assert images.connection.execute(counts).fetchone() == (1, 0, 0)
-
-
-def test_upgrade_counts_existing_content_and_leaves_room_above_it(
-    tmp_path: Path, images: ImageNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    fill(images)
-    with closing(ImageNode(tmp_path / "old", INITIAL_CLUSTER_VERSION)) as upgraded:
-        upgraded.run(resource(QUOTA_KIND, repositories=["team/**"]))
-        fill(upgraded)
-        assert upgraded.refuse(resource(QUOTA_KIND, repositories=["**"], max_repositories=1))
-        upgraded.run(c.RaiseClusterVersion(MAX_CLUSTER_VERSION))
-        usage = quotas.project_usage(upgraded.connection, "team")
-        assert usage == quotas.usage(upgraded.connection, "rule")
-        assert usage[:4] == quotas.project_usage(images.connection, "team")[:4] == (115, 115, 1, 1)
-
-        monkeypatch.setattr(project_limits, "BUILT_IN_METADATA_BYTES", 1000)
-        upgraded.run(manifest("fits", into=APP.value))
-        assert upgraded.refuse(manifest("more", into=APP.value)).violation
 
 
 def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode) -> None:

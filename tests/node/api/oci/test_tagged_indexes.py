@@ -9,7 +9,6 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from consensus.model.manifest import DOCKER_MANIFEST
-from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.gateway.node import (
     InProcessNode,
     descriptor_for_digest,
@@ -28,9 +27,8 @@ async def push_index(node: InProcessNode, tag: str, *children: str) -> str:
     return digest_of(content)
 
 
-@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
-async def test_descendant_of_tagged_index_cannot_be_deleted(data_dir: Path, cluster_version: int) -> None:
-    async with in_process_node(data_dir, cluster_version=cluster_version) as node:
+async def test_descendant_of_tagged_index_cannot_be_deleted(data_dir: Path) -> None:
+    async with in_process_node(data_dir) as node:
         child = await node.push_image("a", "own")
         inner = await push_index(node, "", child)
         await push_index(node, "v1", inner)
@@ -45,9 +43,8 @@ async def test_descendant_of_tagged_index_cannot_be_deleted(data_dir: Path, clus
             assert (await node.client.delete(f"/v2/{path}")).status_code == 202
 
 
-@pytest.mark.parametrize("cluster_version", [INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION])
-async def test_index_that_lost_a_descendant_cannot_be_tagged(data_dir: Path, cluster_version: int) -> None:
-    async with in_process_node(data_dir, cluster_version=cluster_version) as node:
+async def test_index_that_lost_a_descendant_cannot_be_tagged(data_dir: Path) -> None:
+    async with in_process_node(data_dir) as node:
         child = await node.push_image("a", "*")
         inner = await push_index(node, "", child)
         await push_index(node, "", inner)

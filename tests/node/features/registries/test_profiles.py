@@ -352,13 +352,3 @@ async def test_import_needs_no_head_request(terminal: Terminal, start: Start, st
 async def test_import_without_a_list_of_tags_needs_their_names(terminal: Terminal, start: Start, options: str) -> None:
     report = await run_import(terminal, start(PROFILES["minimal"]), f"--repository team/app {options}", code=1)
     assert [failure["phase"] for failure in report["failures"]] == ["listing"]
-
-
-@pytest.mark.parametrize("kind", ["Upstream", "Mirror"])
-@pytest.mark.parametrize("fields", [{"url": "https://example.com/api/docker/local"}, {"timeout_seconds": 121}])
-async def test_fields_that_release_0_10_cannot_read_wait_for_the_upgrade(
-    data_dir: Path, kind: str, fields: dict[str, Any]
-) -> None:
-    spec = {"url": "https://example.com", "prefix": "up", "repositories": ["**"]} | fields
-    async with managed_node(data_dir, cluster_version=10) as old:
-        assert "needs cluster version 11" in (await old.try_apply(document(kind, "other", spec))).text

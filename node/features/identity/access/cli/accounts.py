@@ -22,7 +22,7 @@ from node.client.output import json_option, row_of, show_json, show_table, warn
 from node.client.references import parse_repositories
 from node.config.loader import environment
 from node.config.schema import MIN_PASSWORD_CHARACTERS
-from node.errors import Conflict, InvalidRequest, NotFound
+from node.errors import Conflict
 from node.features.content.resources import api
 from node.features.content.resources.options import project_option, resolve_name
 from node.features.identity.access import accounts, keys, sessions
@@ -86,21 +86,6 @@ def _new_account(
         raise
     for warning in result.warnings:
         warn(warning)
-
-
-def _delete_binding(client: ApiClient, kind: str, name: str) -> None:
-    """Delete the role binding that `create` made for an account, unless it now has other subjects or is a deny rule."""
-    query = api.ResourceQuery(kind="RoleBinding", name=f"{kind}-{name}")
-    try:
-        binding = client.call(api.get_resource, query)
-    except ApiError as error:
-        if error.problems[0].code in (NotFound.code, InvalidRequest.code):  # The name can be too long for a resource.
-            return
-        raise
-    if binding.spec["subjects"] == [f"{kind}:{name}"] and binding.spec.get("effect") != "deny":
-        deletion = api.ResourceDeletion(kind=query.kind, name=query.name, version=binding.version)
-        client.call(api.delete_resource, deletion)
-        click.echo(f"RoleBinding/{query.qualified_name} deleted")
 
 
 def _show_list(columns: Sequence[str], items: Sequence[Any], as_json: bool) -> None:
@@ -239,8 +224,6 @@ def delete_user(client: ApiClient, name: str) -> None:
         raise click.ClickException("you cannot delete yourself; use another administrator, or --config on a node")
     client.call(accounts.delete_user, accounts.UserDeletion(user=name))
     click.echo(f"user:{name} deleted")
-    if "/" not in name:  # A server of release 0.10 keeps the binding.
-        _delete_binding(client, "user", name)
 
 
 @click.group("robot")
@@ -398,8 +381,6 @@ def delete_robot(client: ApiClient, name: str, project: str) -> None:
     project, name = resolve_name(name, project)
     result = client.call(api.delete_resource, api.ResourceDeletion(kind="Robot", name=name, project=project))
     click.echo(f"robot:{qualified_name(project, name)} deleted")
-    if not project:  # A server of release 0.10 keeps the binding.
-        _delete_binding(client, "robot", name)
     for warning in result.warnings:
         warn(warning)
 

@@ -52,7 +52,7 @@ def log_in_with_browser(client: ApiClient, provider: str, *, port: int, open_bro
             provider=provider, code_challenge=challenge, redirect_uri=redirect_uri, state=state
         )
         authorization = client.call(sessions.start_authorization, request)
-        redirect_uri = authorization.redirect_uri or redirect_uri
+        redirect_uri = authorization.redirect_uri
         url = authorization.url
         click.echo(f"Open this URL in a browser on this machine, or use --device for another one:\n  {url}", err=True)
         threading.Thread(target=listener.serve_forever, args=(0.05,), daemon=True).start()

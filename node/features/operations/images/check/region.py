@@ -13,7 +13,6 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import BandwidthLimit
-from consensus.model.projects import PROJECTS_VERSION
 from consensus.state.resources import list_resources
 from consensus.state.view import ReadTxn
 from consensus.system import clock
@@ -23,7 +22,7 @@ from node.auth.state import AccessState
 from node.cluster.calls import peer_call
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS, PresenceReply
 from node.cluster.stores import member_stores
-from node.errors import Conflict, NotFound, StateUnconfirmed, UpgradeUnfinished
+from node.errors import NotFound, StateUnconfirmed
 from node.features.operations.images.check.results import LayerSource, PullStep
 from node.management.services import Services
 from node.metadata.lease_reads import ReadOptions, is_stale_request, read_options
@@ -71,13 +70,10 @@ def members_in(services: Services, regions: Mapping[str, str], region: str) -> l
 
     Raises:
         NotFound: the region has none.
-        Conflict: it is another region, whose members may still run release 0.10.
     """
     if region not in regions.values():
         known = ", ".join(sorted(set(regions.values()) - {""}))
         raise NotFound(f"region {region} not found; the regions are: {known}")
-    if region != services.this_member.region and services.registry.cluster_version() < PROJECTS_VERSION:
-        raise Conflict(str(UpgradeUnfinished("checking another region", PROJECTS_VERSION)))
     return sorted(name for name in regions if regions[name] == region)
 
 

@@ -7,11 +7,10 @@ from collections.abc import Mapping, Sequence
 import click
 from msgspec.structs import replace
 
-from node.client.api import NOT_READY, ApiClient, ApiError
+from node.client.api import NOT_READY, ApiClient
 from node.client.connection import pass_client
 from node.client.output import json_option, printable, row_of, short_digest, show_json, show_table, warn
 from node.client.references import parse_image, repository_of
-from node.errors import NotFound
 from node.features.content.catalog import api as catalog
 from node.features.operations.images import packages, tags
 from node.features.security.inspection.model import Severity
@@ -51,8 +50,11 @@ def list_tags(client: ApiClient, repository: str, brief: bool, as_json: bool) ->
       meridian tag list team/app
     """
     repository = str(repository_of(client, repository))
-    details = [] if brief else _tag_details(client, repository)
-    found: Sequence[catalog.TagSummary] = details or list(client.items(catalog.list_tags, catalog.TagQuery(repository)))
+    details = [] if brief else list(client.items(tags.list_tag_details, tags.TagDetailsQuery(repository)))
+    found: Sequence[catalog.TagSummary] = details
+    if brief:
+        found = list(client.items(catalog.list_tags, catalog.TagQuery(repository)))
+
     if as_json:
         show_json({"name": repository, "tags": [tag.name for tag in found], "items": found})
     elif details:
@@ -63,16 +65,6 @@ def list_tags(client: ApiClient, repository: str, brief: bool, as_json: bool) ->
     missing = sorted({member for tag in details for member in tag.missing_members})
     if missing and not as_json:
         warn(f"recent pulls are missing for members that did not respond: {', '.join(missing)}")
-
-
-def _tag_details(client: ApiClient, repository: str) -> list[tags.TagDetails]:
-    """Return nothing after a 404, because a member that still runs release 0.10 has only the brief list."""
-    try:
-        return list(client.items(tags.list_tag_details, tags.TagDetailsQuery(repository)))
-    except ApiError as error:
-        if any(problem.code == NotFound.code for problem in error.problems):
-            return []
-        raise
 
 
 def _brief_row(tag: catalog.TagSummary) -> dict[str, object]:

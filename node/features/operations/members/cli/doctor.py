@@ -110,7 +110,7 @@ def _check_proxy_of_node(client: ApiClient) -> Iterator[Finding]:
         report = client.call(check_outbound, ApiRequest())
     except (RequestFailed, ApiError) as error:
         problem = f"the proxy and the CA file of the running node were not checked ({error.message})"
-        yield Finding("warning", "proxy", problem, "Run this again. A node with release 0.10 has no such check.")
+        yield Finding("warning", "proxy", problem, "Run this again.")
     else:
         for problem in report.problems:
             yield Finding("error", "proxy", f"in the running node, {problem}", _PROXY_FIX)

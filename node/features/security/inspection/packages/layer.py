@@ -17,7 +17,6 @@ from node.features.security.inspection.model import Cataloger, LayerRequest
 from node.features.security.inspection.packages import checksums, formats, links
 from node.features.security.inspection.packages.archive import LayerEntry, LayerReader
 from node.features.security.inspection.packages.filesystem import (
-    OPAQUE_WHITEOUT,
     WHITEOUT_PREFIX,
     EntryType,
     FileSystem,
@@ -31,7 +30,6 @@ from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_CATALOG_BYTES = 16 * 1024**2  # Before compression.
 MAX_PATHS_BYTES = 128 * 1024**2  # Of all entries.
-MAX_REPLACED = 10_000
 MAX_COPIES_BYTES = 256 * 1024**2  # Of the files that a link may turn into package files.
 
 _NESTED_ROOT = "OS packages of a nested root file system"
@@ -71,8 +69,7 @@ class LayerCatalog(msgspec.Struct):
 
     Attributes:
         files: The results of the last entry of each path that has any, or that is a package file.
-        hidden: Whiteouts, opaque directories, and some links and executables. Release 0.10 uses it for `entries`.
-        entries: All entries in order, or None in a result of release 0.10.
+        entries: All entries in order.
         readings: Further results by an entry's position and by kind. They belong to entries whose path occurs again,
             and to files that a link can turn into package files.
         omits_files: Whether regular files without results were left out of `entries` to fit the size limit.
@@ -81,10 +78,9 @@ class LayerCatalog(msgspec.Struct):
     """
 
     files: dict[str, Results] = {}
-    hidden: list[str] = []
     syft: str = ""  # Its version, if it ran.
     cataloger: Cataloger = Cataloger()
-    entries: list[PathEntry] | None = None
+    entries: list[PathEntry] = []
     readings: dict[int, dict[str, Results]] = {}
     omits_files: bool = False
     file_lists: list[FileList] = []
@@ -131,7 +127,7 @@ def _encode(catalog: LayerCatalog) -> bytes:
 
 def _without_unlisted_checksums(catalog: LayerCatalog) -> LayerCatalog:
     """Leave out the checksums that only the file lists of a higher layer could need."""
-    entries = catalog.entries or []
+    entries = catalog.entries
     listed = both_spellings(file.path for file_list in catalog.file_lists for file in file_list.files())
     kept = {position: value for position, value in catalog.checksums.items() if entries[position].path in listed}
     return msgspec.structs.replace(catalog, checksums=kept)
@@ -139,9 +135,9 @@ def _without_unlisted_checksums(catalog: LayerCatalog) -> LayerCatalog:
 
 def _without_plain_files(catalog: LayerCatalog) -> LayerCatalog:
     """Leave out the regular files that matter only if they replace something. The other entries keep their position."""
-    entries = list(catalog.entries or ())
+    entries = list(catalog.entries)
     link_targets = {normalize(entry.target) for entry in entries if entry.type == EntryType.HARD_LINK}
-    needed = {*catalog.files, *catalog.hidden, *link_targets}
+    needed = {*catalog.files, *link_targets}
     omitted = PathEntry(EntryType.FILE, "")
 
     for position, entry in enumerate(entries):
@@ -175,7 +171,6 @@ class _Cataloger:
         if item.entry.type == EntryType.GLOBAL_HEADER:
             return
 
-        self._add_hidden(item)
         if path.rpartition("/")[2].startswith(WHITEOUT_PREFIX):
             return
 
@@ -225,21 +220,6 @@ class _Cataloger:
             return self.catalog.files[entry_path]
         return self.catalog.readings.setdefault(position, {}).setdefault(kind, [])
 
-    def _add_hidden(self, item: LayerEntry) -> None:
-        path = item.entry.path
-        name = path.rpartition("/")[2]
-        if name.startswith(WHITEOUT_PREFIX):
-            directory = path.removesuffix(name)
-            deleted = directory if name == OPAQUE_WHITEOUT else directory + name.removeprefix(WHITEOUT_PREFIX)
-            self._count(deleted)
-            self.catalog.hidden.append(deleted.rstrip("/"))
-            return
-
-        is_executable = item.header.mode & 0o111
-        is_plain = item.entry.type == EntryType.DIRECTORY or (item.entry.type == EntryType.FILE and not is_executable)
-        if path and not is_plain and len(self.catalog.hidden) < MAX_REPLACED:
-            self.catalog.hidden.append(path)
-
     def _copy_and_inspect(self, kind: str, item: LayerEntry) -> Iterator[CatalogedPackage | str]:
         copy = self._syft.add(len(self._entries) - 1, item.entry, item.content) if self._syft else None
         if copy:
@@ -254,9 +234,8 @@ class _Cataloger:
     def _inspect(self, kind: str, item: LayerEntry) -> Iterable[CatalogedPackage | str]:
         entry, header, content = item
         path = entry.path
-        if entry.type == EntryType.HARD_LINK:  # Only release 0.10 uses these results.
-            unknown = [f"The file /{printable(path)} is a hard link to a file that was not cataloged."] if kind else []
-            return self.catalog.files.get(normalize(entry.target), unknown)
+        if entry.type == EntryType.HARD_LINK:  # `FileSystem` gives it the results of its target.
+            return ()
 
         if kind and (content or path.startswith("nix/store/")):  # A Nix package is a directory.
             return self._parse(kind, path, content)

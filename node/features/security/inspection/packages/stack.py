@@ -1,18 +1,15 @@
 """The package files of an image, from the stored catalogs of its layers and the file system that these layers form."""
 
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 import msgspec
 
 from node.features.security.inspection.packages import links
 from node.features.security.inspection.packages.filesystem import (
-    OPAQUE_WHITEOUT,
     EntryType,
     FileSystem,
     Node,
-    PathEntry,
-    normalize,
 )
 from node.features.security.inspection.packages.layer import LayerCatalog, kind_of
 from node.features.security.inspection.packages.package import FileList, PackageFile, Results, printable
@@ -33,10 +30,9 @@ class LayerStack:
 
         for number, encoded in enumerate(encoded_layers):
             layer = msgspec.msgpack.decode(zlib.decompress(encoded), type=LayerCatalog)
-            entries = _entries_of_release_0_10(layer) if layer.entries is None else layer.entries
-            self.overlay.apply(entries)
-            self.copied.apply(entries)
-            self._readings |= {(number, position): found for position, found in _readings(layer, entries).items()}
+            self.overlay.apply(layer.entries)
+            self.copied.apply(layer.entries)
+            self._readings |= {(number, position): found for position, found in _readings(layer).items()}
             self.file_lists.append(layer.file_lists)
             self._checksums.append(layer.checksums)
             self.syft = layer.syft or self.syft
@@ -97,11 +93,11 @@ class LayerStack:
         return PackageFile(path, node.layer, results, node.entry_path, checksums)
 
 
-def _readings(layer: LayerCatalog, entries: list[PathEntry]) -> dict[int, dict[str, Results]]:
+def _readings(layer: LayerCatalog) -> dict[int, dict[str, Results]]:
     """Return all results of a layer by the position of their entry, and by the kind as which they were read."""
     last_positions = {
         entry.path: position
-        for position, entry in enumerate(entries)
+        for position, entry in enumerate(layer.entries)
         if entry.path in layer.files and entry.type != EntryType.GLOBAL_HEADER
     }
     readings = dict(layer.readings)
@@ -113,17 +109,6 @@ def _readings(layer: LayerCatalog, entries: list[PathEntry]) -> dict[int, dict[s
 def _results(readings: dict[str, Results], kind: str) -> Results:
     """Return the results of a file at a path of this kind. Those of a program, with the kind "", apply at any path."""
     return [result for read_as, results in readings.items() if read_as in (kind, "") for result in results]
-
-
-def _entries_of_release_0_10(layer: LayerCatalog) -> list[PathEntry]:
-    """Return entries that delete the hidden paths, and then create the package files."""
-    return [*_deletions(layer.hidden), *(PathEntry(EntryType.FILE, path) for path in layer.files)]
-
-
-def _deletions(paths: list[str]) -> Iterator[PathEntry]:
-    for path in paths:
-        yield PathEntry(EntryType.DIRECTORY, path)
-        yield PathEntry(EntryType.FILE, normalize(f"{path}/{OPAQUE_WHITEOUT}"))
 
 
 def _system(files: dict[str, PackageFile]) -> Results:

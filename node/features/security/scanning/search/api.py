@@ -95,7 +95,7 @@ class ContentResults(Schema, frozen=True):
     items: tuple[MatchingImage, ...]
     next: str | None
     gaps: tuple[CoverageGap, ...] = ()
-    images: ImageCounts | None = None  # Release 0.10 does not count them.
+    images: ImageCounts | None = None
     similar_packages: tuple[str, ...] = ()
 
 

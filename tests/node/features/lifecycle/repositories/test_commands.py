@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 from chaos.harness.images import digest_of
-from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state import history as restores
-from consensus.state.commands import MoveTags, RaiseClusterVersion, TagMove, TrimEvents
+from consensus.state.commands import TrimEvents
 from consensus.state.repositories import deletion as batches
 from consensus.system import clock
 from node.features.lifecycle.repositories import deletion, rename
@@ -20,7 +19,7 @@ from tests.support.console.client import Browser, console_node
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
 from tests.support.lifecycle.retention import Repo
-from tests.support.management import Json, document, managed_node, problems
+from tests.support.management import Json, document, problems
 from tests.support.terminal import terminal as terminal
 
 AT_OLD = {"repositories": ["pay/app"]}
@@ -266,21 +265,6 @@ async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == ["v1"]
 
 
-async def test_changes_need_cluster_version_11(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as node:
-        await node.node.push_image("pay/app", "v1")
-        assert (await node.get("/repository-descriptions/pay/app"))["readme"] == ""
-        requests: list[tuple[str, str, Json]] = [
-            ("PUT", "/repository-descriptions/pay/app", {}),
-            ("POST", "/repository-renames/pay/app", {"target": "pay/api"}),
-            ("POST", "/repository-deletions/pay/app", {}),
-            ("POST", "/repository-restores/pay/app", {}),
-            ("POST", "/tag-deletions", {"tags": [{"repository": "pay/app", "tag": "v1"}]}),
-        ]
-        for method, path, body in requests:
-            assert "needs cluster version 11" in problems(await node.client.request(method, path, json=body), 409)[""]
-
-
 @pytest.mark.parametrize("expression", ["image.pushed_by.contains('carol')", "image.age_seconds < 30"])
 async def test_deleting_and_restoring_does_not_admit_an_image(
     team: Team, expression: str, monkeypatch: pytest.MonkeyPatch
@@ -295,24 +279,6 @@ async def test_deleting_and_restoring_does_not_admit_an_image(
         await team.run("carol", "repo delete pay/old --yes")
         await team.run("carol", "repo restore pay/old")
     assert "expression is false" in await team.run("carol", "admission check pay/old:v1", code=1)
-
-
-@pytest.mark.parametrize("expression", ["image.pushed_by != 'user:mallory'", "image.age_seconds < 3600"])
-async def test_expression_blocks_a_restored_image_whose_push_is_unknown(data_dir: Path, expression: str) -> None:
-    async with managed_node(data_dir, cluster_version=10) as node:
-        repository = Repo(node, "pay/app")
-        digest = await repository.image("v1")
-        await repository.delete(digest)
-        await node.node.proposer.propose(TrimEvents(upto=100, policy_version=0))
-        await node.node.proposer.propose(RaiseClusterVersion(11))
-        move = TagMove(RepositoryName("pay/app"), Tag("v1"), None, Digest.parse(digest))
-        await node.node.proposer.propose(MoveTags((move,), "rollback"))
-
-        for text, status in ((expression, 403), (f"{expression} || image.digest == '{digest}'", 200)):
-            await node.apply(document("AdmissionPolicy", "origin", AT_OLD | {"expression": text}))
-            response = await node.node.client.get("/v2/pay/app/manifests/v1")
-            assert response.status_code == status, response.text
-            assert response.is_success or "cannot be evaluated" in response.text
 
 
 async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team) -> None:

@@ -159,10 +159,3 @@ async def test_a_writer_dates_only_the_tags_that_it_creates(tmp_path: Path) -> N
         await target.client.put_manifest(APP, manifest, Tag("ci-8"), time_ms=1_500_000_000_000)
         await target.client.put_manifest(APP, manifest, Tag("future"), time_ms=2 * clock.wall_ms())
         assert await target.kept_by(keep_last=1) == {"ci-8", "future"}
-
-
-async def test_a_cluster_that_cannot_record_times_refuses_the_tags(tmp_path: Path) -> None:
-    async with running(tmp_path, cluster_version=10) as target:
-        report = await copy(daily_builds(), target.client)
-        assert not await target.repo.tags()
-        assert "needs cluster version 11" in report.failures[0].reason

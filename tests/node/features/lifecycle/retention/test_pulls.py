@@ -94,7 +94,7 @@ async def test_rules_wait_for_a_full_period_after_a_restore(tmp_path: Path, monk
         await api.apply(policy(keep_pulled_within_seconds=1000, remove_untagged_after_seconds=1))
         advance_wall_clock(monkeypatch, 10)
         decisions = await repo.decisions()
-        assert decisions["old"].startswith("keep: pulls are unknown before an upgrade or restore")
+        assert decisions["old"].startswith("keep: pulls are unknown before a restore")
         assert decisions[new].startswith("remove")
         advance_wall_clock(monkeypatch, 1000)
         assert (await repo.decisions())["old"].startswith("remove")

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import LastPull, RaiseClusterVersion, RecordPulls
+from consensus.state.commands import LastPull, RecordPulls
 from consensus.system import clock
-from consensus.version import MAX_CLUSTER_VERSION
 from node.features.content.catalog.queries import Listing, find_tags
 from tests.support.access import advance_wall_clock
 from tests.support.lifecycle.retention import Repo, policy
@@ -29,24 +28,22 @@ def clock_off_by(seconds: int) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("seconds", [-600, YEAR_SECONDS])
-async def test_the_log_orders_pushes_across_undo_and_upgrade(tmp_path: Path, seconds: int) -> None:
-    async with managed_node(tmp_path, cluster_version=10) as api:
+async def test_the_log_orders_pushes_across_undo(tmp_path: Path, seconds: int) -> None:
+    async with managed_node(tmp_path) as api:
         repo = Repo(api)
         await repo.images("d", "c")
         with clock_off_by(seconds):
             await repo.image("b")
         await repo.image("a")
 
-        for version in (10, MAX_CLUSTER_VERSION):
-            await api.node.proposer.propose(RaiseClusterVersion(version))
-            for count in (2, 1, 3):
-                await api.apply(policy(keep_last=count))
-                run = await repo.run()
-                assert [*await repo.tags()] == ["a", "b", "c"][:count]
-                await api.post("/retention/undo", run=run["id"])
-            listing = Listing(text="", sort="updated", descending=False, offset=0, limit=10)
-            listed = await api.services.read(partial(find_tags, repository=1, listing=listing))
-            assert [tag.name for tag in listed] == ["d", "c", "b", "a"]
+        for count in (2, 1, 3):
+            await api.apply(policy(keep_last=count))
+            run = await repo.run()
+            assert [*await repo.tags()] == ["a", "b", "c"][:count]
+            await api.post("/retention/undo", run=run["id"])
+        listing = Listing(text="", sort="updated", descending=False, offset=0, limit=10)
+        listed = await api.services.read(partial(find_tags, repository=1, listing=listing))
+        assert [tag.name for tag in listed] == ["d", "c", "b", "a"]
 
 
 @pytest.mark.parametrize("seconds", [-YEAR_SECONDS, YEAR_SECONDS])

@@ -306,11 +306,6 @@ async def test_history_outlives_its_member_until_it_is_too_old(
     assert ("eu-0", text(TODAY - 5), text(TODAY)) in gaps(report)
 
 
-async def test_reports_wait_for_the_end_of_an_upgrade(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=10) as api:
-        assert "cluster version 11" in problems(await api.client.get("/usage"), 409)[""]
-
-
 @pytest.mark.parametrize(
     ("target", "headers", "expected"),
     [

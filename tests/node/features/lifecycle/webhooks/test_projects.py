@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from consensus.db.upgrades import EVENT_PROJECT
 from consensus.state import events
 from consensus.state.commands import ResourceWrite, TrimEvents, WriteResources
+from consensus.state.events import EVENT_PROJECT
 from consensus.state.notifications.webhooks import webhook_progress
 from node.features.lifecycle.webhooks import controller
 from tests.support.access import SecuredNode, secured_node

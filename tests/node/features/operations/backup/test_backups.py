@@ -344,8 +344,10 @@ async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
     await refused("backup", "", "is encrypted")
     await refused("backup", "other", "is wrong")
     header.write_text('{"format": 1}')
-    await refused("backup", "passphrase", "is not encrypted")
+    await refused("backup", "", "too old .* `meridian import")
     header.write_text('{"format": 2}')
+    await refused("backup", "passphrase", "is not encrypted")
+    header.write_text('{"format": 3}')
     await refused("backup", "", "upgrade Meridian")
     header.unlink()
     await refused("backup", "passphrase", "must be empty")
@@ -464,7 +466,7 @@ async def test_backup_of_an_unsupported_version_is_named_and_hides_no_damage(reg
     old = msgspec.structs.replace(old, state_digest=hashlib.sha256(content).hexdigest())
     await registry.archive.write_manifest(old)
 
-    refusal = f"{name}: .* with Meridian 0.10 first"
+    refusal = f"{name}: .* too old"
     with pytest.raises(BackupError, match=refusal):
         await registry.restore()
 

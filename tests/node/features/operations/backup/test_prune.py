@@ -12,8 +12,6 @@ from node.features.operations.backup.prune import _superseded
         pytest.param([("eu", 0), ("eu", 0), ("us", 3), ("us", 3)], [0, 2], id="leader in a denied region"),
         pytest.param([("eu", 0), ("us", 3), ("eu", 0)], [0, 1], id="leader has returned"),
         pytest.param([("eu", 0), ("eu", 3)], [0], id="new rule"),
-        pytest.param([("", 0), ("", 0), ("", 3), ("us", 3)], [0, 2], id="upgrade from 0.10 to a denied leader"),
-        pytest.param([("", 0), ("eu", 0)], [0], id="upgrade from 0.10 to an allowed leader"),
     ],
 )
 @pytest.mark.parametrize("destination_region", ["", "eu"])
@@ -25,7 +23,7 @@ def test_a_change_of_leader_does_not_remove_the_last_backup_of_restricted_images
             id=str(index),
             cluster_id="cluster",
             schedule="daily",
-            region=(destination_region or region) if region else "",
+            region=destination_region or region,
             source_region=region,
             index=index,
             state_digest="0" * 64,

@@ -24,11 +24,3 @@ async def test_schedule_stays_due_if_the_leader_changes_during_its_run(
 
         (status,) = (await api.get("/backup-schedules"))["schedules"]
         assert not status.get("next_run_ms")
-
-
-async def test_destinations_that_release_0_10_cannot_read_wait_for_the_upgrade(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as old:
-        await old.apply(document("BackupSchedule", "daily", {"destination": "s3://backups"}))
-        for destination in ("gs://backups", "az://backups?account=company"):
-            refusal = await old.try_apply(document("BackupSchedule", "other", {"destination": destination}))
-            assert "needs cluster version 11" in refusal.text

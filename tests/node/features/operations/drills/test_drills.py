@@ -5,35 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import pytest
-
-from consensus.state.resources import list_resources
-from node.features.operations.drills import api, runs, schemas
-from tests.support.management import drill_summary, managed_node, problems
+from node.features.operations.drills import schemas
+from tests.support.management import drill_progress, drill_summary, managed_node, problems
 
 
-async def test_summaries_are_listed_newest_first_and_a_retry_changes_nothing(tmp_path: Path) -> None:
-    summaries = [drill_summary(started=f"2026-01-01T00:00:{second}Z") for second in ("01.5", "01", "02")]
+async def test_summary_of_a_finished_run_is_listed(tmp_path: Path) -> None:
+    summary = drill_summary()
     async with managed_node(tmp_path) as node:
-        records = [await node.post("/drill-reports", report=each) for each in summaries]
-        events = await node.items("/events")
-        assert await node.post("/drill-reports", report=summaries[0]) == records[0]
-        assert await node.items("/events") == events
-        assert [each["report"] for each in records] == summaries
-        assert records[0]["recorded_by"] == node.services.caller.name
-        assert await node.get("/drill-reports") == {"items": [records[2], records[0], records[1]], "next": None}
+        (await node.client.put("/drill-runs/a", json={"progress": drill_progress(report=summary)})).raise_for_status()
+
+        record = {"id": "a", "recorded_by": node.services.caller.name, "report": summary}
+        assert await node.items("/drill-reports") == [record]
         assert await node.items("/resources") == []
-
-
-async def test_only_the_newest_summaries_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(api, "MAX_RECORDS", 2)
-    async with managed_node(tmp_path) as node:
-        for day in (2, 3, 4, 1):
-            await node.post(
-                "/drill-reports", report=drill_summary(drill=f"d{day}", started=f"2026-01-0{day}T00:00:00Z")
-            )
-        assert [each["report"]["drill"] for each in await node.items("/drill-reports")] == ["d4", "d3"]
-        assert len(await node.services.read(lambda txn: list_resources(txn, runs.RECORD_KIND))) == 2
 
 
 async def test_malformed_or_oversized_summary_is_refused(tmp_path: Path) -> None:
@@ -46,5 +29,6 @@ async def test_malformed_or_oversized_summary_is_refused(tmp_path: Path) -> None
     ]
     async with managed_node(tmp_path) as node:
         for fields in cases:
-            assert problems(await node.client.post("/drill-reports", json={"report": drill_summary(**fields)}))
+            progress = drill_progress(report=drill_summary(**fields))
+            assert problems(await node.client.put("/drill-runs/a", json={"progress": progress}))
         assert await node.items("/drill-reports") == []

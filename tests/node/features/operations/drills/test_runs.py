@@ -107,8 +107,7 @@ async def test_silent_run_is_interrupted_and_only_its_faults_and_drains_end(api:
 
 
 async def test_refusals_give_the_reason(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as api:
-        assert "needs cluster version 11" in problems(await put(api, "a"), 409)[""]
+    async with managed_node(data_dir) as api:
         assert "only one region" in (await api.get("/drill-options"))["refusal"]
         for scenario in ("disk-loss", "/etc/passwd", "--help"):
             assert "scenario" in problems(await api.client.post("/drill-runs", json={"scenario": scenario}))

@@ -210,6 +210,12 @@ def test_garbage_is_not_a_token(text: str) -> None:
         Token.decode(text)
 
 
+async def test_node_of_an_older_build_gets_no_certificate(cluster: Cluster) -> None:
+    body = msgspec.json.encode(request_for(await cluster.token()))
+    async with api_client(partial(serve_join, cluster.services)) as client:
+        assert (await client.post("http://peer/meridian/join/v1/certificate", content=body)).status_code == 404
+
+
 async def test_client_without_a_certificate_reaches_only_the_join_requests(cluster: Cluster) -> None:
     async with api_client(partial(serve_join, cluster.services)) as client:
         for path, body, status in ((JOIN_PATH, b"{", 400), (JOIN_PATH, bytes(5000), 413), ("/v2/", b"", 404)):

@@ -2,11 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
-from node.errors import Conflict
-from node.features.operations.faults.api import require_known_types
-from node.runtime.faults import FaultType
 from tests.support.access import SecuredNode
 from tests.support.management import document
 
@@ -30,11 +25,3 @@ async def test_only_a_hang_names_a_process(secured: SecuredNode) -> None:
     for faults, process in ((["hang"], None), (["hang"], "supervisor"), (["isolate"], "metadata")):
         response = await secured.call(robot, "POST", PATH, faults=faults, seconds=1, process=process)
         assert response.status_code == 400, response.text
-
-
-@pytest.mark.parametrize("fault", ["store-outage", "disk-full", "hang", "ignore-clients"])
-def test_fault_that_release_0_10_cannot_read_needs_the_next_cluster_version(fault: FaultType) -> None:
-    require_known_types(["isolate", "refuse-clients", "delay"], 10)
-    require_known_types([fault], 11)
-    with pytest.raises(Conflict, match=f"the fault {fault} needs cluster version 11"):
-        require_known_types(["isolate", fault], 10)

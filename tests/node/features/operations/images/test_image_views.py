@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -13,7 +12,7 @@ from node.features.lifecycle.usage.sending import open_sender
 from node.features.lifecycle.usage.usage_file import UsageFile
 from node.features.operations.images import tags
 from tests.support.access import advance_wall_clock
-from tests.support.management import Json, document, managed_node
+from tests.support.management import Json, document
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import INDEX, Pushable, image_of, python_image, referrer
 from tests.support.security.layers import layer
@@ -83,13 +82,6 @@ async def test_tag_list_is_brief_on_a_member_without_details(
     assert (digest in brief, "VERDICT" in brief) == (True, False)
     monkeypatch.setattr(tags, "list_tag_details", replace(tags.list_tag_details, path="/api/v1/absent/{repository}"))
     assert await terminal.run("tag list team/app") == brief
-
-
-async def test_version_10_has_tag_details_without_pull_counts(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as api:
-        await api.node.push_image("team/app", "v1", "content")
-        assert await column(ScanningNode(api), "pulls") == {"v1": None}
-        assert (await api.get("/pull-checks/team/app", reference="v1"))["allowed"]
 
 
 async def test_only_a_trusted_signature_is_verified(node: ScanningNode) -> None:

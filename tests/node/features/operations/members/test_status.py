@@ -45,10 +45,10 @@ def replies(name: str, applied: int, leader: str | None = "eu") -> Replies:
 
 
 def link(source: str, target: str, port: Port = "peer_api", problem: str = "") -> PortProbe:
-    return PortProbe(source=source, target=target, port=port, address="", problem=problem)
+    return PortProbe(source=source, target=target, port=port, address="", problem=problem, responded=not problem)
 
 
-def test_member_without_an_inspection_is_described_from_the_older_calls() -> None:
+def test_member_without_an_inspection_is_described_from_the_other_calls() -> None:
     everyone = [replies("eu", 9), replies("us", 7), replies("ap", 3, leader=None)]
     rows = [member_row(Member(each.version.member, "", voter=True), each, everyone, []) for each in everyone]
     assert [(row.role, row.up, row.applied, row.lag, row.lease, row.release) for row in rows] == [

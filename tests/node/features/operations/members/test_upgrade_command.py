@@ -45,12 +45,9 @@ def test_a_release_below_the_cluster_version_is_refused(tmp_path: Path, monkeypa
         with closing(ApiClient("http://127.0.0.1:1")) as client:
             RollingUpgrade(client, options)
 
-    start("0.10.0", cluster_version=10)
-    start("1.0.0", cluster_version=11)
     start(RELEASE, cluster_version=MAX_CLUSTER_VERSION)
-    for release in ("0.10.0", "0.9.3", "1.0.0b1"):
-        with pytest.raises(click.ClickException, match="cannot run at cluster version 11"):
-            start(release, cluster_version=11)
+    with pytest.raises(click.ClickException, match=f"cannot run at cluster version {MAX_CLUSTER_VERSION}"):
+        start("0.1.0", cluster_version=MAX_CLUSTER_VERSION)
 
     start("99.0.0", cluster_version=MAX_CLUSTER_VERSION + 1)
     with pytest.raises(click.ClickException, match="Choose a release after"):

@@ -129,5 +129,3 @@ async def test_command_shows_the_effective_default_copies(tmp_path: Path, monkey
 
     assert "default_copies: 2" in output_for(initial)
     assert "default_copies: 1" in output_for(changed)
-    del changed["default_copies"]  # Release 0.10 does not send it.
-    assert "default_copies" not in output_for(changed)

@@ -32,7 +32,7 @@ async def test_random_histories_and_layouts(
 ) -> None:
     monkeypatch.setattr(api, "MAX_EXAMINED_BLOBS", 0)  # Blobs without a manifest then count as lost, too.
     random = Random(seed)
-    with closing(StateNode(tmp_path / "state", cluster_version=10)) as node:
+    with closing(StateNode(tmp_path / "state")) as node:
         read = StandaloneConsistency(node.views).read
         for _ in random_history(node, random, tmp_path):
             followed = await current_counts(config, read)

@@ -16,7 +16,7 @@ from node.features.placement.gc.collector import PURGE_CURSOR_FILE
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.gc.unknown import UnknownContentScan
 from node.metadata.consistency import StandaloneConsistency
-from node.storage.protection import protected_before_ms, update_checkpoint
+from node.storage.protection import protect_blobs, protected_before_ms, update_checkpoint
 from tests.support.registries import APP, make_registry
 from tests.support.storage.garbage import store_with_log
 from tests.support.storage.suite import push
@@ -42,7 +42,7 @@ async def test_protection_after_a_restore_does_not_expire(tmp_path: Path, monkey
         (digest,) = await node.push(b"pushed again in the lost part of the log")
         await node.log.propose(DeleteBlob(APP, digest))
         restored_ms = clock.wall_ms() + 1000
-        await node.store.write_gc_checkpoint(f"1 {restored_ms}")
+        await protect_blobs(node.store, restored_ms)
         monkeypatch.setattr(clock, "wall_ms", lambda: restored_ms + YEAR_MS)
         async with node.collecting(0.05) as rounds:
             await until(lambda: rounds() > 2)
@@ -75,7 +75,7 @@ async def test_rollback_of_the_log_under_a_slow_clock_protects_every_blob(tmp_pa
     async with store_with_log(tmp_path) as node:
         (digest,) = await node.push(b"pushed again in the lost part of the log")
         await node.log.propose(DeleteBlob(APP, digest))
-        await node.store.write_gc_checkpoint("1000 0")
+        await node.store.write_gc_checkpoint("1000")
         await update_checkpoint(node.store, node.views.applied(), started_ms=clock.wall_ms() - YEAR_MS)
         async with node.collecting(0.05) as rounds:
             await until(lambda: rounds() > 10)
@@ -108,7 +108,7 @@ async def test_blob_that_is_pushed_before_a_rollback_is_noticed_is_collected(tmp
         started_ms = clock.wall_ms() - 1000
         (digest,) = await node.push(b"pushed after the start")
         await node.log.propose(DeleteBlob(APP, digest))
-        await node.store.write_gc_checkpoint("1000 0")
+        await node.store.write_gc_checkpoint("1000")
         await update_checkpoint(node.store, node.views.applied(), started_ms)
         async with node.collecting(0.05):
             await until(lambda: not node.store.contains(digest))

@@ -166,17 +166,6 @@ async def test_invalid_platform_is_reported_with_its_field(api: ManagedNode) -> 
     assert message.endswith("platforms lists 'linux/amd46': the architecture is unknown; did you mean amd64?")
 
 
-async def test_platforms_are_refused_while_members_of_release_0_10_may_exist(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as api:
-        found = problems(await api.try_apply(rule("linux/amd64")))
-        assert "platforms needs cluster version 11" in found["resources[0].spec.platforms"]
-
-        await api.apply(rule())
-        ((_, _, spec),) = await api.services.read(lambda txn: txn.rows("SELECT kind, name, spec FROM resources"))
-        assert b"platforms" not in spec
-        assert (await api.services.read(ReadTxn.policy)).policy.rules
-
-
 @on_uvloop
 async def test_each_region_is_asked_to_fetch_only_what_it_needs(cluster: InProcessCluster) -> None:
     async with three_regions(cluster, ReplicationPolicy(rules=(only_amd64_in("us"),))) as (eu, _, _):

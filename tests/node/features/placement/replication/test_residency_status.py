@@ -20,7 +20,7 @@ from node.metadata.lease_reads import ReadOptions, read_options
 from tests.support.content import typed_digest
 from tests.support.gateway.policy import replace_policy
 from tests.support.lifecycle.webhooks import put_blob, put_manifest
-from tests.support.management import ManagedNode, document, managed_node
+from tests.support.management import ManagedNode, managed_node
 from tests.support.replication.platforms import image_of
 
 IMAGE = image_of(b"config")
@@ -70,17 +70,3 @@ async def test_member_without_a_quorum_reports_blobs_but_confirms_no_denial(api:
     assert await state(api, refuse, strict=False) == "denied"
     with pytest.raises(StateUnconfirmed):
         await state(api, refuse)
-
-
-@pytest.mark.parametrize("field", ["allowed_regions", "denied_regions"])
-async def test_new_fields_reach_no_member_of_an_older_release(data_dir: Path, field: str) -> None:
-    spec = {"repositories": ["team/**"], field: ["eu"]}
-    requests = {
-        "apply": {"resources": [document("ResidencyRule", "rule", spec)], "dry_run": True},
-        "replication/policy/plan": {"policy": {"residency": [spec]}},
-    }
-    async with managed_node(data_dir, cluster_version=10) as node:
-        for path, body in requests.items():
-            response = await node.client.post(f"/{path}", json=body)
-            assert response.status_code == 400
-            assert "needs cluster version 11" in response.text

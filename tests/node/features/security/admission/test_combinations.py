@@ -8,7 +8,7 @@ import httpx
 import pytest
 
 from node.features.lifecycle.promotion import api as promotion_api
-from tests.support.management import document, managed_node, problems
+from tests.support.management import document, managed_node
 from tests.support.security.images import image_of, index_of, referrer
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey
@@ -98,20 +98,8 @@ async def test_promotion_checks_an_attachment_that_arrives_after_its_check(
     assert not await node.refusal("prod/app", "v1")
 
 
-async def test_blocked_attachment_stops_a_promotion_but_no_retag_during_an_upgrade(tmp_path: Path) -> None:
-    async with managed_node(tmp_path, cluster_version=10) as api:
-        await api.apply(policy("staging/app", NO_DEBUG))
-        await ScanningNode(api).push("staging/app", GOOD, "v1")
-        await ScanningNode(api).push("staging/app", DEBUG, f"{DIGEST_TAG}.sbom")
-        assert "cluster version 11" in problems(await api.client.post("/promotions", json=PROMOTION), 409)[""]
-        await api.post("/promotions", images=[{"source": "staging/app:v1", "target": "staging/app:v2"}])
-
-
-@pytest.mark.parametrize(("cluster_version", "is_protected"), [(10, False), (11, True)])
-async def test_tag_with_the_digest_of_its_own_image_is_immutable(
-    tmp_path: Path, cluster_version: int, is_protected: bool
-) -> None:
-    async with managed_node(tmp_path, cluster_version=cluster_version) as api:
+async def test_tag_with_the_digest_of_its_own_image_is_immutable(tmp_path: Path) -> None:
+    async with managed_node(tmp_path) as api:
         await api.apply(document("ImmutabilityRule", "all", {"repositories": ["app"]}))
         await ScanningNode(api).push("app", GOOD, DIGEST_TAG)
         await ScanningNode(api).push("app", DEBUG)
@@ -120,4 +108,4 @@ async def test_tag_with_the_digest_of_its_own_image_is_immutable(
             await api.node.client.delete(f"/v2/app/manifests/{DIGEST_TAG}"),
             await api.node.client.delete(f"/v2/app/manifests/{GOOD.digest}"),
         ):
-            assert ("is immutable" in response.text) == is_protected
+            assert "is immutable" in response.text

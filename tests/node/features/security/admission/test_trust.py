@@ -157,7 +157,7 @@ async def test_attached_sbom_cannot_satisfy_an_expression(node: ScanningNode) ->
     assert "expression is false" in await refusal(node, GOOD)
 
 
-async def store_as_release_0_10(node: ScanningNode, attachment: Pushable, subject: Pushable) -> None:
+async def store_unchecked_result(node: ScanningNode, attachment: Pushable, subject: Pushable) -> None:
     """Store a valid message signature as the result of an attachment, without the check of its content."""
     trust = await node.api.services.read(cluster_trust)
     claim = Claim("signature", "sigstore-bundle", (subject.digest,), tuple(trust.ids), "key")
@@ -167,7 +167,7 @@ async def store_as_release_0_10(node: ScanningNode, attachment: Pushable, subjec
     await node.api.services.proposer.propose(FinishJob(job, body))
 
 
-async def test_results_of_release_0_10_admit_only_signed_images(
+async def test_results_without_a_content_check_admit_only_signed_images(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     speed_up(monkeypatch)
@@ -182,9 +182,9 @@ async def test_results_of_release_0_10_admit_only_signed_images(
         await api.apply(scoped(require_signature=SIGNERS))
         for attachment, subject in ((replayed, note), (signature, index), (relabeled, index)):
             await push(node, subject, attachment)
-            await store_as_release_0_10(node, attachment, subject)
+            await store_unchecked_result(node, attachment, subject)
 
-        for manifest in (index, GOOD, attestation):  # No job has run since the upgrade.
+        for manifest in (index, GOOD, attestation):  # No job has run yet.
             assert not await refusal(node, manifest)
         for manifest in (BAD, note, relabeled):
             assert await node.refusal("prod/app", manifest.digest)

@@ -55,8 +55,10 @@ async def test_a_deleted_tag_is_reported_and_repaired(node: ManagedNode) -> None
     assert await listed(node, "problem") == [""]
 
 
-async def test_a_feed_from_the_previous_cli_is_reported_as_outdated(node: ManagedNode) -> None:
-    await publish_parts(node, gzip.compress(b""), records={"PyPI": 1})
+async def test_a_feed_of_an_earlier_revision_is_reported_as_outdated(node: ManagedNode) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("node.features.security.advisories.feeds.FEED_REVISION", 0)
+        await publish_parts(node, gzip.compress(b""), records={"PyPI": 1})
     assert "an older release converted" in (await listed(node, "problem"))[0]
 
 

@@ -202,7 +202,7 @@ async def test_after_an_upgrade_packages_are_matched_again(node: ManagedNode, mo
     assert [*await found(node, A)] == ["CVE-2024-1"]
 
 
-async def test_importing_a_file_again_replaces_its_conversion_by_release_0_10(node: ManagedNode) -> None:
+async def test_importing_a_file_again_replaces_an_outdated_conversion(node: ManagedNode) -> None:
     line = b'["osv","CVE-2024-1",1704067200.0,[],["CVE-2024-1"],"",[["Debian:12","a",[4,9.8],[],["1"]]]]'
     url = "pkg:deb/debian/a@1?distro=debian-12"
     with pytest.MonkeyPatch.context() as patch:

@@ -9,16 +9,12 @@ from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 
-from node.client.api import ApiClient, ApiError
 from node.features.security.advisories import sources
 from node.features.security.advisories.standard import standard_files
 from node.features.security.inspection.advisories.parts import ECOSYSTEMS
-from node.schemas.api import ErrorDetail
 from tests.support.management import document
 from tests.support.outbound.proxy import ForwardProxy, serving
 from tests.support.outbound.proxy import direct_network as direct_network
@@ -114,21 +110,6 @@ async def test_setup_keeps_the_sources_of_an_administrator(admin: Terminal) -> N
     kev = await node.get("/resources/AdvisorySource/kev")
     assert kev["spec"] == {"url": f"https://example.org/{KEV}", "interval_seconds": 60}
     assert "Choose from" in await admin.run("advisories setup --ecosystem gentoo", code=2)
-
-
-async def test_import_works_with_a_node_of_the_previous_release(
-    admin: Terminal, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    call = ApiClient.call
-
-    def reject_times(client: ApiClient, operation: Any, request: Any) -> Any:
-        if b"newest_ms" in msgspec.json.encode(request):
-            raise ApiError(ErrorDetail("INVALID", "unknown field", "feeds[0].newest_ms"))
-        return call(client, operation, request)
-
-    monkeypatch.setattr(ApiClient, "call", reject_times)
-    path = osv_zip(tmp_path / "old.zip", osv_record("CVE-2024-1", "PyPI", "a"))
-    assert "Import the files again after its upgrade" in await admin.run(f"advisories import {path} --no-wait")
 
 
 async def test_download_uses_the_proxy_and_can_be_imported(admin: Terminal, mirror: str) -> None:

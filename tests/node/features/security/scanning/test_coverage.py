@@ -105,26 +105,17 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
 
 
 @pytest.mark.parametrize(
-    ("qualifiers", "revision"),
-    [
-        ("distro=debian-12&vendor=unknown", 1),
-        ("distro=debian-11&vendor=unknown", 1),
-        ("distro=debian&vendor=other", 1),
-        ("distro=debian-12", 0),
-    ],
-    ids=["unknown vendor", "no feed", "unsupported release", "scan of 0.10"],
+    "qualifiers",
+    ["distro=debian-12&vendor=unknown", "distro=debian-11&vendor=unknown", "distro=debian&vendor=other"],
+    ids=["unknown vendor", "no feed", "unsupported release"],
 )
-async def test_no_other_gap_hides_third_party_software(
-    node: ScanningNode, monkeypatch: pytest.MonkeyPatch, qualifiers: str, revision: int
-) -> None:
-    monkeypatch.setattr("tests.support.security.feeds.CATALOG_REVISION", revision)
+async def test_no_other_gap_hides_third_party_software(node: ScanningNode, qualifiers: str) -> None:
     await import_records(node.api, record("CVE-2024-2", "Debian:12"))
     await push_scanned(node, "team/app", f"pkg:deb/debian/nginx@1.27.0-1?{qualifiers}")
 
     rule = {"third_party": "deny", "not_covered": "allow"}
     await node.api.apply(document("AdmissionPolicy", "default", {"repositories": ["team/**"], "vulnerabilities": rule}))
-    if revision:
-        assert "third-party software" in await node.refusal("team/app", "v1")
+    assert "third-party software" in await node.refusal("team/app", "v1")
     await match_all(node.api)
     assert "third-party software" in await node.refusal("team/app", "v1")
 
@@ -255,18 +246,17 @@ async def test_a_source_is_as_old_as_its_last_successful_sync(node: ScanningNode
     name = await import_records(node.api, record("CVE-2024-1", days_old=900))
     feed = (await node.api.services.read(feeds.read_feeds))[name]
     await feeds.change_feeds(node.api.services.read, node.api.services.proposer, {name: None})
-    synced = feeds.Feed(feed.content, feed.manifest, 1, is_synced=True, newest_ms=feed.newest_ms)
+    synced = feeds.Feed(feed.content, feed.manifest, 1, is_synced=True)
     await feeds.change_feeds(node.api.services.read, node.api.services.proposer, {"osv": synced})
 
     now_ms = clock.cluster_ms()
     for task, expected in (
-        (feeds.AdvisoryTask(time_ms=now_ms), []),
+        (feeds.AdvisoryTask(time_ms=now_ms, synced_ms=now_ms), []),
         (feeds.AdvisoryTask(time_ms=now_ms, failures=1, synced_ms=now_ms - 1000 * DAY_SECONDS), []),
         (feeds.AdvisoryTask(time_ms=now_ms, failures=9, synced_ms=now_ms - 6000 * DAY_SECONDS), ["PyPI"]),
     ):
         await node.api.services.proposer.propose(feeds.write_task("osv", task))
         assert await stale(node) == expected
-    assert not feed.content.newest_ms  # Release 0.10 could not read it there.
 
 
 @pytest.mark.parametrize("is_also_installed", [False, True])

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from consensus.model.names import Digest
+from consensus.version import MAX_CLUSTER_VERSION
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.kinds import EXCEPTION, VulnerabilityException
@@ -40,18 +41,17 @@ def test_a_package_is_selected_by_name_source_or_glob(pattern: str, url: str, ap
 
 
 @pytest.mark.parametrize(
-    ("fields", "cluster_version", "problem"),
+    ("fields", "problem"),
     [
-        ({}, 11, "vulnerabilities or packages is required"),
-        ({"packages": ["a", "**"]}, 11, "only wildcards"),
-        ({"packages": ["a"]}, 10, "version 11"),  # Release 0.10 could not decode it.
+        ({}, "vulnerabilities or packages is required"),
+        ({"packages": ["a", "**"]}, "only wildcards"),
     ],
 )
-def test_invalid_exceptions(fields: dict[str, Any], cluster_version: int, problem: str) -> None:
+def test_invalid_exceptions(fields: dict[str, Any], problem: str) -> None:
     spec = {"repositories": ["**"], "owner": "alice", "reason": "unused", "expires": EXPIRES.isoformat(), **fields}
     document = ResourceDocument(kind=EXCEPTION.name, name="unused", spec=spec)
     with pytest.raises(InvalidRequest, match=problem):
-        validate(document, {EXCEPTION.name: EXCEPTION}, cluster_version)
+        validate(document, {EXCEPTION.name: EXCEPTION}, MAX_CLUSTER_VERSION)
 
 
 @pytest.mark.parametrize(

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import io
 import tarfile
-import zlib
 from hashlib import sha256
 
-import msgspec
 import pytest
 
-from node.features.security.inspection.model import ImageRequest, LayerRequest
 from node.features.security.inspection.packages import layer as layer_module
 from node.features.security.inspection.packages import links
-from node.features.security.inspection.packages.image import catalog_image
 from node.features.security.inspection.sandbox import InspectionFailed
-from tests.support.security.catalog import DIGEST, MAX_UNPACKED_BYTES, catalog
+from tests.support.security.catalog import catalog
 from tests.support.security.layers import debian_system, go_binary, layer, link
 from tests.support.security.tar_entries import raw
 from tests.support.security.unusual_layers import DIRECTORY, OLD, OTHER, UNUSUAL_IMAGES, WHITEOUT, symlink
@@ -77,8 +72,7 @@ def test_a_program_cannot_hide_behind_the_name_of_a_package_file() -> None:
     assert catalog(lower, layer({".wh.a.egg-info": ""})).packages == ("pkg:golang/stdlib@1.22.1",)
 
 
-def test_a_plain_file_replaces_packages_after_many_links(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layer_module, "MAX_REPLACED", 1)
+def test_a_plain_file_replaces_packages_after_links() -> None:
     upper = symlink("a", "x") + symlink("b", "x") + raw(DIRECTORY) + raw("server")
     assert catalog(OLD + OTHER + raw("server", content=go_binary()), upper).packages == ("pkg:npm/other@1",)
 
@@ -97,12 +91,3 @@ def test_the_paths_through_links_are_limited(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(links, "MAX_PATHS", 100)
     with pytest.raises(InspectionFailed, match="more than 100 paths"):
         catalog(b"".join(symlink(f"node_modules/{number}", ".") for number in range(20)))
-
-
-def test_results_with_only_the_fields_of_release_0_10_can_be_applied() -> None:
-    results = []
-    for content in (OLD + OTHER, WHITEOUT):
-        request = LayerRequest(len(content), MAX_UNPACKED_BYTES, use_syft=False)
-        fields = msgspec.msgpack.decode(zlib.decompress(layer_module.catalog_layer(request, io.BytesIO(content))))
-        results.append(zlib.compress(msgspec.msgpack.encode({name: fields[name] for name in ("files", "hidden")})))
-    assert catalog_image(ImageRequest(DIGEST, tuple(results)), io.BytesIO()).packages == ("pkg:npm/other@1",)

@@ -19,14 +19,12 @@ from msgspec.structs import replace
 
 from consensus.system import clock
 from node.features.security.inspection.model import Claim, Evidence, NotationSigner
-from node.features.security.inspection.signatures import verify
 from node.features.security.inspection.signatures.trust import check_notation_signer
 from tests.support.access import advance_wall_clock
-from tests.support.management import document, managed_node
+from tests.support.management import document
 from tests.support.security.images import image_of, referrer
-from tests.support.security.node import ScanningNode, scanning_node, speed_up
+from tests.support.security.node import scanning_node
 from tests.support.security.signing import SigningKey, to_base64, to_json, verify_layers
-from tests.support.waiting import until
 
 DIGEST = "sha256:" + "a" * 64
 NOW = datetime.fromtimestamp(clock.wall_ms() // 1000, UTC)
@@ -312,31 +310,3 @@ async def test_rejection_under_a_wrong_clock_also_ends_next_to_a_valid_signature
             await node.push("app", referrer(image, attestation, LEAF.envelope(subject=image.digest)))
             assert "but no signature" in await node.refusal("app", "v1")
         assert not await node.refusal("app", "v1")
-
-
-async def test_cose_that_release_0_10_rejected_is_verified_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def reject(*_: object) -> None:
-        raise ValueError("COSE envelopes are not supported; sign with notation sign --signature-format jws")
-
-    async def is_verified() -> bool:
-        return bool(await api.items("/events", types="signature.verified"))
-
-    speed_up(monkeypatch)
-    monkeypatch.setattr(Holder, "uses_cose", True)
-    image = image_of()
-    signers = {"notation": [{"certificate": ROOT.signer().certificate}]}
-    async with managed_node(tmp_path) as api:
-        node = ScanningNode(api)
-        await api.apply(document("AdmissionPolicy", "a", {"repositories": ["app"], "require_signature": signers}))
-        with monkeypatch.context() as patch:
-            patch.setattr(verify, "_verifiers", reject)
-            async with node.controllers():
-                await node.push("app", image, "v1")
-                await node.push("app", referrer(image, LEAF.envelope(subject=image.digest)))
-                await until(lambda: api.items("/events", types="signature.rejected"))
-
-        async with node.controllers():
-            await until(is_verified)
-            assert not await node.refusal("app", "v1")

@@ -39,7 +39,7 @@ async def end_protection(blobs: NodeStore) -> None:
 async def update_checkpoint(blobs: NodeStore, applied: int, started_ms: int) -> None:
     """Save the applied index with the blobs, and protect them if the index has gone back. Raises StoreError."""
     checkpoint = await blobs.read_gc_checkpoint()
-    saved_index = int(checkpoint) if checkpoint.isdecimal() else 0
+    saved_index = int(checkpoint) if checkpoint.strip().isdecimal() else 0
     if applied < saved_index:
         await protect_blobs(blobs, started_ms)
     if applied != saved_index:

@@ -55,7 +55,8 @@ def is_removed(state: _State, repository: int) -> bool:
 
 def successor(state: _State, name: str) -> str | None:
     """Return the name that a removed repository got, "" if it was deleted, or None if the event has been trimmed."""
-    if renames := state.rows(_REMOVING_RENAME, name, name):
+    renames: list[tuple[int, int, str]] = state.rows(_REMOVING_RENAME, name, name)
+    if renames:
         _, _, detail = renames[0]
         return detail.removeprefix(RENAMED_TO)
     return "" if state.rows(_IS_REMOVAL_KEPT, name) == [(1,)] else None

@@ -28,7 +28,7 @@ def cluster(*voters: str, learners: tuple[str, ...] = ()) -> ClusterStatus:
 
 def check(action: Action, region: str, status: ClusterStatus, single_copy_blobs: int = 0) -> list[str]:
     members = (MemberBlobs("m", region, True, False, single_copy_blobs, 1, None),)
-    blobs = BlobSafety(single_copy_blobs, 1, None, 0, 0, members, (), False)
+    blobs = BlobSafety(single_copy_blobs, 1, None, 0, 0, members, (), False, default_copies=2)
     return check_step(Step(Fault(action=action, region=region), (region,), f"{action} {region}"), status, blobs)
 
 

@@ -123,7 +123,7 @@ def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, s
         ("k LEFT JOIN contents", "SEARCH k USING PRIMARY KEY (content=? AND repository=?)"),
         ("AND manifests > 0", "repositories_with_manifests (name>?)"),
         ("UPDATE quota_items", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
-        ("AND uses = 0", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
+        ("DELETE FROM quota_items WHERE quota = ? AND item = ?", "quota_items USING PRIMARY KEY (quota=? AND item=?)"),
         ("FROM quota_repositories WHERE repository", "quota_repositories USING PRIMARY KEY (repository=?)"),
         ("FROM deleted_attachments", "PRIMARY KEY (content=? AND repository=?"),
         ("WHERE repository = ? AND child = ?", "manifest_children_by_child (repository=? AND child=?)"),

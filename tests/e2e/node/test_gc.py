@@ -162,9 +162,9 @@ async def test_restored_log_is_detected_before_the_first_round(tmp_path: Path) -
     async with store_with_log(tmp_path) as fixture:
         await fixture.push(b"content")
         checkpoint_file = tmp_path / "gc-checkpoint"
-        checkpoint_file.write_text(f"{fixture.views.applied() + 1} 0\n")
+        checkpoint_file.write_text(f"{fixture.views.applied() + 1}\n")
         async with fixture.collecting(24 * 3600) as rounds:
-            await until(lambda: checkpoint_file.read_text().split()[1] != "0")
+            await until(lambda: log_replaced_ms(fixture.store))
             assert not rounds()
 
 
@@ -245,7 +245,7 @@ def test_restoring_an_older_log_does_not_delete_newer_blobs(node: NodeProcess) -
         before = blobs_at(node)
         with contextlib.closing(StateReader(data / "state")) as state_reader:
             applied = state_reader.applied()
-        eventually(lambda: int((data / "gc-checkpoint").read_text().split()[0]) >= applied)
+        eventually(lambda: int((data / "gc-checkpoint").read_text()) >= applied)
     node.stop()
     for name in ("wal", "state"):
         shutil.rmtree(data / name)

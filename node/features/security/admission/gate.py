@@ -173,7 +173,7 @@ class AdmissionGate:
 
     async def _request_jobs(self, jobs: Sequence[Job]) -> None:
         """Try to queue the jobs. A pull must not fail or wait long because the log is unavailable."""
-        plan = partial(plan_jobs, jobs=jobs, priority=JobPriority.REQUEST, own_name=self._this_member.member)
+        plan = partial(plan_jobs, jobs=jobs, priority=JobPriority.REQUEST)
         with suppress(LogError, TimeoutError):
             async with asyncio.timeout(0 if is_stale_request() else PROPOSE_SECONDS):
                 assignments = await self._this_member.read(plan, _executor())

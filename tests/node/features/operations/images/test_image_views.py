@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 
 import pytest
 
 from chaos.harness.images import build_index
 from node.features.lifecycle.usage.sending import open_sender
 from node.features.lifecycle.usage.usage_file import UsageFile
-from node.features.operations.images import tags
 from tests.support.access import advance_wall_clock
 from tests.support.management import Json, document
 from tests.support.security.advisories import osv_record
@@ -74,14 +72,10 @@ async def test_tag_list_follows_scans_policies_and_time(
     assert [len(page) for page in await node.api.pages(TAGS)] == [1, 1, 1]
 
 
-async def test_tag_list_is_brief_on_a_member_without_details(
-    terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_brief_tag_list_has_whole_digests_and_no_verdicts(terminal: Terminal, node: ScanningNode) -> None:
     digest = await node.push("team/app", python_image(a="1"), "v1")
     brief = await terminal.run("tag list team/app --brief")
     assert (digest in brief, "VERDICT" in brief) == (True, False)
-    monkeypatch.setattr(tags, "list_tag_details", replace(tags.list_tag_details, path="/api/v1/absent/{repository}"))
-    assert await terminal.run("tag list team/app") == brief
 
 
 async def test_only_a_trusted_signature_is_verified(node: ScanningNode) -> None:

@@ -123,7 +123,7 @@ def test_clock_skew_is_reported_once_per_pair(skew: float, expected: list[str]) 
     [(5, 0, []), (9000, 0, ["warning: 3 blobs (2 MiB) have only one copy"]), (None, 1, ["error: *1 blobs are lost"])],
 )
 def test_blob_findings(oldest_seconds: float | None, lost: int, expected: list[str]) -> None:
-    blobs = BlobSafety(3, 2 << 20, oldest_seconds, lost, 0, (), (), truncated=False)
+    blobs = BlobSafety(3, 2 << 20, oldest_seconds, lost, 0, (), (), truncated=False, default_copies=2)
     expect(diagnosis.check_blobs(blobs), *expected)
 
 
@@ -232,7 +232,7 @@ def test_clock_that_its_own_check_reports_is_reported_once() -> None:
 
 
 def test_unreachable_blobs_need_not_be_pushed_again() -> None:
-    (finding,) = diagnosis.check_blobs(BlobSafety(0, 0, None, 0, 2, (), (), truncated=False))
+    (finding,) = diagnosis.check_blobs(BlobSafety(0, 0, None, 0, 2, (), (), truncated=False, default_copies=2))
     assert "again" not in finding.fix
 
 

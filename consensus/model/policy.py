@@ -18,10 +18,10 @@ from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS, InvalidPolicy
 from consensus.model.globs import END, Glob, RepositoryGlob
-from consensus.model.platforms import PLATFORMS_VERSION, parse_platform
+from consensus.model.platforms import parse_platform
 from consensus.model.projects import NO_PROJECT, project_of, split_name
 from consensus.model.residency import NONE_DENIED, DeniedRegions
-from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from, since
+from consensus.model.spec import CLUSTER_WIDE_ONLY, QualifiedName, ResourceSpec, choices_from
 
 MAX_RULES = 256  # The cluster-wide rules of each kind.
 MAX_PATTERNS = 32
@@ -72,7 +72,6 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     platforms: Annotated[
         tuple[PlatformName, ...],
         Meta(max_length=MAX_PATTERNS),
-        since(PLATFORMS_VERSION),
         Meta(description="The platforms of an index to store. The default is all."),
     ] = ()
     copies: Annotated[
@@ -297,12 +296,6 @@ class ReplicationPolicy(ResourceSpec, frozen=True, kw_only=True, dict=True):
         for rule in self.residency:
             denied |= rule.denied
         return denied
-
-    def needed_version(self) -> int:
-        """See `ResourceSpec.needed_version`."""
-        versions = [rule.needed_version() for rule in self.residency]
-        versions += [PLATFORMS_VERSION for rule in self.rules if rule.platforms]
-        return max(versions, default=0)
 
     def rules_for(self, project: str) -> list[ReplicationRule]:
         """Return the cluster-wide replication rules, followed by those of a project."""

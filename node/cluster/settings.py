@@ -24,7 +24,6 @@ from node.schemas.base import Schema
 SETTINGS_KIND = rules.SETTINGS_KIND
 INITIAL_SETTINGS_KIND = "InitialSettings"
 SETTINGS_KINDS = (SETTINGS_KIND, INITIAL_SETTINGS_KIND)
-SETTINGS_VERSION = 11
 
 
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):

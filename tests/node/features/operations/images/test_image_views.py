@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from chaos.harness.images import build_index
 from node.features.lifecycle.usage.sending import open_sender
 from node.features.lifecycle.usage.usage_file import UsageFile
-from node.features.operations.images import tags
 from tests.support.access import advance_wall_clock
-from tests.support.management import Json, document, managed_node
+from tests.support.management import Json, document
 from tests.support.security.advisories import osv_record
 from tests.support.security.images import INDEX, Pushable, image_of, python_image, referrer
 from tests.support.security.layers import layer
@@ -75,21 +72,10 @@ async def test_tag_list_follows_scans_policies_and_time(
     assert [len(page) for page in await node.api.pages(TAGS)] == [1, 1, 1]
 
 
-async def test_tag_list_is_brief_on_a_member_without_details(
-    terminal: Terminal, node: ScanningNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_brief_tag_list_has_whole_digests_and_no_verdicts(terminal: Terminal, node: ScanningNode) -> None:
     digest = await node.push("team/app", python_image(a="1"), "v1")
     brief = await terminal.run("tag list team/app --brief")
     assert (digest in brief, "VERDICT" in brief) == (True, False)
-    monkeypatch.setattr(tags, "list_tag_details", replace(tags.list_tag_details, path="/api/v1/absent/{repository}"))
-    assert await terminal.run("tag list team/app") == brief
-
-
-async def test_version_10_has_tag_details_without_pull_counts(data_dir: Path) -> None:
-    async with managed_node(data_dir, cluster_version=10) as api:
-        await api.node.push_image("team/app", "v1", "content")
-        assert await column(ScanningNode(api), "pulls") == {"v1": None}
-        assert (await api.get("/pull-checks/team/app", reference="v1"))["allowed"]
 
 
 async def test_only_a_trusted_signature_is_verified(node: ScanningNode) -> None:

@@ -140,7 +140,7 @@ SYSTEM_RUNS ?= raft-4-1h raft-1-20m etcd-1-20m raft-2-20m etcd-2-20m raft-3-20m 
 whole-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
 
 system-%: $(DEV) install-etcd
-	$(BIN)/meridian chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))
+	$(BIN)/python -m chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))
 
 .PHONY: install-etcd
 install-etcd: | $(BIN)/python
@@ -165,24 +165,24 @@ conformance: $(RUNTIME) ## Run the OCI conformance suite and write its reports t
 	@$(BIN)/python -m tests.clients.conformance
 
 soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests for hours (ROUNDS, RUNS, SEEDS).
-	$(BIN)/meridian chaos crash --rounds $(ROUNDS)
-	$(BIN)/meridian chaos crash --rounds $$(( ($(ROUNDS) + 1) / 2 )) --lossy
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault leader
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault all
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 5 )) --fault power
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
-	$(BIN)/meridian chaos fsyncs
-	$(BIN)/meridian chaos histories --runs $(RUNS) --duration 30s
+	$(BIN)/python -m chaos crash --rounds $(ROUNDS)
+	$(BIN)/python -m chaos crash --rounds $$(( ($(ROUNDS) + 1) / 2 )) --lossy
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault leader
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault all
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) / 5 )) --fault power
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
+	$(BIN)/python -m chaos fsyncs
+	$(BIN)/python -m chaos histories --runs $(RUNS) --duration 30s
 	@.ci/install-clients etcd
-	$(BIN)/meridian chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --duration 30s --engine etcd
+	$(BIN)/python -m chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --duration 30s --engine etcd
 	MERIDIAN_IMAGES=$(ROUNDS) $(BIN)/python -m pytest -q tests/clients/test_skopeo_regions.py tests/clients/test_many_images.py tests/chaos/lab/test_layers.py
 	MERIDIAN_KILLS=$(ROUNDS) $(BIN)/python -m pytest -q tests/chaos/crash/test_fetch_crashes.py tests/chaos/crash/test_policy_crashes.py
 	MERIDIAN_DURABLE_ROUNDS=$$(( ($(ROUNDS) + 3) / 4 )) MERIDIAN_COLLECT_SECONDS=$$(( $(ROUNDS) * 3 )) MERIDIAN_COLLECT_BLOBS=$$(( $(ROUNDS) * 1000 )) $(BIN)/python -m pytest -q tests/e2e/cluster/test_durable_push.py tests/e2e/node/test_gc.py
-	$(BIN)/meridian chaos dos
+	$(BIN)/python -m chaos dos
 	@mkdir -p build
-	$(BIN)/meridian chaos simulate --seeds $(SEEDS) --state build/simulation.json
-	$(BIN)/meridian chaos simulate --intents --seeds 500
-	$(BIN)/meridian chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
+	$(BIN)/python -m chaos simulate --seeds $(SEEDS) --state build/simulation.json
+	$(BIN)/python -m chaos simulate --intents --seeds 500
+	$(BIN)/python -m chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
 
 fuzz: $(DEV) ## Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.
 	$(PIP) --require-hashes -r requirements-fuzz.lock

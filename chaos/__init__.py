@@ -1,6 +1,8 @@
 """Fault injection and correctness testing for Meridian.
 
 This package tests nodes and clusters from the outside. It contains the process harness, network and disk fault
-injection, workloads, history checkers and simulation, and provides the `meridian chaos` and `meridian lab` commands. No
-product code imports it.
+injection, workloads, history checkers and simulation.
+
+The wheel has only `meridian drill`, `meridian lab` and the modules that they import, which `pyproject.toml` lists. The
+other tools run in a checkout, as `python -m chaos`.
 """

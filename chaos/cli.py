@@ -1,7 +1,4 @@
-"""The `meridian chaos` command group, which injects faults into nodes and checks the results.
-
-The help does not list this group, and the CLI imports it only when it is used.
-"""
+"""The commands of `python -m chaos`, which inject faults into nodes and check the results."""
 
 from __future__ import annotations
 
@@ -27,7 +24,7 @@ from node.client.options import Duration
 _SOURCE_ROOT = Path(__file__).resolve().parent.parent
 
 
-@click.group()
+@click.group(context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})
 def chaos() -> None:
     """Run fault injection tests against nodes on this machine.
 
@@ -188,7 +185,3 @@ def _work_dir(work: Path | None) -> Path:
 def _require_fuse(needed: bool) -> None:
     if needed and (reason := fuse_unavailable_reason()):
         raise click.ClickException(f"the lossy file system needs FUSE: {reason}")
-
-
-if __name__ == "__main__":
-    chaos()

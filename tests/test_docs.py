@@ -148,7 +148,7 @@ for page in REFERENCE.glob("*.md"):
 def test_cli_reference_has_every_command() -> None:
     documented = re.findall(r"^#+ (meridian.*)$", _reference("cli"), re.MULTILINE)
     assert documented == list(_command_paths(cli, "meridian"))
-    assert {"meridian chaos crash", "meridian lab up", "meridian replication policy show"} <= set(documented)
+    assert {"meridian lab up", "meridian replication policy show"} <= set(documented)
 
 
 def test_configuration_reference_has_every_key() -> None:

@@ -68,7 +68,7 @@ def test_ci_runs_the_targets_that_the_selection_ci_stands_for() -> None:
 def test_rows_without_a_test_in_ci_are_reported() -> None:
     table = (
         "# Invariants\n| Invariant | Tested by |\n| --- | --- |\n"
-        "| A | `a/`, `a/test_a.py::test_one` |\n| B | `meridian chaos crash` |\n| C | `a/test_a.py::test_on` |\n"
+        "| A | `a/`, `a/test_a.py::test_one` |\n| B | `python -m chaos crash` |\n| C | `a/test_a.py::test_on` |\n"
     )
     gaps = find_gaps(named_tests(table), ["a/test_a.py::test_one[1]"])
     assert gaps == ["no test is named for: B", "CI does not run a/test_a.py::test_on"]

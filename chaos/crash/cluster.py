@@ -1,4 +1,4 @@
-"""The outage test for a three-region cluster (`meridian chaos regions`).
+"""The outage test for a three-region cluster (`python -m chaos regions`).
 
 Each round pushes to all regions, injects an outage, heals it and checks every region. Every acknowledged write must be
 present in every region, in an order that is consistent with the reads during the round, and all members must have the
@@ -29,6 +29,7 @@ from chaos.crash.check import Violation, differences, find_violations, reset_his
 from chaos.crash.observe import Observations, observe
 from chaos.crash.outages import Outage, acknowledged_writes, build_outage, logged_writes, longest_gap, needs_quorum
 from chaos.crash.workload import run_workload
+from chaos.disk.control import LossyMount
 from chaos.harness.client import RecordingClient, RequestIndeterminate, RequestRejected, UnexpectedResponse
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.history import RegisterKey, WriteHistory
@@ -95,7 +96,7 @@ async def run_outage_test(plan: OutagePlan, work_dir: Path, echo: Callable[[str]
     `work_dir` is created for the run, and is deleted afterwards unless there was a violation.
     """
     started = monotonic()
-    with loopback_cluster(work_dir, lossy=plan.lossy, seed=plan.seed) as cluster:
+    with loopback_cluster(work_dir, mount=LossyMount if plan.lossy else None, seed=plan.seed) as cluster:
         test = _OutageTest(plan, cluster, echo)
         try:
             await test.run()

@@ -1,4 +1,4 @@
-"""The crash test for a single node (`meridian chaos crash`).
+"""The crash test for a single node (`python -m chaos crash`).
 
 Each round pushes concurrently, kills all of the node's processes at a random moment, restarts the node and checks its
 contents. Data is kept from one round to the next. On the lossy file system, a kill also simulates a power failure,

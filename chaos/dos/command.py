@@ -1,4 +1,4 @@
-"""The `meridian chaos dos` command."""
+"""The `python -m chaos dos` command."""
 
 from __future__ import annotations
 

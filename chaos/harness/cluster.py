@@ -16,10 +16,10 @@ import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import httpx
 
-from chaos.disk.control import LossyMount
 from chaos.harness.client import NO_TLS
 from chaos.harness.node import FAULT_TEST_SETTINGS, READY_TIMEOUT_SECONDS, NodeNotReady, NodeProcess, Settings
 from chaos.harness.ports import free_addresses
@@ -29,6 +29,9 @@ from consensus.state.cluster import get_membership
 from consensus.state.view import StateReader
 from consensus.system.clock import monotonic
 from node.pki.ca import CertificateAuthority, create_directory_atomically
+
+if TYPE_CHECKING:
+    from chaos.disk.control import LossyMount  # The wheel has this module, but not `chaos.disk`.
 
 REGION_NAMES = ("eu", "us", "ap")
 # The members retain very little of the Raft log, so they compact it constantly, and a member that was down for a few
@@ -250,7 +253,7 @@ def loopback_cluster(  # noqa: PLR0913
     *,
     learners: Sequence[str] = (),
     relayed: Sequence[str] = LISTENERS,
-    lossy: bool = False,
+    mount: type[LossyMount] | None = None,
     isolated: bool = False,
     prefix: Sequence[str] = (),
     seed: int = 1,
@@ -263,7 +266,7 @@ def loopback_cluster(  # noqa: PLR0913
         settings: the configuration of every member.
         learners: further members, which do not vote.
         relayed: the listeners that members reach through the relay. They reach the others directly.
-        lossy: whether each node stores its data on its own lossy file system.
+        mount: the file system that each node gets for its data. By default, the nodes use the real disk.
         isolated: whether each node runs in a mount namespace that hides the other nodes' directories. See
             `can_isolate`.
         prefix: a wrapper command for every node.
@@ -288,9 +291,9 @@ def loopback_cluster(  # noqa: PLR0913
             own = {f"listen.{listener}": address for listener, address in listening[name].items()}
             own |= {"node.region": name.partition("-")[0], "cluster.role": "learner" if name in learners else "voter"}
             membership = enroll_member(directory, authority, peers)
-            if lossy:
-                cluster.mounts[name] = stack.enter_context(LossyMount(directory / "disk"))
-            data_dir = cluster.mounts[name].directory / "data" if lossy else None
+            if mount:
+                cluster.mounts[name] = stack.enter_context(mount(directory / "disk"))
+            data_dir = cluster.mounts[name].directory / "data" if mount else None
             return NodeProcess(directory, {**membership, **own, **settings}, data_dir=data_dir, prefix=prefix)
 
         cluster.create_node = create_node

@@ -1,4 +1,4 @@
-"""The `meridian chaos histories` command."""
+"""The `python -m chaos histories` command."""
 
 from __future__ import annotations
 
@@ -83,11 +83,11 @@ def histories_command(keep_dir: Path | None, check: Path | None, runs: int, seed
 
     \b
     Examples:
-      meridian chaos histories --runs 3
-      meridian chaos histories --fault partition --fault freeze --duration 1m
-      meridian chaos histories --engine etcd --runs 3
-      meridian chaos histories --mutation unconfirmed-reads --fault latency
-      meridian chaos histories --check saved/seed-7.jsonl
+      python -m chaos histories --runs 3
+      python -m chaos histories --fault partition --fault freeze --duration 1m
+      python -m chaos histories --engine etcd --runs 3
+      python -m chaos histories --mutation unconfirmed-reads --fault latency
+      python -m chaos histories --check saved/seed-7.jsonl
     """
     if check is not None:
         sys.exit(_check_saved_history(check))

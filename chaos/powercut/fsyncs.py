@@ -1,4 +1,4 @@
-"""Mutation testing for fsync calls (`meridian chaos fsyncs`).
+"""Mutation testing for fsync calls (`python -m chaos fsyncs`).
 
 Each fsync is removed from a copy of the product in turn, and the crash tests run until one fails. If no test fails, the
 call is either unnecessary or untested, and both cases need fixing.

@@ -22,7 +22,7 @@ faults, and a checker verifies invariants. The same seed on the same commit repr
     trace            the event log of a run, for printing and comparison
     seeds            runs many seeds in parallel processes
     campaign         resumable runs of many seeds, and mutation testing
-    command          the `meridian chaos simulate` command
+    command          the `python -m chaos simulate` command
 
     mutations        disables one safety guard, fsync or lease rule of the production code
     leased           read leases: in every fourth seed, clients use a registry

@@ -1,4 +1,4 @@
-"""The `meridian chaos simulate` command."""
+"""The `python -m chaos simulate` command."""
 
 from __future__ import annotations
 

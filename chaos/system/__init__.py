@@ -1,4 +1,4 @@
-"""The whole-system test (`meridian chaos system`): all features together, under all faults.
+"""The whole-system test (`python -m chaos system`): all features together, under all faults.
 
 As in etcd's robustness tests, a run generates traffic, injects faults, records a history and validates it.
 

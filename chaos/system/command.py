@@ -1,4 +1,4 @@
-"""The `meridian chaos system` command."""
+"""The `python -m chaos system` command."""
 
 from __future__ import annotations
 

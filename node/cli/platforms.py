@@ -10,7 +10,6 @@ LINUX_COMMANDS = frozenset(
         "backup create",
         "backup restore",
         "backup verify",
-        "chaos",
         "cluster adopt-store",
         "cluster ca",
         "cluster cert",

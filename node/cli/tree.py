@@ -53,7 +53,6 @@ COMMANDS = (
         "Run failover drills, and measure how fast the cluster recovers.",
         "Operations",
     ),
-    CliCommand("chaos", "chaos.cli:chaos", "Run fault injection tests against nodes on this machine.", HIDDEN_SECTION),
     CliCommand(
         "lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", HIDDEN_SECTION
     ),

@@ -39,7 +39,7 @@ def test_wheel_runs_a_cluster_outside_the_checkout(tmp_path: Path) -> None:
     try:
         eventually(lambda: process.poll() is not None or "\nready" in "\n" + (tmp_path / "up.log").read_text(), 300)
         run(meridian, "local", "demo", cwd=tmp_path, variables=variables)
-        run(meridian, "chaos", "--help", cwd=tmp_path, variables=variables)
+        run(meridian, "lab", "--help", cwd=tmp_path, variables=variables)
     finally:
         process.terminate()
         process.wait(60)

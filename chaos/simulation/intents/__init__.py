@@ -1,4 +1,4 @@
-"""Simulation of write intents: `meridian chaos simulate --intents`.
+"""Simulation of write intents: `python -m chaos simulate --intents`.
 
 Each gateway is a production `Registry` with its own `Proposer` and `LeaseReader`, and each member has its own state
 machine, pending records and controller. The log and the grantor of leases are a model of their contract, which the

@@ -15,7 +15,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from chaos.disk.control import fuse_unavailable_reason
+from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import Fault
 from chaos.harness import images, oci
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
@@ -98,8 +98,9 @@ class IntentCluster:
 @contextmanager
 def intent_cluster(directory: Path, *, lossy: bool) -> Iterator[IntentCluster]:
     settings = {**TEST_SETTINGS, "node.gateways": 1}
+    mount = LossyMount if lossy else None
     with loopback_cluster(
-        directory, ["eu"], settings, learners=[HOLDER], relayed=["raft"], lossy=lossy, prefix=KILL_ON_PARENT_EXIT
+        directory, ["eu"], settings, learners=[HOLDER], relayed=["raft"], mount=mount, prefix=KILL_ON_PARENT_EXIT
     ) as cluster:
         for node in cluster.nodes.values():
             node.start()

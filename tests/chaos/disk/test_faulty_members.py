@@ -13,7 +13,7 @@ from statistics import median
 import httpx
 import pytest
 
-from chaos.disk.control import fuse_unavailable_reason
+from chaos.disk.control import LossyMount, fuse_unavailable_reason
 from chaos.disk.faults import Fault
 from chaos.harness.client import NO_TLS
 from chaos.harness.cluster import REGION_NAMES, ProcessCluster, loopback_cluster
@@ -90,7 +90,7 @@ class FaultyDiskCluster:
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[FaultyDiskCluster]:
-    with loopback_cluster(tmp_path, lossy=True) as process_cluster:
+    with loopback_cluster(tmp_path, mount=LossyMount) as process_cluster:
         try:
             await process_cluster.start()
             yield FaultyDiskCluster(process_cluster)

@@ -31,7 +31,7 @@ def test_invariants_hold_under_faults() -> None:
         outcome = run(seed)
         assert outcome.invariant is None, (
             f"{outcome.invariant}: {outcome.detail}\n"
-            f"To reproduce: meridian chaos simulate --intents --trace --from {seed}"
+            f"To reproduce: python -m chaos simulate --intents --trace --from {seed}"
         )
         totals += outcome.counts
         if runs >= SEEDS and all(totals[name] for name in rare_events):

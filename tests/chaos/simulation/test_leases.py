@@ -77,7 +77,7 @@ def test_reads_are_served_correctly_under_faults(engine: str) -> None:
     failed = [each for each in outcomes if each.invariant is not None]
     assert not failed, (
         f"seed {failed[0].seed}: {failed[0].invariant}: {failed[0].detail}\n"
-        f"To reproduce: meridian chaos simulate --leases --engine {engine} --trace --from {failed[0].seed}"
+        f"To reproduce: python -m chaos simulate --leases --engine {engine} --trace --from {failed[0].seed}"
     )
     assert sum(each.reads for each in outcomes) > 200 * SEEDS
     assert sum(each.acknowledged for each in outcomes) > 50 * SEEDS

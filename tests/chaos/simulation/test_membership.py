@@ -42,7 +42,7 @@ def test_invariants_hold_while_members_change(first_seed: int, seed_count: int, 
     failed = [each for each in outcomes if each.invariant is not None]
     assert not failed, (
         f"{failed[0].trace_text}\nseed {failed[0].seed}: {failed[0].invariant}: {failed[0].detail}\nTo reproduce: "
-        f"meridian chaos simulate --membership --{'' if leases else 'no-'}leases --trace --from {failed[0].seed}"
+        f"python -m chaos simulate --membership --{'' if leases else 'no-'}leases --trace --from {failed[0].seed}"
     )
     assert sum(each.membership_changes for each in outcomes) > 4 * seed_count
     assert sum(each.wipes for each in outcomes) > seed_count

@@ -39,7 +39,7 @@ def test_invariants_hold_under_random_faults(first_seed: int, seed_count: int, j
     failed = [each for each in outcomes if each.invariant is not None]
     assert not failed, (
         f"{failed[0].trace_text}\nseed {failed[0].seed}: {failed[0].invariant}: {failed[0].detail}\n"
-        f"To reproduce: meridian chaos simulate --no-membership --trace --from {failed[0].seed}"
+        f"To reproduce: python -m chaos simulate --no-membership --trace --from {failed[0].seed}"
     )
     assert sum(each.commits for each in outcomes) > 50 * seed_count
     assert sum(each.crashes for each in outcomes) > 3 * seed_count

@@ -29,7 +29,7 @@ def run_system(directory: Path, options: str) -> Any:
     """Run one round of faults, and return the report. pytest captures the progress."""
     if reason := namespaces_unavailable_reason():
         pytest.skip(reason)
-    command = [*KILL_ON_PARENT_EXIT, sys.executable, "-m", "chaos.cli", "system", "--json", "--duration", "1s"]
+    command = [*KILL_ON_PARENT_EXIT, sys.executable, "-m", "chaos", "system", "--json", "--duration", "1s"]
     result = subprocess.run([*command, "--work", str(directory), *options.split()], stdout=subprocess.PIPE, check=False)
     report = json.loads(result.stdout)
     assert result.returncode == bool(report["findings"])

@@ -52,11 +52,10 @@ def test_usage_error_is_reported_in_one_line(tmp_path: Path) -> None:
     [
         ("srve", "serve"),
         ("replicaton", "replication"),  # A lazy command.
-        ("chaoss", "chaos"),  # A hidden command.
+        ("labb", "lab"),  # A hidden command.
         ("config chek", "check"),
         ("replication polcy", "policy"),
         ("replication policy shwo", "show"),
-        ("chaos simulat", "simulate"),
         ("lab dwon", "down"),
     ],
 )

@@ -28,7 +28,7 @@ Descriptions = Iterator[tuple[str, str]]
 
 REQUIRED = ", required"
 PRESENT = "exists"
-UNSTABLE_COMMANDS = ("chaos", "lab", "local")
+UNSTABLE_COMMANDS = ("lab", "local")
 
 # The types that are stored or sent, and that no list of commands, kinds, calls or operations reaches.
 TYPES = {

@@ -1,0 +1,59 @@
+"""What the wheel contains, and what the CLI can do without the extra `server`."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from hatchling.builders.wheel import WheelBuilder
+
+ROOT = Path(__file__).parents[1]
+PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "docs", "tests")
+
+
+def module_name(file: Path) -> str:
+    return ".".join(file.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+
+
+def named_modules(node: ast.AST) -> Iterator[str]:
+    """Yield each name that may be a module which the code loads: by an import, or by a string such as "a.b:c"."""
+    match node:
+        case ast.If(test=ast.Name(id="TYPE_CHECKING")):
+            return
+        case ast.Import(names=aliases):
+            yield from (alias.name for alias in aliases)
+        case ast.ImportFrom(module=str(module), names=aliases):
+            yield module
+            yield from (f"{module}.{alias.name}" for alias in aliases)
+        case ast.Constant(value=str(text)) if "." in text:
+            yield text.partition(":")[0]
+    for child in ast.iter_child_nodes(node):
+        yield from named_modules(child)
+
+
+@pytest.fixture(scope="module")
+def wheel() -> dict[str, str]:
+    """The source of each module in the wheel, by the module's name."""
+    files = [Path(file.path) for file in WheelBuilder(str(ROOT)).recurse_included_files()]
+    return {module_name(file): file.read_text("utf-8") for file in files if file.suffix == ".py"}
+
+
+def test_wheel_has_exactly_the_product_and_the_modules_that_it_loads(wheel: dict[str, str]) -> None:
+    checkout = {module_name(file) for package in PACKAGES for file in (ROOT / package).rglob("*.py")}
+    needed = {module for module in checkout if module.startswith(("consensus", "replication", "node"))}
+    other_package = re.compile(r"""(import |from |["'])(chaos|bench|deploy|docs|tests)\b""")
+
+    # Parsing every module would take seconds.
+    unread = [module for module in needed if other_package.search(wheel[module])]
+    while unread:
+        module = unread.pop()
+        names = {module.rpartition(".")[0], *named_modules(ast.parse(wheel[module]))}
+        for loaded in (names & checkout) - needed:
+            assert loaded in wheel, f"{module} loads {loaded}"
+            needed.add(loaded)
+            unread.append(loaded)
+
+    assert set(wheel) == needed

@@ -211,8 +211,8 @@ etcd-stubs: | $(BIN)/python ## Generate the messages of etcd's API after a chang
 	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
 lock: ## Update the lock files after a change to pyproject.toml (needs uv).
-	$(LOCK) --group build pyproject.toml -o requirements.lock
-	$(LOCK) --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
+	$(LOCK) --extra server --group build pyproject.toml -o requirements.lock
+	$(LOCK) --extra server --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
 	$(LOCK) --group bench --constraint requirements.lock --constraint requirements-dev.lock -o requirements-bench.lock
 	$(LOCK) --group docs --constraint requirements.lock --constraint requirements-dev.lock -o requirements-docs.lock
 	$(LOCK) --group fuzz -o requirements-fuzz.lock

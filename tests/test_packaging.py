@@ -3,15 +3,38 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hatchling.builders.wheel import WheelBuilder
 
+from tests.support.cli import clean_environment
+from tests.support.project import client_only
+
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "docs", "tests")
+# Commands import these modules when they run. Each belongs to a command that is documented to need the extra.
+MODULES_THAT_NEED_THE_EXTRA = {
+    "chaos.drills.job",
+    "chaos.drills.plan",
+    "chaos.drills.runner",
+    "chaos.drills.session",
+    "chaos.drills.targets",
+    "chaos.lab.cluster",
+    "chaos.lab.process",
+    "chaos.lab.wan",
+    "node.features.operations.dns.check",
+    "node.features.registries.transfer.run",
+    "node.supervisor.supervisor",
+}
+NEEDS_EXTRA = (
+    'meridian: this command needs the extra `server`; run `pip install ".[server]"` in a checkout of Meridian\n'
+)
 
 
 def module_name(file: Path) -> str:
@@ -57,3 +80,28 @@ def test_wheel_has_exactly_the_product_and_the_modules_that_it_loads(wheel: dict
             unread.append(loaded)
 
     assert set(wheel) == needed
+
+
+def test_client_works_without_the_extra_or_asks_for_it(wheel: dict[str, str], tmp_path: Path) -> None:
+    sources_of_commands = [source for source in wheel.values() if "\nimport click\n" in source]
+    modules = {name for source in sources_of_commands for name in named_modules(ast.parse(source)) if name in wheel}
+    working = ["version", "explain Quota", "drill show leader-loss", "config init"]
+    refused = [
+        "serve",
+        "local up",
+        "cluster create --region eu --address 127.0.0.1",
+        "import oci:. --server 127.0.0.1:1",
+        "advisories download advisories --mirror http://127.0.0.1:1",
+    ]
+
+    request = json.dumps({"modules": sorted(modules), "commands": working + refused})
+    command = [sys.executable, "-P", client_only.__file__, request]
+    report = json.loads(subprocess.check_output(command, cwd=tmp_path, env=clean_environment({})))
+
+    assert set(report["failed_imports"]) == MODULES_THAT_NEED_THE_EXTRA
+    for line in working:
+        code, errors = report["commands"][line]
+        assert code == 0, errors
+    for line in refused:
+        code, errors = report["commands"][line]
+        assert (code, errors.endswith(NEEDS_EXTRA)) == (1, True), errors

@@ -80,21 +80,19 @@ def _complete_scenario(ctx: click.Context, parameter: click.Parameter, prefix: s
 @click.argument("scenario", shell_complete=_complete_scenario)
 def show(scenario: str) -> None:
     """Print the file of a built-in drill, as a starting point for your own."""
-    with _as_click_errors():
+    with _as_click_errors(InvalidDrill):
         path = find_drill(scenario)
         load_drill(path)
         click.echo(path.read_text("utf-8"), nl=False)
 
 
 @contextlib.contextmanager
-def _as_click_errors() -> Iterator[None]:
-    from chaos.drills.runner import FAILURES
-
+def _as_click_errors(*failures: type[Exception]) -> Iterator[None]:
     try:
         yield
     except click.ClickException:
         raise
-    except (*FAILURES, InvalidName) as error:
+    except (*failures, InvalidName) as error:
         failure = click.ClickException(str(error))
         failure.exit_code = _exit_code(error)  # type: ignore[misc]
         raise failure from error
@@ -249,8 +247,9 @@ def run(
     """
     from chaos.drills import session
     from chaos.drills.plan import make_plan
+    from chaos.drills.runner import FAILURES
 
-    with _as_click_errors(), contextlib.ExitStack() as stack:
+    with _as_click_errors(*FAILURES), contextlib.ExitStack() as stack:
         RepositoryName.parse(repository)
         definition = with_overrides(load_drill(find_drill(scenario)), region, objectives)
         target = stack.enter_context(contextlib.closing(_open_target(**options)))
@@ -288,8 +287,9 @@ def run(
 def clean(repository: str, **options: Any) -> None:
     """Delete the canary images of a drill whose runner was killed. The next drill also does this."""
     from chaos.drills import session
+    from chaos.drills.runner import FAILURES
 
-    with _as_click_errors(), contextlib.closing(_open_target(**options)) as target:
+    with _as_click_errors(*FAILURES), contextlib.closing(_open_target(**options)) as target:
         count = asyncio.run(session.clean(target, RepositoryName.parse(repository).value))
     click.echo(f"deleted {count} canary images from {repository}")
 

@@ -17,6 +17,7 @@ import threading
 import click
 
 from consensus.errors import ConsensusError
+from node.cli.server_extra import NEEDS_EXTRA, is_extra_installed
 from node.cli.tree import CommandGroup
 from node.config.loader import ConfigError
 
@@ -96,7 +97,8 @@ def main() -> None:
     except (ConsensusError, OSError) as error:
         code = _print_error(str(error), EXIT_FAILED)
     except ImportError as error:
-        code = _print_error(f"cannot load a required module: {error}; check the installation", EXIT_FAILED)
+        damaged = f"cannot load a required module: {error}; check the installation"
+        code = _print_error(damaged if is_extra_installed() else NEEDS_EXTRA, EXIT_FAILED)
     sys.exit(code)
 
 

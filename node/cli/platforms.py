@@ -1,4 +1,7 @@
-"""The commands that need Linux, because they run nodes or use a node's files. All others run on any system."""
+"""The commands that need Linux and the extra `server`, because they run nodes or use a node's files.
+
+All others run on any system.
+"""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ import click
 
 from node.cli.platforms import LINUX_COMMANDS, unavailable_command
 from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
+from node.cli.server_extra import require_extra
 from node.features import enabled
 from node.features.declaration import CliCommand
 
@@ -92,8 +93,10 @@ class CommandGroup(click.Group):
         if cmd_name in self._declared:
             module, _, attribute = self._declared[cmd_name].location.partition(":")
             command = getattr(import_module(module), attribute)
+        if command is None:
+            return None
         if not isinstance(command, click.Group):
-            return command
+            return require_extra(path, command)
 
         return CommandGroup(
             cmd_name,

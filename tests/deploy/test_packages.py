@@ -30,7 +30,8 @@ def test_unit_is_valid_and_hardened(tmp_path: Path) -> None:
 def test_wheel_runs_a_cluster_outside_the_checkout(tmp_path: Path) -> None:
     wheel = next((ROOT / "dist").glob("*.whl"), None) or pytest.skip("run `make dist`")
     run(sys.executable, "-m", "venv", tmp_path / "venv")
-    run(tmp_path / "venv/bin/pip", "install", "--no-index", "--use-pep517", f"--find-links={DOWNLOADS}", wheel)
+    options = ("--no-index", "--use-pep517", f"--find-links={DOWNLOADS}")
+    run(tmp_path / "venv/bin/pip", "install", *options, f"{wheel}[server]")
     meridian = tmp_path / "venv/bin/meridian"
     variables = {"PYTHONPATH": "", "MERIDIAN_DATA": str(tmp_path / "data"), "BASE_PORT": str(free_base_port())}
     with (tmp_path / "up.log").open("wb") as log:

@@ -64,7 +64,8 @@ def remove_linux() -> None:
         importlib.import_module(name)
 
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
-    linux_packages = [re.split("[<=>]", line)[0] for line in project["dependencies"] if "sys_platform" in line]
+    requirements = project["optional-dependencies"]["server"]
+    linux_packages = [re.split("[<=>]", line)[0] for line in requirements if "sys_platform" in line]
     for name in (*MISSING_MODULES, *linux_packages):
         sys.modules[name.replace("-", "_")] = None  # type: ignore[assignment]
 

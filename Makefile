@@ -6,7 +6,8 @@ RUNTIME := $(VENV)/.runtime
 DEV := $(VENV)/.dev
 DOCS := $(VENV)/.docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-LOCK := uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
+INSTALL := $(BIN)/python deploy/install_packages.py
+LOCK := $(BIN)/uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
 	--no-emit-find-links --no-header
 
 # Tests spend part of their time waiting for I/O, so there are more workers than cores.
@@ -47,17 +48,17 @@ $(BIN)/python:
 	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
 
-$(RUNTIME): requirements.lock pyproject.toml | $(BIN)/python
-	$(PIP) --require-hashes -r requirements.lock
+$(RUNTIME): requirements.lock requirements-uv.lock pyproject.toml | $(BIN)/python
+	$(INSTALL) requirements.lock
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
 
 $(DEV): requirements-dev.lock $(RUNTIME)
-	$(PIP) --require-hashes -r requirements-dev.lock
+	$(INSTALL) requirements-dev.lock
 	@touch $@
 
 $(DOCS): requirements-docs.lock $(RUNTIME)
-	$(PIP) --require-hashes -r requirements-docs.lock
+	$(INSTALL) requirements-docs.lock
 	@touch $@
 
 up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH, ETCD).
@@ -185,7 +186,7 @@ soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests 
 	$(BIN)/python -m chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
 
 fuzz: $(DEV) ## Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.
-	$(PIP) --require-hashes -r requirements-fuzz.lock
+	$(INSTALL) requirements-fuzz.lock
 	$(BIN)/python -m tests.fuzz --minutes $(or $(MINUTES),10) $(if $(ONLY),--only $(ONLY))
 
 check: $(DEV) ## Run the linter, the format check and the type checker.
@@ -210,7 +211,9 @@ etcd-stubs: | $(BIN)/python ## Generate the messages of etcd's API after a chang
 	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.0
 	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
-lock: ## Update the lock files after a change to pyproject.toml (needs uv).
+lock: | $(BIN)/python ## Update the lock files after a change to pyproject.toml.
+	$(INSTALL) requirements-uv.lock
+	echo uv | $(LOCK) --python-version 3.11 - -o requirements-uv.lock
 	$(LOCK) --extra server --group build pyproject.toml -o requirements.lock
 	$(LOCK) --extra server --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
 	$(LOCK) --group bench --constraint requirements.lock --constraint requirements-dev.lock -o requirements-bench.lock

@@ -61,7 +61,8 @@ def test_make_replaces_the_environment_of_another_python(tmp_path: Path) -> None
     (tmp_path / "tools").mkdir()
 
     def make(python: Path) -> str:
-        command = ["make", f"PYTHON={python}", f"VENV={tmp_path}", "PIP=echo installing", f"{tmp_path}/.runtime"]
+        installers = ["INSTALL=echo installing", "PIP=echo installing"]
+        command = ["make", f"PYTHON={python}", f"VENV={tmp_path}", *installers, f"{tmp_path}/.runtime"]
         return subprocess.check_output(command, cwd=ROOT, env=clean_environment({"MAKEFLAGS": ""}), text=True)
 
     assert "installing" not in make(oldest)

@@ -6,6 +6,8 @@ key that it replaces loses its private part, and verifies tokens until the last 
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
@@ -19,7 +21,9 @@ from node.auth.credentials import WRITE_ATTEMPTS, new_id
 from node.config.schema import MAX_SESSION_SECONDS
 from node.errors import SecretUnavailable
 from node.metadata.background_reads import BackgroundReader
-from node.resources.keys import Keyring
+
+if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
+    from node.resources.keys import Keyring
 
 KIND = "SigningKey"  # An internal kind, which the API does not expose. The name of a resource is the key id.
 PURPOSE = "the token signing key"

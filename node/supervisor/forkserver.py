@@ -299,6 +299,7 @@ def _run_program(program: Program) -> None:
 
 def _preload(modules: Sequence[str], connection: socket.socket) -> None:
     """Import the modules. If that fails, reply to the first request with the error and exit."""
+    gc.disable()  # The imports create little garbage, and each collection would visit all of their objects again.
     try:
         for module in modules:
             importlib.import_module(module)
@@ -309,6 +310,7 @@ def _preload(modules: Sequence[str], connection: socket.socket) -> None:
         sys.exit(1)
     gc.collect()
     gc.freeze()  # Pages stay shared with the children as long as the garbage collector does not write to them.
+    gc.enable()
 
 
 def _serve_fork_requests(connection: socket.socket, supervisor_pid: int, name: str) -> Program | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -18,8 +18,10 @@ from consensus.model.rules import SETTINGS_KIND
 from consensus.state.resources import Section, StoredResource, list_resources, list_section
 from consensus.state.view import ReadTxn
 from node.access import Action, Caller
-from node.resources.service import ResourceService
 from node.schemas.resources import ResourceDocument
+
+if TYPE_CHECKING:  # The CLI imports this module, and would start more slowly.
+    from node.resources.service import ResourceService
 
 # The kinds that limit what a project can do. Those that hold URLs, credentials or grants are left out on purpose.
 RULE_KINDS = (

@@ -3,7 +3,9 @@
 The script installs uv with pip, and the locked packages with uv, which is several times faster. uv gets pip's settings
 for indexes, certificates and proxies. If uv cannot be installed or fails, pip installs the packages. Both check hashes.
 
-It imports only the standard library, because the environment may be new.
+uv compiles no bytecode. A node imports only a small part of the packages, and compiles that part in less time.
+
+The script imports only the standard library, because the environment may be new.
 """
 
 import ast

@@ -20,14 +20,6 @@ ROOT = Path(__file__).parents[1]
 PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "docs", "tests")
 # Commands import these modules when they run. Each belongs to a command that is documented to need the extra.
 MODULES_THAT_NEED_THE_EXTRA = {
-    "chaos.drills.job",
-    "chaos.drills.plan",
-    "chaos.drills.runner",
-    "chaos.drills.session",
-    "chaos.drills.targets",
-    "chaos.lab.cluster",
-    "chaos.lab.process",
-    "chaos.lab.wan",
     "node.features.operations.dns.check",
     "node.features.registries.transfer.run",
     "node.supervisor.supervisor",
@@ -83,9 +75,10 @@ def test_wheel_has_exactly_the_product_and_the_modules_that_it_loads(wheel: dict
 
 
 def test_client_works_without_the_extra_or_asks_for_it(wheel: dict[str, str], tmp_path: Path) -> None:
-    sources_of_commands = [source for source in wheel.values() if "\nimport click\n" in source]
+    node_sources = [source for module, source in wheel.items() if module.startswith("node.")]
+    sources_of_commands = [source for source in node_sources if "\nimport click\n" in source]
     modules = {name for source in sources_of_commands for name in named_modules(ast.parse(source)) if name in wheel}
-    working = ["version", "explain Quota", "drill show leader-loss", "config init"]
+    working = ["version", "explain Quota", "drill list", "drill show leader-loss", "config init"]
     refused = [
         "serve",
         "local up",

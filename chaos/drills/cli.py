@@ -80,7 +80,7 @@ def _complete_scenario(ctx: click.Context, parameter: click.Parameter, prefix: s
 @click.argument("scenario", shell_complete=_complete_scenario)
 def show(scenario: str) -> None:
     """Print the file of a built-in drill, as a starting point for your own."""
-    with _as_click_errors(InvalidDrill):
+    with _as_click_errors(InvalidDrill, InvalidName):
         path = find_drill(scenario)
         load_drill(path)
         click.echo(path.read_text("utf-8"), nl=False)
@@ -92,7 +92,7 @@ def _as_click_errors(*failures: type[Exception]) -> Iterator[None]:
         yield
     except click.ClickException:
         raise
-    except (*failures, InvalidName) as error:
+    except failures as error:
         failure = click.ClickException(str(error))
         failure.exit_code = _exit_code(error)  # type: ignore[misc]
         raise failure from error
@@ -249,7 +249,7 @@ def run(
     from chaos.drills.plan import make_plan
     from chaos.drills.runner import FAILURES
 
-    with _as_click_errors(*FAILURES), contextlib.ExitStack() as stack:
+    with _as_click_errors(*FAILURES, InvalidName), contextlib.ExitStack() as stack:
         RepositoryName.parse(repository)
         definition = with_overrides(load_drill(find_drill(scenario)), region, objectives)
         target = stack.enter_context(contextlib.closing(_open_target(**options)))
@@ -289,7 +289,7 @@ def clean(repository: str, **options: Any) -> None:
     from chaos.drills import session
     from chaos.drills.runner import FAILURES
 
-    with _as_click_errors(*FAILURES), contextlib.closing(_open_target(**options)) as target:
+    with _as_click_errors(*FAILURES, InvalidName), contextlib.closing(_open_target(**options)) as target:
         count = asyncio.run(session.clean(target, RepositoryName.parse(repository).value))
     click.echo(f"deleted {count} canary images from {repository}")
 

@@ -6,7 +6,8 @@ RUNTIME := $(VENV)/.runtime
 DEV := $(VENV)/.dev
 DOCS := $(VENV)/.docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-LOCK := uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
+INSTALL := $(BIN)/python deploy/install_packages.py
+LOCK := $(BIN)/uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
 	--no-emit-find-links --no-header
 
 # Tests spend part of their time waiting for I/O, so there are more workers than cores.
@@ -47,17 +48,17 @@ $(BIN)/python:
 	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
 
-$(RUNTIME): requirements.lock pyproject.toml | $(BIN)/python
-	$(PIP) --require-hashes -r requirements.lock
+$(RUNTIME): requirements.lock requirements-uv.lock pyproject.toml | $(BIN)/python
+	$(INSTALL) requirements.lock
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
 
 $(DEV): requirements-dev.lock $(RUNTIME)
-	$(PIP) --require-hashes -r requirements-dev.lock
+	$(INSTALL) requirements-dev.lock
 	@touch $@
 
 $(DOCS): requirements-docs.lock $(RUNTIME)
-	$(PIP) --require-hashes -r requirements-docs.lock
+	$(INSTALL) requirements-docs.lock
 	@touch $@
 
 up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH, ETCD).
@@ -140,7 +141,7 @@ SYSTEM_RUNS ?= raft-4-1h raft-1-20m etcd-1-20m raft-2-20m etcd-2-20m raft-3-20m 
 whole-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
 
 system-%: $(DEV) install-etcd
-	$(BIN)/meridian chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))
+	$(BIN)/python -m chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))
 
 .PHONY: install-etcd
 install-etcd: | $(BIN)/python
@@ -165,27 +166,27 @@ conformance: $(RUNTIME) ## Run the OCI conformance suite and write its reports t
 	@$(BIN)/python -m tests.clients.conformance
 
 soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests for hours (ROUNDS, RUNS, SEEDS).
-	$(BIN)/meridian chaos crash --rounds $(ROUNDS)
-	$(BIN)/meridian chaos crash --rounds $$(( ($(ROUNDS) + 1) / 2 )) --lossy
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault leader
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault all
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 5 )) --fault power
-	$(BIN)/meridian chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
-	$(BIN)/meridian chaos fsyncs
-	$(BIN)/meridian chaos histories --runs $(RUNS) --duration 30s
+	$(BIN)/python -m chaos crash --rounds $(ROUNDS)
+	$(BIN)/python -m chaos crash --rounds $$(( ($(ROUNDS) + 1) / 2 )) --lossy
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault leader
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault all
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) / 5 )) --fault power
+	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) / 10 )) --fault partition --fault freeze
+	$(BIN)/python -m chaos fsyncs
+	$(BIN)/python -m chaos histories --runs $(RUNS) --duration 30s
 	@.ci/install-clients etcd
-	$(BIN)/meridian chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --duration 30s --engine etcd
+	$(BIN)/python -m chaos histories --runs $$(( ($(RUNS) + 4) / 5 )) --duration 30s --engine etcd
 	MERIDIAN_IMAGES=$(ROUNDS) $(BIN)/python -m pytest -q tests/clients/test_skopeo_regions.py tests/clients/test_many_images.py tests/chaos/lab/test_layers.py
 	MERIDIAN_KILLS=$(ROUNDS) $(BIN)/python -m pytest -q tests/chaos/crash/test_fetch_crashes.py tests/chaos/crash/test_policy_crashes.py
 	MERIDIAN_DURABLE_ROUNDS=$$(( ($(ROUNDS) + 3) / 4 )) MERIDIAN_COLLECT_SECONDS=$$(( $(ROUNDS) * 3 )) MERIDIAN_COLLECT_BLOBS=$$(( $(ROUNDS) * 1000 )) $(BIN)/python -m pytest -q tests/e2e/cluster/test_durable_push.py tests/e2e/node/test_gc.py
-	$(BIN)/meridian chaos dos
+	$(BIN)/python -m chaos dos
 	@mkdir -p build
-	$(BIN)/meridian chaos simulate --seeds $(SEEDS) --state build/simulation.json
-	$(BIN)/meridian chaos simulate --intents --seeds 500
-	$(BIN)/meridian chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
+	$(BIN)/python -m chaos simulate --seeds $(SEEDS) --state build/simulation.json
+	$(BIN)/python -m chaos simulate --intents --seeds 500
+	$(BIN)/python -m chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
 
 fuzz: $(DEV) ## Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.
-	$(PIP) --require-hashes -r requirements-fuzz.lock
+	$(INSTALL) requirements-fuzz.lock
 	$(BIN)/python -m tests.fuzz --minutes $(or $(MINUTES),10) $(if $(ONLY),--only $(ONLY))
 
 check: $(DEV) ## Run the linter, the format check and the type checker.
@@ -210,9 +211,11 @@ etcd-stubs: | $(BIN)/python ## Generate the messages of etcd's API after a chang
 	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.0
 	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
-lock: ## Update the lock files after a change to pyproject.toml (needs uv).
-	$(LOCK) --group build pyproject.toml -o requirements.lock
-	$(LOCK) --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
+lock: | $(BIN)/python ## Update the lock files after a change to pyproject.toml.
+	$(INSTALL) requirements-uv.lock
+	echo uv | $(LOCK) --python-version 3.11 - -o requirements-uv.lock
+	$(LOCK) --extra server --group build pyproject.toml -o requirements.lock
+	$(LOCK) --extra server --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
 	$(LOCK) --group bench --constraint requirements.lock --constraint requirements-dev.lock -o requirements-bench.lock
 	$(LOCK) --group docs --constraint requirements.lock --constraint requirements-dev.lock -o requirements-docs.lock
 	$(LOCK) --group fuzz -o requirements-fuzz.lock

@@ -1,4 +1,7 @@
-"""The commands that need Linux, because they run nodes or use a node's files. All others run on any system."""
+"""The commands that need Linux and the extra `server`, because they run nodes or use a node's files.
+
+All others run on any system.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,6 @@ LINUX_COMMANDS = frozenset(
         "backup create",
         "backup restore",
         "backup verify",
-        "chaos",
         "cluster adopt-store",
         "cluster ca",
         "cluster cert",

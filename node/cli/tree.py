@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.cli.platforms import LINUX_COMMANDS, unavailable_command
+from node.cli.server_extra import require_extra
 from node.features import enabled
 from node.features.declaration import CliCommand
 
@@ -52,7 +53,6 @@ COMMANDS = (
         "Run failover drills, and measure how fast the cluster recovers.",
         "Operations",
     ),
-    CliCommand("chaos", "chaos.cli:chaos", "Run fault injection tests against nodes on this machine.", HIDDEN_SECTION),
     CliCommand(
         "lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", HIDDEN_SECTION
     ),
@@ -92,8 +92,10 @@ class CommandGroup(click.Group):
         if cmd_name in self._declared:
             module, _, attribute = self._declared[cmd_name].location.partition(":")
             command = getattr(import_module(module), attribute)
+        if command is None:
+            return None
         if not isinstance(command, click.Group):
-            return command
+            return require_extra(path, command)
 
         return CommandGroup(
             cmd_name,

@@ -63,7 +63,6 @@ def configure_seaweed(directory: Path, *, host: str = "127.0.0.1", port: int = 0
         "-s3",
         f"-s3.config={directory / 'identities.json'}",
         "-s3.port.iceberg=0",
-        "-s3.port.lance=0",
         *port_flags,
     ]
     environment = {**os.environ, **RESOURCE_LIMIT_ENV, **ENCRYPTION_ENV}

@@ -19,6 +19,7 @@ from node.storage.bucket.store import BucketStore
 from node.storage.bucket.uploads import BucketUploads
 from node.storage.uploads import FilesystemUploads
 from tests.support.storage.suite import STORE_ID, Stores
+from tests.support.waiting import TIMEOUT_SECONDS
 
 BUCKET = "meridian-tests"
 PART_BYTES = 5 * 1024 * 1024  # The smallest part size that S3 accepts.
@@ -47,7 +48,15 @@ def with_bucket(directory: Path) -> Iterator[SeaweedServer]:
     """Start an S3 server and create the test bucket."""
     with seaweed_server(directory) as server, connected(settings(server)) as s3:
         s3.wait(s3.call("create_bucket"))
+        wait_until_writable(server)
         yield server
+
+
+def wait_until_writable(server: SeaweedServer) -> None:
+    """Make the first write after a start. It prepares the bucket's volumes, which can take longer than a node waits."""
+    with connected(settings(server)) as s3:
+        s3.wait(s3.call("put_object", seconds=TIMEOUT_SECONDS, Key="first-write", Body=b"content"))
+        s3.wait(s3.call("delete_object", Key="first-write"))
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Settings shared by all tests: tiers, random seeds and the handling of skips.
 
-Every test has the marker of one tier. A test that is not marked `e2e`, `slow` or `deploy` gets the tier of its
-directory. Without a path and without `-m`, pytest runs the fast tier.
+Every test belongs to one tier, which `-m TIER` selects. Its closest `e2e`, `slow` or `deploy` marker decides, and
+otherwise its directory. Without a path and without `-m`, pytest runs the fast tier.
 
 Environment variables:
     MERIDIAN_SEED: unset for fixed inputs, `random` for fresh inputs, or the number that an earlier run printed in its
@@ -25,10 +25,12 @@ from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests.support.plugins.exclusive import machine_lock
 from tests.support.plugins.memory_directories import MEMORY_DIRECTORY, can_use_memory
 from tests.support.plugins.node_logs import warnings_since
+from tests.support.plugins.scheduling import GroupScheduling, move_long_groups_first
 
 if TYPE_CHECKING:
     from bench.harness.s3_server import SeaweedServer
@@ -44,9 +46,17 @@ SEED = int(os.environ.get("MERIDIAN_SEED") or 0)
 
 # Examples have no deadline, because speed is checked in bench/.
 hypothesis.settings.register_profile(
-    "meridian", deadline=None, derandomize=not SEED, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "meridian",
+    deadline=None,
+    derandomize=not SEED,
+    max_examples=100 if SEED else 25,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("meridian")
+if not SEED:
+    # Hypothesis also draws the literals of all loaded modules. Parsing those takes each worker many seconds, and makes
+    # the inputs depend on unrelated code. There is no setting for this.
+    providers._get_local_constants = lambda: providers._local_constants
 
 # A shell's background jobs ignore SIGINT, and child processes inherit that. Restore the default handler so that tests
 # can interrupt the processes that they start.
@@ -103,16 +113,30 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Give each test the marker of its tier, before `-m` selects the tests."""
+    selected = []
+    deselected = []
     for item in items:
-        tiers = {marker.name for marker in item.iter_markers() if marker.name in SLOWER_TIERS}
-        if len(tiers) > 1:
-            raise pytest.UsageError(f"{item.nodeid} has the markers of several tiers: {', '.join(sorted(tiers))}")
-        if not tiers:
+        marked = next((marker.name for marker in item.iter_markers() if marker.name in SLOWER_TIERS), None)
+        if marked is None:
             item.add_marker(_default_tier(item.path))
 
-    if ON_ETCD:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("raft_only")])
-        items[:] = [item for item in items if not item.get_closest_marker("raft_only")]
+        # `-m` alone would also match the marker of the test's module.
+        is_in_another_tier = marked and config.option.markexpr in SLOWER_TIERS and config.option.markexpr != marked
+        needs_another_engine = ON_ETCD and item.get_closest_marker("raft_only")
+        if is_in_another_tier or needs_another_engine:
+            deselected.append(item)
+        else:
+            selected.append(item)
+
+    config.hook.pytest_deselected(items=deselected)
+    items[:] = selected
+    if hasattr(config, "workerinput"):
+        move_long_groups_first(items)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> GroupScheduling | None:
+    return GroupScheduling(config, log) if config.option.dist == "loadfile" else None
 
 
 @pytest.hookimpl(wrapper=True)

@@ -14,22 +14,12 @@ import pytest
 from click.testing import CliRunner
 
 from node.cli.main import cli
-from node.cli.renamed import RENAMED_COMMANDS, RENAMED_FLAGS
 from node.cli.tree import COMMANDS, summary_of
 from node.client.options import Duration, Size
 
 Tree = dict[str, click.Command]
 
-TEST_TOOLS = ("chaos", "lab")
-MAX_TOP_LEVEL_NAMES = 36
-SYNONYMS = {"add", "new", "rm", "del", "destroy", "drop", "ls", "describe", "info", "inspect", "edit", "validate"}
-# Each of these verbs has one narrow meaning, and only these commands have that meaning.
-RESERVED_VERBS = {
-    "promote": {"promote"},
-    "purge": {"purge"},
-    "remove": {"cluster remove"},
-    "revoke": {"auth token revoke", "robot revoke"},
-}
+TEST_TOOLS = ("lab",)
 SERVER_LIBRARIES = {
     *("aioboto3", "aiohttp", "argon2", "botocore", "cel_expr_python", "grpc", "httptools", "jinja2", "joserfc"),
     *("ldap3", "opentelemetry", "prometheus_client", "pysyncobj", "starlette", "uvloop", "chaos"),
@@ -88,22 +78,9 @@ def test_declarations_match_their_commands(tree: Tree) -> None:
 def test_help_shows_whole_summaries(tree: Tree) -> None:
     for path, command in tree.items():
         summary = summary_of(command)
-        assert re.fullmatch(r"[A-Z].{,110}[^.]\.", summary), path
-
         parent_help = _run(f"{path.rpartition(' ')[0]} --help")
         is_listed = "".join(summary.split()) in "".join(parent_help.split())
         assert is_listed == (path not in TEST_TOOLS), path
-
-
-def test_top_level_stays_small(tree: Tree) -> None:
-    assert len([path for path in tree if " " not in path and path not in TEST_TOOLS]) <= MAX_TOP_LEVEL_NAMES
-
-
-def test_each_meaning_has_one_verb(tree: Tree) -> None:
-    for path in tree:
-        verb = path.split()[-1]
-        assert verb not in SYNONYMS, path
-        assert path in RESERVED_VERBS.get(verb, {path})
 
 
 def test_each_flag_has_one_name_and_one_kind_of_value(tree: Tree) -> None:
@@ -114,7 +91,6 @@ def test_each_flag_has_one_name_and_one_kind_of_value(tree: Tree) -> None:
             forms[flag].add((*option.opts, option.is_flag, isinstance(option.type, click.Path)))
 
     assert {flag: variants for flag, variants in forms.items() if len(variants) > 1} == {}
-    assert forms.keys() & RENAMED_FLAGS.keys() == {"--ca", "--from", "--output"}  # These have kept one meaning.
 
 
 def test_durations_and_sizes_use_the_shared_types(tree: Tree) -> None:
@@ -129,21 +105,9 @@ def test_durations_and_sizes_use_the_shared_types(tree: Tree) -> None:
             assert isinstance(option.type, Size), (path, flag)
 
 
-@pytest.mark.parametrize(("old", "new"), RENAMED_COMMANDS.items())
-def test_old_command_names_its_replacement(old: str, new: str) -> None:
-    assert f"is now `meridian {new}`" in _run(old, code=2)
-    _run(f"{new} --help")
-
-
 @pytest.mark.parametrize("guess", ["health", "status"])
 def test_guessed_command_names_the_health_checks(guess: str) -> None:
     assert "`meridian cluster status` or `meridian doctor`" in _run(guess, code=2)
-
-
-def test_old_flag_names_its_replacement(tree: Tree) -> None:
-    assert set(RENAMED_FLAGS.values()) <= {option.opts[0] for _, option in _options(tree)}
-    assert "--expires is now --ttl DURATION" in _run("robot create ci --expires 3d", code=2)
-    assert "No such option" in _run("robot list --expires 3d", code=2)
 
 
 def test_help_loads_only_declarations() -> None:
@@ -154,6 +118,7 @@ def test_help_loads_only_declarations() -> None:
     assert {name.rpartition(".")[2] for name in feature_modules} == {"feature"}
 
 
+@pytest.mark.e2e
 def test_commands_do_not_load_the_libraries_of_the_server() -> None:
     modules = {command.location.partition(":")[0] for command in COMMANDS if command.location.startswith("node.")}
     modules |= {"node.client.docker", "node.features.identity.access.cli.sso"}

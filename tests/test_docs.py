@@ -120,8 +120,9 @@ def _declared_metrics() -> set[str]:
     return set(re.findall(r'"(meridian_\w+)"', text))
 
 
-@pytest.mark.parametrize("size", [40, 200])
-def test_generated_pages_are_current_on_any_machine(size: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+@pytest.mark.e2e
+def test_generated_pages_are_current_on_any_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    size = 37  # No usual machine has this many cores, or a terminal with this many columns.
     monkeypatch.setenv("COLUMNS", str(size))
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)

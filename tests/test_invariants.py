@@ -49,7 +49,7 @@ def test_ci_runs_the_tests_of_every_invariant() -> None:
 
     names = [name for names in invariants.values() for name in names]
     paths = {SCENARIO_RUNNER if name.endswith(".txt") else name.partition("::")[0] for name in names}
-    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "--tier=ci"]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "--quiet", "-m", "not slow and not deploy"]
     command += [f"tests/{path}" for path in sorted(paths)]
     environment = clean_environment({"PYTEST_ADDOPTS": ""})
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
@@ -60,9 +60,9 @@ def test_ci_runs_the_tests_of_every_invariant() -> None:
     assert not gaps, "\n".join(gaps)
 
 
-def test_ci_runs_the_targets_that_the_selection_ci_stands_for() -> None:
+def test_ci_runs_the_fast_and_the_e2e_tier() -> None:
     targets = re.findall(r"^stage \w+ make (\S+)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    assert targets == ["test", "test-e2e", "test-chaos-smoke"]
+    assert targets == ["test", "test-e2e"]
 
 
 def test_rows_without_a_test_in_ci_are_reported() -> None:

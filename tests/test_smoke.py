@@ -47,7 +47,7 @@ def test_image_pushed_in_one_region_is_pulled_from_the_others(tmp_path: Path) ->
     assert up.returncode == 0
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_demo_without_a_cluster_uses_a_temporary_one(tmp_path: Path) -> None:
     base_port, settings = free_base_port(), {"REGIONS": "eu,us", "AUTH": "required"}
 

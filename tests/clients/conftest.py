@@ -3,7 +3,7 @@
 Each test gets its own home directory and repository. It runs against two real registries, which must behave the same
 for every client: a single node without TLS or authentication, and three regions that require both, behind a proxy that
 sends each request to a different region than the previous one. The runs against the single node belong to the slow
-tier, unless the test function has the `e2e` marker.
+tier.
 
 The round trips between the regions are 5% of those in the WAN lab. Set `MERIDIAN_TEST_WAN_SCALE=1` for the full 80, 150
 and 220 ms. Set `MERIDIAN_TEST_REGISTRY=host:port` to run the same tests against a registry that is already running.
@@ -18,7 +18,6 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.runner.scheduling import group_of
 
 from bench.harness.servers import RunningServer, meridian
 from chaos.harness.access import create_robot, create_user
@@ -30,6 +29,7 @@ from tests.clients.layouts import Layout
 from tests.clients.security import TLS_HOST, Certificate, Security
 from tests.clients.workspace import Workspace
 from tests.support.certificates import make_certificate
+from tests.support.plugins.scheduling import group_of
 from tests.support.regions import IsolatedRegions, isolated_regions
 
 REGISTRIES = ["given"] if "MERIDIAN_TEST_REGISTRY" in os.environ else ["node", "regions"]

@@ -15,7 +15,7 @@ from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT
 from tests.clients.conformance import PROGRAM, run_conformance
 
-pytestmark = pytest.mark.timeout(300)  # Long enough for a busy machine.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # Long enough for a busy machine.
 
 
 def test_oci_conformance_suite_passes_on_etcd(tmp_path: Path) -> None:

@@ -46,6 +46,7 @@ def test_push_and_pull_of_all_platforms(
     workspace.run("crane", "validate", f"--remote={target}:v1")
 
 
+@pytest.mark.slow
 def test_digest_manifest_config_catalog_and_export(
     workspace: Workspace, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
@@ -62,6 +63,7 @@ def test_digest_manifest_config_catalog_and_export(
         assert configuration.read() == b"architecture = arm64\n"
 
 
+@pytest.mark.slow
 def test_ls_lists_all_tags(workspace: Workspace, target: str, index_digest: str) -> None:
     names = [f"r{n:02}" for n in range(12)]
     for name in names:
@@ -69,6 +71,7 @@ def test_ls_lists_all_tags(workspace: Workspace, target: str, index_digest: str)
     assert workspace.run("crane", "ls", target).splitlines() == [*names, "v1"]
 
 
+@pytest.mark.slow
 def test_ls_lists_more_than_a_thousand_tags(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
@@ -83,6 +86,7 @@ def test_ls_lists_more_than_a_thousand_tags(
     assert inspector.tags(repository) == [*names, "v1"], "a client that ignores Link must get the whole list too"
 
 
+@pytest.mark.slow
 def test_copy_to_another_repository_mounts_blobs(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
@@ -92,6 +96,7 @@ def test_copy_to_another_repository_mounts_blobs(
     assert inspector.tree(f"{repository}/deep/er", "v1") == images.tree(index_digest)
 
 
+@pytest.mark.slow
 def test_append_and_mutate(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, index_digest: str
 ) -> None:
@@ -112,6 +117,7 @@ def test_append_and_mutate(
     inspector.tree(repository, "mutated")
 
 
+@pytest.mark.slow
 def test_index_append_combines_manifests(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:
@@ -152,6 +158,7 @@ def test_manifests_that_a_tag_reaches_cannot_be_deleted(workspace: Workspace, ta
     workspace.run("crane", "delete", f"{target}@{nested}")
 
 
+@pytest.mark.slow
 def test_catalog_omits_an_emptied_repository(
     workspace: Workspace, images: Layout, repository: str, target: str, index_digest: str
 ) -> None:

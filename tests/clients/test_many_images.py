@@ -17,7 +17,7 @@ from tests.clients.workspace import Workspace
 
 IMAGES = int(os.environ.get("MERIDIAN_IMAGES", "1"))
 
-pytestmark = pytest.mark.timeout(120 + 10 * IMAGES)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120 + 10 * IMAGES)]
 
 
 def make_image(directory: Path, seed: str) -> tuple[str, str]:
@@ -26,7 +26,6 @@ def make_image(directory: Path, seed: str) -> tuple[str, str]:
     return f"oci:{directory}:it", images.tag("it", images.add_image(seed=seed))
 
 
-@pytest.mark.slow
 def test_skopeo_pushes_and_pulls_many_images(workspace: Workspace, repository: str, tmp_path: Path) -> None:
     for number in range(2 * IMAGES):
         source, digest = make_image(tmp_path / f"{number}", f"{repository}/{number}")

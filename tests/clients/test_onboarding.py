@@ -16,6 +16,8 @@ from tests.support.identity.onboarding import company as company
 from tests.support.runbooks import Runbook, runbook
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Shell:

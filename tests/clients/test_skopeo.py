@@ -65,6 +65,7 @@ def test_pulled_index_is_identical_for_all_platforms(
     )
 
 
+@pytest.mark.slow
 def test_conversion_to_docker_schema_2_and_back(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -93,6 +94,7 @@ def test_copy_between_repositories_mounts_layers(
     assert inspector.tree(f"{repository}-copy/nested", "v1") == inspector.tree(repository, "v1")
 
 
+@pytest.mark.slow
 def test_inspect_list_and_delete(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -113,6 +115,7 @@ def test_inspect_list_and_delete(
     assert workspace.run_unchecked("skopeo", "inspect", "--tls-verify=false", f"{target}:v1").returncode != 0
 
 
+@pytest.mark.slow
 def test_sync_copies_whole_repository(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -125,6 +128,7 @@ def test_sync_copies_whole_repository(
     assert inspector.tree(name, "two") == images.tree(images.tags["multi"]["digest"])
 
 
+@pytest.mark.slow
 def test_layer_with_urls_is_neither_required_nor_fetched(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
 ) -> None:
@@ -146,6 +150,7 @@ def test_layer_with_urls_is_neither_required_nor_fetched(
             listener.accept()
 
 
+@pytest.mark.slow
 def test_encrypted_layer_is_stored_without_its_plaintext(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, tmp_path: Path
 ) -> None:
@@ -183,6 +188,7 @@ def only_amd64_in_ap(regions: IsolatedRegions) -> Iterator[None]:
         regions.nodes[EU].api(f"/resources/{kind}/platforms", method="DELETE").raise_for_status()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("only_amd64_in_ap")
 def test_region_stores_one_platform_and_serves_the_other_on_demand(
     regions: IsolatedRegions, regions_security: Security, tmp_path: Path

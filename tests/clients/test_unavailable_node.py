@@ -9,6 +9,8 @@ from tests.clients.workspace import Workspace
 from tests.support.nodes import running_node
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def test_crane_push_fails_instead_of_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "uvloop.py").write_text("import signal\nprint('importing', flush=True)\nsignal.pause()")

@@ -13,6 +13,8 @@ from chaos.harness.images import digest_of
 from tests.support.content import MIB
 from tests.support.gateway.uploads import next_url, resend, unfinished_request
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def certificate() -> None:

@@ -150,6 +150,7 @@ async def test_cancelling_a_proposal_does_not_affect_others(tmp_path: Path) -> N
         assert all(result.created for result in retried)
 
 
+@pytest.mark.e2e
 async def test_lost_state_is_rebuilt_from_the_log(tmp_path: Path) -> None:
     async with open_replica(tmp_path) as replica:
         proposer = await replica.register("test")
@@ -210,6 +211,7 @@ def log_bytes(directory: Path) -> int:
     return total
 
 
+@pytest.mark.e2e
 async def test_log_is_compacted_below_checkpoint_and_retains_keep_bytes(tmp_path: Path) -> None:
     keep_bytes = 64 * 1024
     async with open_recording_replica(tmp_path, keep_bytes=keep_bytes, checkpoint_seconds=3600) as (replica, log):
@@ -382,6 +384,7 @@ def propose_until_killed(
     return [line.split() for line in output if line.endswith("\n")]
 
 
+@pytest.mark.e2e
 async def test_returned_results_survive_sigkill(tmp_path: Path) -> None:
     recorded: dict[int, tuple[int, bool]] = {}
     proposer, sequence = 0, 0

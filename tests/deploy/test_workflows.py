@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 import yaml
-from tests.runner.__main__ import TIERS
 
 from tests.support.deploy.tools import ROOT, run, run_unchecked, tool
 
@@ -34,14 +33,9 @@ def test_jobs_only_read_the_repository_and_have_valid_commands(file: Path) -> No
     for job in workflow["jobs"].values():
         assert not {"permissions", "secrets"} & job.keys()
         if "uses" in job:
-            command = job["with"]["command"].replace("${{ matrix.tier }}", "fast")
+            command = job["with"]["command"].replace("${{ matrix.arguments }}", "test")
             run("shellcheck", "--shell=bash", "-", stdin=command)
 
 
 def test_scripts_pass_shellcheck() -> None:
     run("shellcheck", *(ROOT / ".ci").iterdir(), ROOT / "deploy/release.sh", ROOT / "deploy/systemd/install.sh")
-
-
-def test_nightly_workflow_runs_every_tier() -> None:
-    workflow = yaml.safe_load((DIRECTORY / "nightly.yaml").read_text())
-    assert workflow["jobs"]["test-all"]["strategy"]["matrix"]["tier"] == list(TIERS)

@@ -10,6 +10,7 @@ from tests.fuzz.http_requests import HttpFuzzer
 from tests.fuzz.targets import CORPUS_DIR, TARGETS
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", TARGETS)
 def test_seeds_and_saved_corpus_pass(name: str) -> None:
     target = TARGETS[name]

@@ -6,12 +6,14 @@ is safe because a blob left by another test does not belong to any repository.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 from argon2 import PasswordHasher
+from starlette import routing
 
 from consensus.model import parts
 from node.storage.filesystem import FilesystemStore
@@ -21,6 +23,14 @@ from tests.support.access import SecuredNode, secured_node
 from tests.support.gateway.cluster import InProcessCluster
 from tests.support.gateway.node import STORE_ID, InProcessNode, in_process_node
 from tests.support.membership.member_certificates import CertificateAuthority
+
+
+@pytest.fixture(scope="session", autouse=True)
+def shared_routes() -> Iterator[None]:
+    """Compile the pattern of each route only once, although every test creates its own application."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(routing, "compile_path", functools.cache(routing.compile_path))
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -77,12 +77,16 @@ def make_registry(
     *,
     others: Collection[str] = (),
     peers: PeerRequester | None = None,
+    watch: StateWatch | None = None,
 ) -> Registry:
-    """Return a registry that stores its blobs in `blobs`, or in a new, empty in-memory store."""
+    """Return a registry that stores its blobs in `blobs`, or in a new, empty in-memory store.
+
+    A test that waits for a write must pass a `watch`, because the default one is never woken or closed.
+    """
     blobs = blobs or MemoryStore(STORE_ID)
     proposer, read = Proposer(channel, "test"), (consistency or StandaloneConsistency(state_reader)).read
     this_member = ThisMember("eu-1", "eu", state=state_reader._directory, blobs=cast(NodeStore, blobs), replicator=None)
-    watch = StateWatch(MetadataClient(Path("absent.sock")), state_reader._directory)  # These tests wait for no write.
+    watch = watch or StateWatch(MetadataClient(Path("absent.sock")), state_reader._directory)
     return Registry(
         views=state_reader,
         watch=watch,

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shlex
+import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
+from node import network
 from node.cli.main import cli
 from tests.support.access import Credentials, SecuredNode, secured_node
 
@@ -49,7 +51,7 @@ class Terminal:
 
 
 @pytest.fixture
-async def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Terminal]:
+async def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cheap_passwords: None) -> AsyncIterator[Terminal]:
     for name in [name for name in os.environ if name.startswith("MERIDIAN_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
@@ -57,6 +59,11 @@ async def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
     monkeypatch.setenv("REGISTRY_AUTH_FILE", str(tmp_path / "auth.json"))
     monkeypatch.delenv("DOCKER_AUTH_CONFIG", raising=False)
     monkeypatch.chdir(tmp_path)
+
+    # No server of a test needs the system's CAs, and loading them takes longer than most commands.
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: None)
+    monkeypatch.setattr(network, "_other_ca_paths", list)
+
     outbound = {"allowed_networks": ["127.0.0.0/8"]}
     async with secured_node(tmp_path / "node", outbound=outbound) as node, node.serving() as url:
         yield Terminal(node, url)

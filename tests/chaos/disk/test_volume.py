@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chaos.disk.volume import SECTOR_BYTES, DirectoryInode, FileInode, Inode, Volume
+from tests.support.seeds import examples
 
 pytestmark = pytest.mark.e2e
 
@@ -284,7 +285,7 @@ def _step(volume: Volume, step: Step) -> None:
         pass
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100))
 @given(st.lists(_STEPS, max_size=25), st.lists(_STEPS, max_size=25))
 def test_crash_restores_last_fully_synced_state(before: list[Step], after: list[Step]) -> None:
     volume = Volume()
@@ -298,7 +299,7 @@ def test_crash_restores_last_fully_synced_state(before: list[Step], after: list[
     assert _tree(volume.root) == durable
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100))
 @given(st.lists(_STEPS, max_size=40))
 def test_crash_with_survival_probability_one_loses_nothing(steps: list[Step]) -> None:
     volume = Volume()

@@ -29,6 +29,7 @@ def test_list_says_why_a_drill_cannot_run_on_a_live_cluster() -> None:
     assert reasons == destructive | {"clock-jump": "it needs the lab's clocks"}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -36,7 +36,6 @@ def run_system(directory: Path, options: str) -> Any:
     return report
 
 
-@pytest.mark.e2e
 @pytest.mark.exclusive  # Background work has a low priority, so other tests would make this one several times longer.
 def test_short_seed(tmp_path: Path) -> None:
     report = run_system(tmp_path, "--fault kill --fault partition")

@@ -23,6 +23,8 @@ from tests.clients.layouts import DOCKER_MANIFEST
 from tests.clients.workspace import Workspace, find_program
 from tests.support.content import noise
 
+pytestmark = pytest.mark.slow
+
 MODEL_BYTES = int(os.environ.get("MERIDIAN_MODEL_BYTES", "1000000"))
 
 

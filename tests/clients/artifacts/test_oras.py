@@ -51,6 +51,7 @@ def test_push_and_pull(
     assert workspace.run("oras", "resolve", PLAIN_HTTP, f"{target}:v1") == inspector.digest(repository, "v1")
 
 
+@pytest.mark.slow
 def test_push_and_pull_of_more_than_a_thousand_files(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -63,6 +64,7 @@ def test_push_and_pull_of_more_than_a_thousand_files(
     assert {file.name: file.read_bytes() for file in (workspace.directory / "back").iterdir()} == files
 
 
+@pytest.mark.slow
 def test_attach_with_large_annotations(workspace: Workspace, target: str, artifact: dict[str, bytes]) -> None:
     annotations = {f"org.example.part{n}": noise(30_000, n).hex() for n in range(4)}  # 240 kB in all.
     (workspace.directory / "annotations.json").write_text(json.dumps({"$manifest": annotations}))
@@ -103,6 +105,7 @@ def test_attach_and_discover(
     assert {entry["digest"] for entry in remaining} == {entry["digest"] for entry in referrers} - {sboms[0]["digest"]}
 
 
+@pytest.mark.slow
 def test_tag_list_copy_and_delete(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, artifact: dict[str, bytes]
 ) -> None:
@@ -116,6 +119,7 @@ def test_tag_list_copy_and_delete(
     assert inspector.tags(repository) == []
 
 
+@pytest.mark.slow
 def test_blob_push_fetch_and_delete(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -129,6 +133,7 @@ def test_blob_push_fetch_and_delete(
     assert not inspector.exists(f"{repository}/blobs/{digest}")
 
 
+@pytest.mark.slow
 def test_push_and_fetch_manifests_and_indexes(
     workspace: Workspace, inspector: RegistryInspector, images: Layout, repository: str, target: str
 ) -> None:
@@ -146,6 +151,7 @@ def test_push_and_fetch_manifests_and_indexes(
     assert inspector.digest(repository, "again") == digest
 
 
+@pytest.mark.slow
 def test_backup_and_restore(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str, artifact: dict[str, bytes]
 ) -> None:

@@ -9,6 +9,8 @@ from tests.clients.inspection import RegistryInspector
 from tests.clients.workspace import Workspace
 from tests.support.content import noise
 
+pytestmark = pytest.mark.slow
+
 # The library runs in a separate process, because it reads credentials from the current home directory.
 PROGRAM = """
 import os, sys

@@ -45,6 +45,7 @@ def test_build_push_and_create_container_from_image(
     workspace.run("buildah", "rm", container)
 
 
+@pytest.mark.slow
 def test_push_in_docker_format(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
 ) -> None:
@@ -55,6 +56,7 @@ def test_push_in_docker_format(
     inspector.tree(repository, "v1")
 
 
+@pytest.mark.slow
 def test_push_manifest_list_with_two_platforms(
     workspace: Workspace, inspector: RegistryInspector, repository: str, target: str
 ) -> None:

@@ -39,6 +39,7 @@ def test_push_and_pull_of_all_platforms(
     assert digest in ctr("images", "ls", f"name=={name}")
 
 
+@pytest.mark.slow
 def test_pull_of_one_platform_by_digest_unpacks_its_files(
     ctr: Ctr, images: Layout, registry: str, repository: str, workspace: Workspace
 ) -> None:
@@ -54,6 +55,7 @@ def test_pull_of_one_platform_by_digest_unpacks_its_files(
     assert not (root / "etc/passwd").exists()
 
 
+@pytest.mark.slow
 def test_push_of_one_platform(
     ctr: Ctr, inspector: RegistryInspector, images: Layout, registry: str, repository: str, tmp_path: Path
 ) -> None:

@@ -43,6 +43,7 @@ def test_login_and_logout(workspace: Workspace) -> None:
     workspace.run("docker", "logout", workspace.registry)
 
 
+@pytest.mark.slow
 def test_login_file_works_with_skopeo_and_podman(workspace: Workspace, images: Layout, target: str) -> None:
     workspace.run("skopeo", "copy", f"oci:{images.directory}:single", f"docker://{target}:v1")
     logins = [("someone", "secret")]

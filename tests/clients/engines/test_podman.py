@@ -51,6 +51,7 @@ def test_login_push_pull_push_again_and_logout(
     workspace.run("podman", "logout", workspace.registry)
 
 
+@pytest.mark.slow
 def test_pulled_image_has_the_files_of_its_platform(
     workspace: Workspace, images: Layout, target: str, tmp_path: Path
 ) -> None:
@@ -67,6 +68,7 @@ def test_pulled_image_has_the_files_of_its_platform(
         workspace.run("podman", "image", "umount", image)
 
 
+@pytest.mark.slow
 def test_manifest_list_is_pushed_with_its_images(
     workspace: Workspace, images: Layout, inspector: RegistryInspector, repository: str, target: str
 ) -> None:

@@ -23,6 +23,7 @@ from consensus.state.context import ApplyContext
 from consensus.state.resources import list_resources, write_resources
 from consensus.state.view import ReadTxn
 from tests.support.consensus.state_node import StateNode, put, snapshot_of
+from tests.support.seeds import examples
 
 NAMES = ("one", "two", "r/one", "r/two", "s/one", "r/nested/one")
 GLOBS = ("**", "r", "r/**", "r/*", "r*", "s/app", "*/app", "r/?pp", "**/app")
@@ -72,7 +73,8 @@ def read_stored(node: StateNode) -> list[StoredResource]:
     return node.views.read(lambda txn: list_resources(txn, IMMUTABILITY_KIND))
 
 
-@settings(max_examples=40, deadline=None)
+@pytest.mark.slow
+@settings(max_examples=examples(40))
 @given(st.lists(st.tuples(STEPS, st.booleans()), max_size=10))
 def test_updated_index_equals_a_fresh_one(steps: list[tuple[tuple[list[Command], str], bool]]) -> None:
     with (

@@ -21,6 +21,8 @@ from consensus.state.view import StateReader
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:

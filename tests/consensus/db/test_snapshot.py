@@ -26,6 +26,8 @@ from tests.support.consensus.states import CLUSTER
 from tests.support.consensus.strategies import logs
 from tests.support.seeds import examples
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 def state(tmp_path: Path) -> Iterator[StateMachine]:
@@ -41,6 +43,7 @@ def hash_of(path: Path) -> tuple[int, str]:
 # Taking
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_backup_during_writes_matches_the_state_at_its_last_step(
     tmp_path: Path, state: StateMachine, seed: int
@@ -61,6 +64,7 @@ def test_backup_during_writes_matches_the_state_at_its_last_step(
     assert hash_of(tmp_path / "copy") == (applied, states.hash_at(applied))
 
 
+@pytest.mark.slow
 def test_rolled_back_batch_leaves_no_trace_in_the_backup(tmp_path: Path, state: StateMachine) -> None:
     states.advance(state, 3000)
     backup = state.start_backup(tmp_path / "copy", step_seconds=0.0)

@@ -22,6 +22,8 @@ from node.metadata.rpc import CALL_TIMEOUT_SECONDS
 from tests.support.consensus.commands import record
 from tests.support.virtual_time import on_virtual_time
 
+pytestmark = pytest.mark.e2e
+
 COMMAND = record(1)
 
 

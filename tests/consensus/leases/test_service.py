@@ -22,6 +22,8 @@ from consensus.system import clock
 from tests.support.consensus.lease_cluster import BOOT, DEADLINE_SECONDS, LeaseCluster, nodes
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 # Durations on the lease clock.
 SHORT_WAIT_SECONDS = 2.0  # Well below the time that a lease takes to expire.
 OLD_LEASE_WAIT_SECONDS = LEASE_SECONDS + 2 * drift_margin(LEASE_SECONDS)
@@ -81,6 +83,7 @@ async def test_all_nodes_join_the_roster_and_keep_renewing_their_leases(cluster:
             assert node.replica.applied_state.holders == {"a", "b", "c"}
 
 
+@pytest.mark.slow
 async def test_acknowledged_write_is_applied_on_every_lease_holder(cluster: LeaseCluster) -> None:
     for number in range(30):
         result = await cluster["abc"[number % 3]].propose(number)

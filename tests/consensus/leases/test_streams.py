@@ -23,6 +23,8 @@ from tests.support.raft.relay import TcpRelay
 from tests.support.raft.transports import AUTHORITY, CLUSTER_ID, TransportMember, credentials_of
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 NAMES = ("a", "b", "c")
 DEADLINE_SECONDS = 30.0
 

@@ -68,6 +68,7 @@ def flip(path: Path, offset: int) -> None:
         file.write(bytes((byte ^ 0x41,)))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("field", FIELDS)
 @pytest.mark.parametrize("record", ["first", "middle", "last"])
 @pytest.mark.parametrize("segment", ["first", "middle", "last"])

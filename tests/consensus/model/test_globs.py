@@ -58,6 +58,7 @@ def test_patterns_in_one_list_do_not_run_into_each_other() -> None:
     assert not globs.matches((), "a")
 
 
+@pytest.mark.e2e
 @settings(max_examples=examples(2000))
 @given(st.lists(PATTERNS, min_size=1, max_size=3), st.lists(NAMES, min_size=1, max_size=8))
 def test_matching_agrees_with_a_regular_expression(patterns: list[str], names: list[str]) -> None:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.errors import InvalidManifest
@@ -340,7 +340,7 @@ JSON = st.recursive(
 )
 
 
-@settings(deadline=None)
+@pytest.mark.e2e
 @given(st.sampled_from(KNOWN), st.sampled_from([image(), index(), artifact()]), st.data())
 def test_arbitrary_field_value_is_parsed_or_rejected(media_type: str, fields: Json, data: st.DataObject) -> None:
     names = [*fields, "subject", "annotations", "artifactType", "mediaType"]
@@ -353,7 +353,6 @@ def test_arbitrary_field_value_is_parsed_or_rejected(media_type: str, fields: Js
     assert decode_command(encode_command(put)) == put
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=200), st.sampled_from(KNOWN))
 def test_random_bytes_are_parsed_or_rejected(content: bytes, media_type: str) -> None:
     with suppress(InvalidManifest):

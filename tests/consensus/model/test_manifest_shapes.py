@@ -30,6 +30,8 @@ from tests.support.consensus.large_manifests import (
     repeated,
 )
 
+pytestmark = pytest.mark.e2e
+
 MAX_CPU_SECONDS = 15  # The slowest shape takes two seconds, and a quadratic algorithm would take minutes.
 
 

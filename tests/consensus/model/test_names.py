@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from consensus.errors import InvalidName
@@ -118,7 +118,6 @@ def test_media_type_is_validated_and_stripped_of_parameters() -> None:
             parse_media_type(text)
 
 
-@settings(deadline=None)
 @given(st.text(max_size=80))
 def test_any_text_is_parsed_or_rejected(text: str) -> None:
     for parse in (Digest.parse, RepositoryName.parse, Tag.parse, Region.parse, parse_reference):

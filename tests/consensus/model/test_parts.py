@@ -24,6 +24,7 @@ from consensus.model.parts import (
     part_stop,
     valid_part_digests,
 )
+from tests.support.seeds import examples
 
 KIB = 1024
 NOISE = hashlib.shake_128(b"parts").digest(2 * PART_BYTES + 3 * KIB)
@@ -65,7 +66,7 @@ def test_digest_count_must_match_part_count(size: int) -> None:
     assert not valid_part_digests(bytes((count + 1) * PART_DIGEST_BYTES), size)
 
 
-@settings(deadline=None, max_examples=40)
+@settings(max_examples=examples(40))
 @given(OFFSETS, st.lists(OFFSETS, max_size=5))
 def test_digests_are_independent_of_write_boundaries(size: int, cuts: list[int]) -> None:
     content, hasher = NOISE[:size], PartHasher()

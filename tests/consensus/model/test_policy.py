@@ -23,7 +23,7 @@ def parsed(**fields: Any) -> ReplicationPolicy:
     return build_policy((each["kind"], each["name"], msgspec.json.encode(each["spec"])) for each in documents)
 
 
-@settings(deadline=None)
+@pytest.mark.e2e
 @given(policies())
 def test_policy_round_trips_as_resources_and_json(policy: ReplicationPolicy) -> None:
     assert parsed(**msgspec.to_builtins(policy)) == policy

@@ -17,6 +17,8 @@ from tests.support.raft.memory_network import InMemoryNetwork
 from tests.support.raft.simulated_cluster import SimulatedCluster, simulated_cluster
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 def steps() -> Counter[str]:

@@ -29,6 +29,8 @@ from tests.support.raft.engines import (
 from tests.support.raft.memory_network import InMemoryNetwork
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 class TestSingleMember(LogSuite):
     @pytest.fixture

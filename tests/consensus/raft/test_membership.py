@@ -245,6 +245,7 @@ SCENARIOS: dict[Scenario, str] = {
 }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_scenario_passes_and_detects_its_mutation(scenario: Scenario, tmp_path: Path) -> None:
     with simulated_cluster(tmp_path / "intact", bootstrap="a") as cluster:

@@ -23,6 +23,8 @@ from tests.support.raft.faults import SCENARIOS, ScenarioCluster, ScenarioResult
 from tests.support.raft.memory_network import InMemoryNetwork
 from tests.support.raft.simulated_cluster import TIMING, SimulatedCluster, simulated_cluster
 
+pytestmark = pytest.mark.e2e
+
 ROOT = Path(__file__).parents[3]
 FAR_FUTURE = 10**9
 

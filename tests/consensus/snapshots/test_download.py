@@ -13,6 +13,8 @@ from consensus.snapshots.download import PartialSnapshot
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER
 
+pytestmark = pytest.mark.e2e
+
 Sample = tuple[bytes, SnapshotMeta]
 
 
@@ -51,6 +53,7 @@ def test_new_download_is_empty(directory: Path) -> None:
             partial.verify(CLUSTER)
 
 
+@pytest.mark.slow
 def test_complete_download_verifies_and_can_be_discarded(directory: Path, sample: Sample) -> None:
     with closing(PartialSnapshot.open(directory)) as partial:
         fill(partial, sample)
@@ -109,6 +112,7 @@ def test_wrong_chunk_is_rejected_without_losing_the_offset(directory: Path, samp
             partial.add(content[:CHUNK_BYTES])
 
 
+@pytest.mark.slow
 def test_begin_resumes_the_same_snapshot_and_restarts_for_another(
     directory: Path, sample: Sample, other: Sample
 ) -> None:
@@ -144,7 +148,6 @@ def test_download_respects_the_free_space_reserve(directory: Path, sample: Sampl
     assert list(directory.iterdir()) == []
 
 
-@pytest.mark.e2e
 def test_full_disk_discards_the_download(small_disk: Path, sample: Sample, tmp_path: Path) -> None:
     content, metadata = sample
     with (

@@ -23,6 +23,8 @@ from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER, take_snapshot
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.e2e
+
 ReadHandler = Callable[[bytes, grpc.ServicerContext], Iterator[bytes]]
 
 
@@ -206,6 +208,7 @@ def test_transfer_restarts_when_the_sender_has_replaced_its_snapshot(node: Sende
     assert partial.verify(CLUSTER).metadata == newest
 
 
+@pytest.mark.slow
 def test_fetcher_switches_sender_when_one_is_down(tmp_path: Path, node: Sender, partial: PartialSnapshot) -> None:
     node.take(2000)
     with serve(FlakySender(node, chunks=1)) as (channel, port):
@@ -330,6 +333,7 @@ def test_unservable_request_gets_an_error_status(
 # Limits and cancellation
 
 
+@pytest.mark.slow
 def test_sender_reports_busy_at_the_stream_limit(node: Sender) -> None:
     node.take(8000)
     request = msgpack.packb([CLUSTER, "", 0, 0])

@@ -18,6 +18,8 @@ from consensus.state.machine import StateMachine
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER, take_snapshot
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Path:

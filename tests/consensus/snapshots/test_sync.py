@@ -140,6 +140,7 @@ async def wait_for_compaction(members: Members, *names: str) -> None:
     await until(lambda: all(members.replicas[name].status.first_index > 100 for name in names))
 
 
+@pytest.mark.e2e
 async def test_all_members_reach_the_same_state(members: Members) -> None:
     await fill(members, "a", 0, 100)
     await fill(members, "b", 100, 100)
@@ -147,6 +148,7 @@ async def test_all_members_reach_the_same_state(members: Members) -> None:
     assert len(await members.hashes()) == 1
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("wiped", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["data kept", "data wiped"])
 async def test_member_behind_the_compacted_log_installs_a_snapshot(members: Members, wiped: bool) -> None:
     await fill(members, "a", 0, 50)
@@ -199,6 +201,7 @@ async def restart_behind_the_log(members: Members) -> None:
     await members.start("c")
 
 
+@pytest.mark.slow
 async def test_leader_retains_the_entries_written_during_a_snapshot_transfer(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,6 +215,7 @@ async def test_leader_retains_the_entries_written_during_a_snapshot_transfer(
     await write_until_compacted(members)
 
 
+@pytest.mark.e2e
 async def test_stalled_snapshot_transfer_does_not_stop_compaction(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,6 +229,7 @@ async def test_stalled_snapshot_transfer_does_not_stop_compaction(
     assert len(await members.hashes()) == 1
 
 
+@pytest.mark.e2e
 async def test_stored_snapshot_that_is_older_than_the_log_is_not_sent(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -177,6 +177,7 @@ def check_all_queries(reader: StateReader, history: list[QueryResults]) -> None:
     history.append(results)
 
 
+@pytest.mark.e2e
 @settings(max_examples=examples(40))
 @given(logs(), st.data())
 def test_changed_result_has_a_newer_mod_index(entries: list[Entry], data: st.DataObject) -> None:
@@ -190,6 +191,7 @@ def test_changed_result_has_a_newer_mod_index(entries: list[Entry], data: st.Dat
             check_all_queries(reader, history)
 
 
+@pytest.mark.e2e
 @settings(max_examples=examples(20))
 @given(logs(), st.data())
 def test_changed_result_has_a_newer_mod_index_after_snapshot_install(entries: list[Entry], data: st.DataObject) -> None:

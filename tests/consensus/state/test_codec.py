@@ -75,19 +75,17 @@ def test_every_command_has_a_strategy() -> None:
     assert set(COMMAND_STRATEGIES) == set(HANDLERS) | {RegisterProposer}
 
 
-@settings(deadline=None)
+@pytest.mark.e2e
 @given(ENVELOPES)
 def test_envelope_round_trips(envelope: Envelope[Command]) -> None:
     assert decode(encode(envelope)) == envelope
 
 
-@settings(deadline=None)
 @given(COMMANDS)
 def test_command_round_trips(command: Command) -> None:
     assert decode_command(encode_command(command)) == command
 
 
-@settings(deadline=None)
 @given(RESULTS)
 def test_result_round_trips(result: CommandResult) -> None:
     assert decode_result(encode_result(result)) == result
@@ -99,7 +97,6 @@ def assert_rejected_or_valid(payload: bytes) -> None:
             parse(payload)
 
 
-@settings(deadline=None)
 @given(st.binary(max_size=300))
 def test_random_bytes_raise_only_invalid_command(payload: bytes) -> None:
     assert_rejected_or_valid(payload)
@@ -343,6 +340,7 @@ def cost_of_rejection(payload: bytes) -> tuple[int, float]:
         tracemalloc.stop()
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", MALICIOUS)
 def test_malicious_msgpack_is_rejected_cheaply_in_any_position(name: str) -> None:
     max_bytes = 2 * MAX_BULK_COMMAND_BYTES
@@ -406,6 +404,7 @@ def descriptors(algorithm: str, length: int) -> Iterator[str]:
     return (f'{{"digest":"{algorithm}:{number:0{length}x}","size":1}}' for number in count())
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("field", "items"),
     [

@@ -44,6 +44,8 @@ from tests.support.consensus.state_node import (
 from tests.support.consensus.strategies import DIGESTS, OPAQUE, logs
 from tests.support.seeds import examples
 
+pytestmark = pytest.mark.e2e
+
 SETUP: list[Command] = [
     record(),
     put(b"plain", "v1"),

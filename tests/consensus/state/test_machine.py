@@ -287,6 +287,7 @@ def count(directory: Path, table: str) -> object:
     return rows(directory, f"SELECT count(*) FROM {table}")[0][0]
 
 
+@pytest.mark.e2e
 def test_staged_bytes_limit_evicts_the_oldest_parts(directory: Path, state: StateMachine) -> None:
     size = 96 * 1024
     fit = staging.MAX_STAGED_BYTES // size
@@ -367,6 +368,7 @@ def test_sha512_manifest_content_is_verified(state: StateMachine) -> None:
 # State hash
 
 
+@pytest.mark.e2e
 def test_hash_covers_every_column_of_every_table(tmp_path: Path) -> None:
     """The exceptions are the data that is local to each node, and the columns that can have only one value."""
     excluded = {"meta.one", "matching.one", "meta.compacted_index"}

@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -28,6 +29,8 @@ from tests.support.consensus import invariants
 from tests.support.consensus.any_command import ENVELOPES
 from tests.support.consensus.strategies import logs
 from tests.support.seeds import examples
+
+pytestmark = pytest.mark.e2e
 
 
 @contextmanager

@@ -39,6 +39,7 @@ def delete(manifest: PutManifest) -> DeleteManifest:
     return DeleteManifest(APP, manifest.digest)
 
 
+@pytest.mark.e2e
 def test_depth_is_not_limited_by_recursion(timeline: Timeline) -> None:
     chain = [timeline.push(image("leaf"))]
     for _ in range(1100):  # Sparse pushes are not checked, which keeps this loop linear.

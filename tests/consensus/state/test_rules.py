@@ -58,6 +58,7 @@ CHANGES: dict[str, tuple[str, c.Command]] = {
 }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("allowed", ["", "move", "delete"])
 @pytest.mark.parametrize("case", CHANGES)
 def test_immutable_tag_changes_only_as_its_rule_allows(images: ImageNode, case: str, allowed: str) -> None:
@@ -185,6 +186,7 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
     return result
 
 
+@pytest.mark.e2e
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")  # As an error, it would hide a failure.
 @settings(max_examples=examples(120))
 @given(logs(MOSTLY_IMAGE_OPERATIONS, min_size=15), st.data())

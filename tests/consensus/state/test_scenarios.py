@@ -9,6 +9,7 @@ from tests.support.consensus.scenario import DIRECTORY, replay
 SCRIPTS = sorted(DIRECTORY.glob("*.txt"))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("path", SCRIPTS, ids=[path.stem for path in SCRIPTS])
 def test_scenario_produces_its_recorded_output(path: Path, tmp_path: Path) -> None:
     script = path.read_text()

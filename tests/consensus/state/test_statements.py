@@ -85,6 +85,7 @@ def test_sql_statements_are_found() -> None:
     assert len(trigger_statements()) >= 8
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("statement", STATEMENTS)
 def test_statement_does_not_scan_an_unbounded_table(empty: sqlite3.Connection, statement: str) -> None:
     plan = query_plan(empty, statement)

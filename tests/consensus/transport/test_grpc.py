@@ -20,6 +20,8 @@ from tests.support.raft.transports import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.e2e
+
 NAMES = ("eu-1", "us-1", "ap-1")
 
 

@@ -42,6 +42,8 @@ from tests.support.raft.hostile_peers import (
 from tests.support.raft.transports import AUTHORITY, TransportCluster, TransportMember, credentials_of
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.e2e
+
 # Another CA that claims this cluster's id.
 FOREIGN = replace(CertificateAuthority.create(), cluster_id=AUTHORITY.cluster_id)
 SIBLING = replace(AUTHORITY, cluster_id="0" * 32)  # The same CA, issuing for another cluster.

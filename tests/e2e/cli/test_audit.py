@@ -20,6 +20,8 @@ from tests.support.nodes import running_cluster
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def collector() -> Iterator[tuple[str, list[str]]]:

@@ -44,6 +44,7 @@ def test_ca_then_cert_issues_member_certificates(tmp_path: Path) -> None:
     assert (tmp_path / "out/eu-1/ca.crt").read_bytes() == (tmp_path / "authority/ca.crt").read_bytes()
 
 
+@pytest.mark.slow
 def test_existing_ca_is_never_overwritten(tmp_path: Path) -> None:
     first = json.loads(succeeds(tmp_path, "cluster", "ca", "authority", "--json"))
     assert len(first["cluster_id"]) == 32
@@ -53,6 +54,7 @@ def test_existing_ca_is_never_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "authority/ca.key").read_bytes() == before
 
 
+@pytest.mark.slow
 def test_cert_issues_nothing_if_any_member_is_rejected(tmp_path: Path) -> None:
     succeeds(tmp_path, "cluster", "ca", "authority")
     (tmp_path / "us-1").mkdir()
@@ -132,6 +134,7 @@ def test_create_turns_on_authentication_beyond_loopback(tmp_path: Path) -> None:
     assert load(path, {}).auth.mode == "rbac"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "message"),
     [
@@ -150,6 +153,7 @@ def test_init_rejects_invalid_members(members: tuple[str, ...], message: str, tm
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["ca", "cert", "init", "create", "token", "join", "replace", "rotate-ca"])
 def test_help_includes_an_example(command: str, tmp_path: Path) -> None:
     result = meridian("cluster", command, "--help", cwd=tmp_path)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.local.machine import Machine, read_until, with_cleanup
+
+pytestmark = pytest.mark.slow
 
 
 def test_second_demo_adds_nothing_and_refused_resources_are_a_warning(tmp_path: Path) -> None:

@@ -163,6 +163,7 @@ def test_answers_follow_distance_and_health(cluster: Cluster) -> None:
     cluster.expect([AP, AP_2], [AP, AP_2], [AP, AP_2])
 
 
+@pytest.mark.slow
 def test_ipv4_clients_skip_region_without_ipv4_address(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     cluster.generate(*SUBNETS, "--address=eu=::1")
@@ -171,6 +172,7 @@ def test_ipv4_clients_skip_region_without_ipv4_address(tmp_path: Path) -> None:
         cluster.expect([US], [US], [AP, AP_2])
 
 
+@pytest.mark.slow
 def test_check_reports_each_problem(cluster: Cluster) -> None:
     assert cluster.problems(*SUBNETS) == []
     table = cluster.run("check", NAME, f"--nameserver=127.0.0.1:{cluster.dns_port}", SUBNETS[1]).output

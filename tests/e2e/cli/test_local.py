@@ -93,6 +93,7 @@ def test_up_reports_crash_and_restart_and_stops_on_signal(machine: Machine) -> N
     eventually(lambda: not any(map(is_alive, second)))
 
 
+@pytest.mark.slow
 def test_up_stops_its_regions_although_its_output_is_closed(machine: Machine) -> None:
     terminal = machine.up()
     read_until(terminal, "ready")
@@ -125,6 +126,7 @@ def test_second_up_adopts_regions_that_outlived_the_first(machine: Machine) -> N
     eventually(lambda: not any(map(is_alive, pids)))
 
 
+@pytest.mark.slow
 def test_start_and_stop_are_idempotent_and_other_ports_are_not_adopted(machine: Machine) -> None:
     assert machine.local("start", "eu").startswith("region eu: ready, pid ")
     pid = machine.eu.supervisor_pid()
@@ -142,6 +144,7 @@ def test_start_and_stop_are_idempotent_and_other_ports_are_not_adopted(machine: 
     assert machine.local("stop", "eu") == "region eu: was not running\n"
 
 
+@pytest.mark.slow
 def test_access_is_set_up_once_and_follows_auth(machine: Machine) -> None:
     machine.local("start", "eu")
     password = machine.cluster.admin_password()
@@ -174,6 +177,7 @@ def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> Non
     eventually(lambda: "system:socket" in three_regions.cli("auth", "whoami"))
 
 
+@pytest.mark.slow
 def test_failed_start_prints_the_end_of_the_log(machine: Machine) -> None:
     broken = {"MERIDIAN_WAL_RETAIN_BYTES": "few"}
     for command in (["start", "eu"], ["up"]):

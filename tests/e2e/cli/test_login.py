@@ -70,6 +70,7 @@ def test_real_clients_use_the_login_of_the_first_administrator(node: NodeProcess
     assert not [file for file in home.directory.rglob("*.json") if PASSWORD in file.read_text()]
 
 
+@pytest.mark.slow
 def test_joining_node_gets_the_authentication_of_the_cluster(node: NodeProcess, tmp_path: Path) -> None:
     token = succeeds(node.directory, "cluster", "token").strip()
     join = ("cluster", "join", token, *member_options("us"))

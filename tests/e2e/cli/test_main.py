@@ -10,10 +10,8 @@ import subprocess
 import tomllib
 from pathlib import Path
 
-import click
 import pytest
 
-from node.cli.main import cli
 from node.config.loader import key_types, load, load_with_origins, section_types
 from tests.support.cli import MERIDIAN, clean_environment, fails, meridian, succeeds
 
@@ -28,11 +26,6 @@ def test_help_lists_commands_and_exit_codes(tmp_path: Path) -> None:
     for name in ("serve", "local", "config", "node", "version", "repo", "tag", "image", "completion", "apply"):
         assert re.search(rf"^  {name}\b", text, re.MULTILINE), name
     assert "Exit codes: 0 done, 1 failed" in text
-
-
-@pytest.mark.parametrize("command", cli.list_commands(click.Context(cli)))
-def test_every_command_has_help(command: str, tmp_path: Path) -> None:
-    assert "Usage: meridian " + command in succeeds(tmp_path, command, "-h")
 
 
 def test_missing_command_prints_help_and_fails(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ SUPPORTED = re.findall(r"Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_tex
 OLDEST = SUPPORTED[0]
 NEWEST = SUPPORTED[-1]
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def environment_of(version: str) -> Path:

@@ -147,6 +147,7 @@ def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) ->
         assert text in line
 
 
+@pytest.mark.slow
 def test_shell_completion_offers_regions_and_members(regions: IsolatedRegions) -> None:
     directory = regions.nodes[EU].directory
 
@@ -178,6 +179,7 @@ def lines_of_us(path: Path) -> list[bytes]:
     return [line for line in path.read_bytes().splitlines() if b"us-1 [us]" in line]
 
 
+@pytest.mark.slow
 def test_watch_prints_lines_until_interrupted(regions: IsolatedRegions, tmp_path: Path) -> None:
     path = tmp_path / "output"
     with path.open("wb") as file, start_watch(regions, file.fileno(), PYTHONUNBUFFERED="1") as process:

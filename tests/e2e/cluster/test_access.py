@@ -143,6 +143,7 @@ def test_the_request_after_a_revocation_is_refused_in_every_region(
     assert statuses == {401: 2 * 3 * tries}
 
 
+@pytest.mark.slow
 def test_every_region_shows_the_last_use_of_a_key(cluster: ProcessCluster, clients: Clients) -> None:
     credentials = create_robot(cluster["eu"], "used", "reader")
 
@@ -261,6 +262,7 @@ def assert_serves_robot_while_partitioned(client: httpx.Client, credentials: Cre
     assert pull(client, {}, path=LAYER).status_code == 401
 
 
+@pytest.mark.slow
 def test_partitioned_region_issues_tokens_and_serves_pulls(cluster: ProcessCluster, clients: Clients) -> None:
     node, ap, credentials = cluster["ap"], clients["ap"], create_robot(cluster["eu"], "remote", "writer")
     call(cluster["eu"], "POST", "/auth/signing-keys")  # The region has never signed with this key.

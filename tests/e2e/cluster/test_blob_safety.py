@@ -24,6 +24,8 @@ from tests.support.oci_client import push_layers, stream_blob
 from tests.support.runbooks import runbook
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = ("us-1", "eu-1", "ap-1")
 TOOLS = f"{Path(sys.prefix) / 'tools' / 'bin'}{os.pathsep}{os.environ['PATH']}"
 
@@ -130,7 +132,6 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.slow
 def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, *MEMBERS, gateways=1, relayed=()) as cluster,

@@ -19,6 +19,8 @@ from tests.support.nodes import blob_file, running_cluster, wait_until_ready
 from tests.support.oci_client import push_blob_to, read_at_least, stream_blob
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SIZE = 24 * MIB + 77
 
 
@@ -66,7 +68,6 @@ def test_cached_copy_is_pulled_after_origin_dies(members: ThreeMembers) -> None:
     assert members.can_pull("ap", digest)
 
 
-@pytest.mark.slow
 def test_cached_copy_is_found_before_it_was_advertised(members: ThreeMembers) -> None:
     for _ in range(3):
         digest = members.push(os.urandom(MIB))
@@ -78,7 +79,6 @@ def test_cached_copy_is_found_before_it_was_advertised(members: ThreeMembers) ->
         wait_until_ready(members["eu"])
 
 
-@pytest.mark.slow
 def test_pull_fails_over_to_cached_copy_mid_transfer(members: ThreeMembers) -> None:
     content = os.urandom(SIZE)
     digest = members.push(content)
@@ -91,7 +91,6 @@ def test_pull_fails_over_to_cached_copy_mid_transfer(members: ThreeMembers) -> N
     assert received + b"".join(chunks) == content
 
 
-@pytest.mark.slow
 def test_pull_fails_over_to_copy_cached_after_it_began(members: ThreeMembers) -> None:
     content = os.urandom(SIZE)
     digest = members.push(content)
@@ -104,7 +103,6 @@ def test_pull_fails_over_to_copy_cached_after_it_began(members: ThreeMembers) ->
     assert received + b"".join(chunks) == content
 
 
-@pytest.mark.slow
 def test_pull_without_cached_copy_returns_503_until_origin_is_back(members: ThreeMembers) -> None:
     digest = members.push(os.urandom(MIB))
     members["eu"].kill()
@@ -118,7 +116,6 @@ def test_pull_without_cached_copy_returns_503_until_origin_is_back(members: Thre
     eventually(lambda: members.can_pull("ap", digest))
 
 
-@pytest.mark.slow
 def test_cached_copies_are_advertised_again_after_replicator_kills(members: ThreeMembers) -> None:
     digests = [members.push(os.urandom(1000)) for _ in range(8)]
     for number, digest in enumerate(digests):
@@ -137,7 +134,6 @@ def test_cached_copies_are_advertised_again_after_replicator_kills(members: Thre
     eventually(lambda: members.advertised_count("us", "ap") == len(digests))
 
 
-@pytest.mark.slow
 def test_deleted_copy_is_no_longer_advertised(members: ThreeMembers) -> None:
     content = os.urandom(MIB)
     digest = members.push(content)

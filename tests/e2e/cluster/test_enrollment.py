@@ -35,6 +35,8 @@ from tests.support.oci_client import push_image, retry_on_503
 from tests.support.runbooks import Runbook, read_runbook, runbook
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 Machines = Callable[[str], NodeProcess]
 
 EXAMPLE_HOSTS = ("10.0.0.1", "10.1.0.1", "10.2.0.1", "10.3.0.1", "10.1.0.9")
@@ -148,7 +150,6 @@ def serial_of(node: NodeProcess) -> int:
     return read_certificate(config_of(node)).chain[0].serial_number
 
 
-@pytest.mark.slow
 def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a_member(machine: Machines) -> None:
     eu, us, ap, sa = map(machine, ("eu", "us", "ap", "sa"))
     eu.start()
@@ -182,7 +183,6 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
     assert_pulls("standalone", sa)
 
 
-@pytest.mark.slow
 def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_expired(machine: Machines) -> None:
     eu, us = machine("eu"), machine("us")
     setup = read_runbook("set-up-a-cluster.md")
@@ -212,7 +212,6 @@ def test_new_cluster_takes_back_a_removed_member_and_one_whose_certificate_has_e
     assert check_credentials(config_of(us)) == []
 
 
-@pytest.mark.slow
 def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repeated(machine: Machines) -> None:
     eu, us, ap = map(machine, ("eu", "us", "ap"))
     with runbook("set-up-a-cluster.md", "Create a cluster with join tokens") as book:
@@ -236,7 +235,6 @@ def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repe
     assert set(eu.data_dir.glob("keys/*")) > old_keys
 
 
-@pytest.mark.slow
 def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_removal(machine: Machines) -> None:
     eu, us = map(machine, ("eu", "us"))
     setup = read_runbook("set-up-a-cluster.md")

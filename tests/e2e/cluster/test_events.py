@@ -227,6 +227,7 @@ def test_regions_and_a_reconnecting_consumer_see_the_same_events_despite_leader_
     assert [each["time"] for each in events] == sorted(each["time"] for each in events)
 
 
+@pytest.mark.slow
 def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> None:
     cursor = get(regions.clients[EU], EVENTS, after="latest").json()["cursor"]
     for region in (EU, US, AP):

@@ -21,6 +21,8 @@ from tests.support.nodes import running_node
 from tests.support.oci_client import push_blob
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def record_location(node: NodeProcess, digest: str, size: int, store: str) -> None:
     """Record in the log that `store` has the blob, and wait until this node has applied that."""
@@ -56,7 +58,6 @@ def test_member_serves_blobs_and_uploads_of_another_member(pair: ProcessCluster)
         assert (lost.status_code, lost.json()["errors"][0]["code"]) == (404, "BLOB_UPLOAD_UNKNOWN")
 
 
-@pytest.mark.slow
 def test_forwarded_upload_resumes_after_its_member_restarts(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
     with eu.client() as at_eu, us.client() as at_us:
@@ -69,7 +70,6 @@ def test_forwarded_upload_resumes_after_its_member_restarts(pair: ProcessCluster
         assert at_us.get(location).headers["range"] == "0-3"
 
 
-@pytest.mark.slow
 def test_standalone_node_does_not_listen_for_peers(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     with running_node(tmp_path, gateways=1, settings={"listen.peer_api": f"127.0.0.1:{port}"}) as node:

@@ -246,6 +246,7 @@ def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) 
                     assert pull_status(client, digest, "hr/payroll") == 200
 
 
+@pytest.mark.slow
 def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     eventually(eu.is_initialized)

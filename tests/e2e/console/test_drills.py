@@ -24,7 +24,7 @@ from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
 
 # The probes keep their rate regardless of the load, so a starved cluster never recovers.
-pytestmark = [pytest.mark.exclusive, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.exclusive, pytest.mark.timeout(300)]
 
 SRE = ("sam", "the password of sam")
 ADMIN = ("ada", "the password of ada")
@@ -135,7 +135,6 @@ def test_sre_starts_watches_and_stops_a_drill_in_the_region_that_it_isolates(
     assert [record["principal"] for record in records] == ["user:sam"]
 
 
-@pytest.mark.slow
 def test_completed_drill_shows_its_verdict_in_every_region(page: Page, cluster: ProcessCluster) -> None:
     review(page, cluster, "ap", 8)
     assert accessibility_problems(page) == []
@@ -150,21 +149,18 @@ def test_completed_drill_shows_its_verdict_in_every_region(page: Page, cluster: 
     assert accessibility_problems(page) == []
 
 
-@pytest.mark.slow
 def test_runner_survives_a_hung_process_on_its_own_member(cluster: ProcessCluster) -> None:
     response = post(cluster, "eu", SRE, scenario="hung-process", region="eu")
     assert response.is_success, response.text
     assert ended(cluster, response.json()["id"])["progress"]["report"]["errors"] == []
 
 
-@pytest.mark.slow
 def test_drill_needs_the_rights_of_its_user_and_the_confirmed_plan(cluster: ProcessCluster) -> None:
     assert "user:sam lacks the permission manage" in post(cluster, "eu", SRE, scenario="planned-failover").text
     assert "the plan has changed" in post(cluster, "eu", SRE, scenario="partition", plan_hash="0").text
     assert post(cluster, "eu", SRE, scenario="region-loss", region="majority").status_code == 400
 
 
-@pytest.mark.slow
 def test_one_of_several_racing_requests_starts_a_drill(cluster: ProcessCluster) -> None:
     with ThreadPoolExecutor(6) as pool:
         responses = list(pool.map(lambda via: post(cluster, via, SRE, scenario="slow-link"), [*REGION_NAMES] * 2))
@@ -174,7 +170,6 @@ def test_one_of_several_racing_requests_starts_a_drill(cluster: ProcessCluster) 
     assert ended(cluster, run_id)["state"] == "stopped"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["region-loss", "planned-failover"])
 def test_fault_or_drain_of_a_killed_runner_ends(cluster: ProcessCluster, scenario: str) -> None:
     run_id = start(cluster, scenario, "eu")
@@ -185,14 +180,12 @@ def test_fault_or_drain_of_a_killed_runner_ends(cluster: ProcessCluster, scenari
     assert (faults(cluster), call(cluster["us"], "GET", "/regions/eu/drain")["drained"]) == ([], False)
 
 
-@pytest.mark.slow
 def test_drill_is_interrupted_when_its_user_is_disabled(cluster: ProcessCluster) -> None:
     run_id = start(cluster, "region-loss", "ap", create_user(cluster["eu"], "eve", "admin"))
     apply(cluster["eu"], document("User", "eve", {"disabled": True}))
     assert (ended(cluster, run_id)["state"], faults(cluster)) == ("interrupted", [])
 
 
-@pytest.mark.slow
 def test_runner_reverts_its_fault_and_exits_when_its_gateway_dies(cluster: ProcessCluster) -> None:
     run_id = start(cluster, "region-loss", "ap")
     (runner,) = runners(cluster, "eu")
@@ -201,7 +194,6 @@ def test_runner_reverts_its_fault_and_exits_when_its_gateway_dies(cluster: Proce
     eventually(lambda: not procfs.is_alive(runner))
 
 
-@pytest.mark.slow
 def test_leader_ends_the_drill_of_a_machine_that_has_died(cluster: ProcessCluster) -> None:
     run_id = start(cluster, "store-outage", "ap")
     (runner,) = runners(cluster, "eu")

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Page, Request, expect
 
 from chaos.harness.access import RBAC, create_robot, create_user
 from chaos.harness.cluster import ProcessCluster
 from tests.e2e.console.conftest import Site, button, image, submit
 from tests.support.nodes import running_cluster
+
+pytestmark = pytest.mark.slow
 
 ONE_BATCH_PER_REQUEST = """
 from consensus.state.repositories import deletion as batches

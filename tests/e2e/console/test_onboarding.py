@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import Locator, Page, expect
 
 from tests.e2e.console.conftest import NARROW, WIDE, accessibility_problems, log_in, submit
@@ -14,6 +15,8 @@ from tests.support.cli import succeeds
 from tests.support.identity.onboarding import HOST, Company, Credentials
 from tests.support.identity.onboarding import company as company
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 
 def follow(page: Page, name: str) -> None:

@@ -109,6 +109,7 @@ def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: P
     assert [us.count_events(f"fault_{kind}") for kind in ("injected", "cleared", "expired")] == [3, 1, 1]
 
 
+@pytest.mark.slow
 def test_region_leaves_clients_unanswered_until_the_fault_is_cleared(cluster: ProcessCluster) -> None:
     us = cluster["us"]
     push(us, "v1")
@@ -122,6 +123,7 @@ def test_region_leaves_clients_unanswered_until_the_fault_is_cleared(cluster: Pr
     assert status(us, MANIFEST) == 200
 
 
+@pytest.mark.slow
 def test_region_with_a_full_disk_refuses_uploads_and_leaves_dns_but_serves_pulls(cluster: ProcessCluster) -> None:
     us = cluster["us"]
     push(us, "v1")
@@ -137,6 +139,7 @@ def test_region_with_a_full_disk_refuses_uploads_and_leaves_dns_but_serves_pulls
     eventually(lambda: status(us, "/healthz") == 200)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("process", ["replicator", "maintenance"])
 def test_stopped_process_continues_when_the_fault_is_cleared_or_expires(cluster: ProcessCluster, process: str) -> None:
     def hang(seconds: float) -> None:
@@ -161,6 +164,7 @@ def test_stopped_process_continues_when_the_fault_is_cleared_or_expires(cluster:
     assert us.pids_of(process) == [pid]  # The supervisor has not had to replace it.
 
 
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_delay_slows_log_entries_and_peer_calls(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
@@ -172,6 +176,7 @@ def test_delay_slows_log_entries_and_peer_calls(cluster: ProcessCluster) -> None
     assert ap.api("/cluster/leader", {"member": "eu"}).raise_for_status().elapsed.total_seconds() >= 0.3
 
 
+@pytest.mark.slow
 def test_concurrent_requests_leave_at_most_one_region_with_a_fault(cluster: ProcessCluster) -> None:
     with ThreadPoolExecutor() as pool:
         responses = list(pool.map(lambda name: inject(cluster[name], name, "refuse-clients"), ("eu", "ap")))
@@ -180,6 +185,7 @@ def test_concurrent_requests_leave_at_most_one_region_with_a_fault(cluster: Proc
     assert len(faults) <= 1
 
 
+@pytest.mark.slow
 def test_fault_needs_another_region_that_is_not_drained(cluster: ProcessCluster) -> None:
     eu = cluster["eu"]
     try:
@@ -191,6 +197,7 @@ def test_fault_needs_another_region_that_is_not_drained(cluster: ProcessCluster)
             eu.api(f"/regions/{region}/drain", method="DELETE").raise_for_status()
 
 
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_faults_and_drains_together_leave_a_quorum_and_a_healthy_region(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]

@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
 from chaos.harness.cluster import ProcessCluster
 from chaos.harness.faketime import FakeClock
 from tests.support.partial_failures import monitored_cluster
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 DAY = 86_400
 

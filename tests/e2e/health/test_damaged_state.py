@@ -142,6 +142,7 @@ def test_flipped_bit_zeroed_page_and_corrupt_log(tmp_path: Path) -> None:
         survive_corrupt_log(monitored, flipped)
 
 
+@pytest.mark.slow
 def test_standalone_node_serves_what_is_intact_and_names_the_cure(tmp_path: Path) -> None:
     with running_node(tmp_path / "node") as node:
         flipped = push(node, "flipped")

@@ -126,6 +126,7 @@ def test_one_disk_and_then_every_disk_is_full(regions: MonitoredCluster, volumes
     regions.wait_for_alert("MeridianDiskFull")
 
 
+@pytest.mark.slow
 def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(
     tmp_path: Path, volumes: dict[str, Volume]
 ) -> None:

@@ -21,6 +21,8 @@ from tests.support.oci_client import push_image
 from tests.support.partial_failures import AGREEMENT_SECONDS, monitored_cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 REPLACEMENT_SECONDS = 30.0
 
 
@@ -155,7 +157,6 @@ if "node.supervisor.forkserver" in sys.orig_argv:
 """
 
 
-@pytest.mark.slow
 def test_hung_raft_thread_hung_apply_thread_and_paused_node(tmp_path: Path) -> None:
     hangs = {
         "eu": {"module": "consensus.raft.node", "owner": "RaftNode", "method": "step"},

@@ -24,11 +24,11 @@ from node.registry.remote.failover import HEDGE_SECONDS
 from tests.support.content import MIB
 from tests.support.nodes import blobs_at, replication_status, wait_until_ready
 from tests.support.partial_failures import Image, MonitoredCluster, RequestFailed, monitored_cluster
-from tests.support.storage.buckets import BUCKET, node_settings, settings, with_bucket
+from tests.support.storage.buckets import BUCKET, node_settings, settings, wait_until_writable, with_bucket
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 
 def push_images(regions: MonitoredCluster) -> list[Image]:
@@ -133,6 +133,7 @@ def test_bucket_hangs_and_then_dies(tmp_path: Path) -> None:
             with pytest.raises(ServerFailed):
                 servers.close()
             servers.enter_context(seaweed_server(tmp_path / "s3", port=httpx.URL(server.endpoint).port or 0))
+            wait_until_writable(server)
 
         with monitored_cluster(tmp_path, settings={"eu": node_settings(settings(server))}) as regions:
             images = push_images(regions)
@@ -140,7 +141,6 @@ def test_bucket_hangs_and_then_dies(tmp_path: Path) -> None:
             check_outage(regions, images, killed(), f"the bucket {BUCKET}", "Connection refused")
 
 
-@pytest.mark.slow
 def test_bucket_is_very_slow_and_the_node_restarts(tmp_path: Path, s3_server: SeaweedServer) -> None:
     with faulty_s3_proxy(s3_server.endpoint) as proxy:
 
@@ -159,7 +159,6 @@ def test_bucket_is_very_slow_and_the_node_restarts(tmp_path: Path, s3_server: Se
             regions.wait_for_recovery("eu")
 
 
-@pytest.mark.slow
 def test_client_is_not_redirected_to_a_bucket_that_has_just_failed(tmp_path: Path, s3_server: SeaweedServer) -> None:
     with faulty_s3_proxy(s3_server.endpoint) as proxy:
         config = settings(s3_server, f"{entropy.token_bytes(8).hex()}/", proxy.endpoint)
@@ -176,7 +175,6 @@ def test_client_is_not_redirected_to_a_bucket_that_has_just_failed(tmp_path: Pat
                 assert (response.status_code, response.content) == (200, content)
 
 
-@pytest.mark.slow
 def test_disk_hangs_and_then_fails(tmp_path: Path) -> None:
     if missing := fuse_unavailable_reason():
         pytest.skip(f"no lossy file system: {missing}")
@@ -199,7 +197,6 @@ def test_disk_hangs_and_then_fails(tmp_path: Path) -> None:
             regions.wait_for_recovery("eu")
 
 
-@pytest.mark.slow
 def test_replicator_stops_in_the_middle_of_a_response(tmp_path: Path) -> None:
     with monitored_cluster(tmp_path) as regions:
         image = regions.push("us", "team/app", 8 * MIB)

@@ -96,6 +96,7 @@ def check_signatures_verify(node: NodeProcess, target: str, directory: Path, **c
         eventually(lambda: workspace.run_unchecked(*verify).returncode == 0)  # noqa: B023
 
 
+@pytest.mark.slow
 def test_cosign_verifies_in_distribution_and_the_command_shows_the_mirrors(tmp_path: Path) -> None:
     with (
         running_node(tmp_path / "node", gateways=1, settings=LOOPBACK) as node,
@@ -190,6 +191,7 @@ def test_another_member_of_the_region_takes_over(tmp_path: Path, zot: str) -> No
         eventually(lambda: status(node, "pair").get("member") == "eu-1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [pytest.param("", marks=pytest.mark.slow), "copies"])
 def test_two_registries_that_mirror_to_each_other_do_not_loop(tmp_path: Path, prefix: str) -> None:
     with (

@@ -129,6 +129,7 @@ def test_no_reader_sees_half_of_a_promotion(regions: IsolatedRegions) -> None:
         assert len({*numbers}) > 5
 
 
+@pytest.mark.slow
 def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegions) -> None:
     eu, us, ap = regions.nodes
     layers = [push_layers(regions.clients[EU], f"v{n}", noise(5000, n), repository="build/app") for n in range(2)]

@@ -69,6 +69,7 @@ def test_last_pull_rule_sees_other_regions_and_waits_for_a_lost_one(cluster: Pro
     assert preview(eu, repository)["used"]["last_pulled"] == rows["used"]["last_pulled"]  # It has survived the kill.
 
 
+@pytest.mark.slow
 def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: ProcessCluster, tmp_path: Path) -> None:
     node = cluster["us-1"]
     with node.client() as client:
@@ -92,6 +93,7 @@ def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: Pro
     assert undone == "restored 11 tags and 11 manifests\n"
 
 
+@pytest.mark.slow
 def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, tmp_path: Path) -> None:
     secret, nodes = noise(LAYER_BYTES, "secret"), [*cluster.nodes.values()]
     with nodes[0].client() as client:
@@ -105,6 +107,7 @@ def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, 
     eventually(lambda: not any(digest_of(secret) in blobs_at(node) for node in nodes))
 
 
+@pytest.mark.slow
 def test_pin_and_preview_commands(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1) as node, node.client() as client:
         run = partial(succeeds, tmp_path, **environment(node))

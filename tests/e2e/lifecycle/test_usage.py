@@ -7,6 +7,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from chaos.harness import oci
 from chaos.harness.images import digest_of
 from tests.support.cli import meridian
@@ -15,6 +17,8 @@ from tests.support.management import document
 from tests.support.oci_client import push_blob, push_layers, retry_on_503, send_with_retries
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 PULLS = {EU: 100, US: 150, AP: 50}
 

@@ -51,6 +51,7 @@ def verified(*receivers: WebhookReceiver) -> list[dict[str, Any]]:
     return [*events.values()]
 
 
+@pytest.mark.slow
 def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: ProcessCluster) -> None:
     node, tags = cluster["eu"], [f"v{number}" for number in range(5)]
     with running_receiver() as slow, running_receiver() as fast:
@@ -68,6 +69,7 @@ def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: Process
         eventually(lambda: [each["data"]["tag"] for each in verified(slow)] == tags)
 
 
+@pytest.mark.slow
 def test_image_is_reported_once_per_region_after_its_blobs_arrive(cluster: ProcessCluster) -> None:
     set_policy(cluster["eu"], rules=[{"name": "ship", "repositories": ["ship"], "regions": ["us"]}])
     cluster["eu"].apply({"kind": "CopyRule", "name": "ship", "spec": {"repositories": ["ship"], "copies": 1}})

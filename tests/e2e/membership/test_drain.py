@@ -20,6 +20,8 @@ from tests.support.oci_client import push_layers, stream_blob
 from tests.support.runbooks import runbook
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MEMBERS = ("eu-1", "us-1", "ap-1")
 
 
@@ -91,7 +93,6 @@ def test_drained_region_serves_its_clients_and_can_then_be_stopped(cluster: Proc
         assert not json.loads(meridian(*book.arguments("region undrain"), "--json", cwd=us.directory).stdout)["drained"]
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_last_region_is_refused_in_a_race_and_drains_expire(cluster: ProcessCluster) -> None:
     def drain(name: str) -> int:
@@ -109,7 +110,6 @@ def test_last_region_is_refused_in_a_race_and_drains_expire(cluster: ProcessClus
     assert {*map(health, cluster.nodes.values())} == {200}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.raft_only
 def test_health_is_steady_through_an_election_and_fails_without_a_quorum(cluster: ProcessCluster) -> None:

@@ -99,6 +99,7 @@ def test_wiped_bootstrap_node_waits_for_its_peers_and_replaces_its_member(cluste
     assert eu.count_events("cluster_created") == 1
 
 
+@pytest.mark.slow
 def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tmp_path: Path) -> None:
     with running_cluster(tmp_path, "eu", gateways=1, relayed=()) as cluster:
         eu = cluster["eu"]
@@ -138,6 +139,7 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         assert eu.count_events("cluster_created") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.raft_only
 def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_path: Path) -> None:
     with running_cluster(tmp_path, "eu", "us", gateways=1, relayed=()) as cluster:
@@ -169,6 +171,7 @@ def test_voters_that_the_bootstrap_node_does_not_list_never_become_a_quorum(tmp_
         assert "eu has cluster.bootstrap and does not list ap, sa" in eu.log_tail()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--force"], pytest.param([], marks=pytest.mark.slow)], ids=["forced", "graceful"])
 def test_list_of_a_removed_bootstrap_node_applies_until_it_is_forgotten(
     cluster: ProcessCluster, options: list[str]

@@ -18,7 +18,7 @@ from tests.support.nodes import running_cluster, wait_until_ready
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 MEMBERS = ("eu", "us", "ap")
 REPOSITORY = "durable/app"
@@ -70,7 +70,6 @@ def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salv
     assert "no event in common" in refusal
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_removed", [False, True], ids=["member", "removed"])
 def test_node_that_joined_the_second_cluster_rejoins_the_original(cluster: ProcessCluster, is_removed: bool) -> None:
     eu, us, ap = cluster.nodes.values()

@@ -107,6 +107,7 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         eventually(lambda: "OWNER" in bucket.objects())
 
 
+@pytest.mark.slow
 def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> None:
     with unattended_nodes(tmp_path, {"eu": {}}) as (node,):
         digest = push(node, b"layer")

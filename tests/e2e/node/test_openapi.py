@@ -460,6 +460,7 @@ def check_membership_operations(call: ValidatingClient, pair: ProcessCluster) ->
     assert call(f"POST {MEMBER}/removal", 200, {"force": True}, member="eu")["removed"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_every_operation_of_a_cluster_responds_as_documented(pair: ProcessCluster) -> None:
     with pair["eu"].client() as client:

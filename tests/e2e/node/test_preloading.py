@@ -23,6 +23,8 @@ from tests.support.nodes import running_cluster, running_node
 from tests.support.oci_client import push_image
 from tests.support.storage.buckets import node_settings, settings
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 PACKAGES = ("consensus", "replication", "node", "pysyncobj")
 

@@ -14,6 +14,8 @@ from tests.support.nodes import running_node
 from tests.support.oci_client import push_image
 from tests.support.upgrade.source_tree import copy_sources, run
 
+pytestmark = pytest.mark.slow
+
 URL = "https://example.invalid"
 
 

@@ -157,6 +157,7 @@ async def test_no_attack_hides_a_request_or_affects_the_next_client(setup: str, 
     assert {name: effect for name, effect in effects.items() if effect} == {}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setup", "ignored_header", "attack"),
     [
@@ -186,6 +187,7 @@ async def test_server_that_ignores_a_framing_header_is_detected(
     assert SMUGGLED in effects
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setup", ["nginx", "haproxy-h2"])
 @on_uvloop
 async def test_server_that_leaves_a_response_for_the_next_client_is_detected(

@@ -148,6 +148,7 @@ def test_node_started_during_s3_outage_serves_manifests(
                 assert pull(client, digest).content == b"content"
 
 
+@pytest.mark.slow
 def test_pulls_are_redirected_to_the_bucket_when_enabled(tmp_path: Path, s3_config: S3Config) -> None:
     public = s3_config.endpoint.replace("127.0.0.1", "localhost")
     redirecting = msgspec.structs.replace(s3_config, redirects=True, public_endpoint=public)
@@ -163,6 +164,7 @@ def test_pulls_are_redirected_to_the_bucket_when_enabled(tmp_path: Path, s3_conf
         assert pull(client, digest_of(b"absent")).status_code == 404
 
 
+@pytest.mark.slow
 def test_cloudfront_redirect_is_signed_with_a_canned_policy(tmp_path: Path, s3_config: S3Config) -> None:
     key, file = rsa.generate_private_key(65537, 2048), tmp_path / "cloudfront.pem"
     cdn = {"s3.redirects": True, "s3.public_endpoint": "https://cdn.example/"}

@@ -72,6 +72,7 @@ def clean_exit_reason(node: NodeProcess) -> str:
     return reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "source", "reason"),
     [
@@ -94,6 +95,7 @@ def test_command_reports_a_broken_library_in_one_line(tmp_path: Path, modules: P
     assert MISSING_LIBRARY in fails(tmp_path, 1, "serve")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "reason"),
     [
@@ -122,12 +124,14 @@ def test_unusable_data_ends_the_node(tmp_path: Path, file: str, reason: str) -> 
         assert (reason in logged, str(data) in logged) == (True, True), logged
 
 
+@pytest.mark.slow
 def test_hanging_processes_end_the_node_after_the_timeout(tmp_path: Path, modules: Path) -> None:
     inject(modules, "signal.signal(signal.SIGTERM, signal.SIG_IGN); signal.pause()")
     with starting_node(tmp_path, {"supervisor.start_timeout_seconds": 2}) as node:
         assert "gateway-1 did not start within supervisor.start_timeout_seconds" in clean_exit_reason(node)
 
 
+@pytest.mark.slow
 def test_node_survives_one_crash_of_each_process_and_broken_maintenance(tmp_path: Path, modules: Path) -> None:
     marker = f"{str(modules)!r} + '/' + name"
     inject(modules, f"if name == 'maintenance' or not os.path.exists({marker}): open({marker}, 'w'); os._exit(3)")
@@ -139,6 +143,7 @@ def test_node_survives_one_crash_of_each_process_and_broken_maintenance(tmp_path
         assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_member_outlasts_a_missing_quorum_and_refuses_clients_without_gateways(tmp_path: Path) -> None:
     settings = {**TEST_SETTINGS, **QUICK_RETRIES, "node.gateways": 1}
     with loopback_cluster(tmp_path, ("eu", "us"), settings, relayed=(), prefix=KILL_ON_PARENT_EXIT) as cluster:
@@ -168,6 +173,7 @@ def test_member_outlasts_a_missing_quorum_and_refuses_clients_without_gateways(t
             assert {client.get("/v2/", headers={"connection": "close"}).status_code for _ in range(20)} == {200}
 
 
+@pytest.mark.slow
 def test_admin_address_is_refused_while_the_code_is_loading(tmp_path: Path, modules: Path) -> None:
     (modules / "uvloop.py").write_text("import signal\nprint('importing', flush=True)\nsignal.pause()")
     with starting_node(tmp_path) as node:
@@ -176,6 +182,7 @@ def test_admin_address_is_refused_while_the_code_is_loading(tmp_path: Path, modu
         assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_node_with_data_keeps_running_without_its_metadata_server(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1, settings=QUICK_RETRIES) as node:
         with node.client() as client:

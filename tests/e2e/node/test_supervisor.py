@@ -72,6 +72,7 @@ def test_reads_continue_and_writes_wait_while_metadata_server_restarts(node: Nod
         assert client.get("/v2/team/app/tags/list").json()["tags"] == ["v1", "v2"]
 
 
+@pytest.mark.slow
 def test_reads_continue_when_metadata_server_cannot_start(node: NodeProcess) -> None:
     with node.client() as client:
         manifest = push_image(client, "v1")
@@ -124,6 +125,7 @@ def test_reads_are_refused_until_the_log_is_replayed(node: NodeProcess) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_children_die_with_the_supervisor_and_node_restarts(node: NodeProcess) -> None:
     with node.client() as client:
         manifest = push_image(client, "v1")
@@ -140,6 +142,7 @@ def test_children_die_with_the_supervisor_and_node_restarts(node: NodeProcess) -
         push_image(client, "v2")
 
 
+@pytest.mark.slow
 def test_download_in_progress_survives_sigterm(node: NodeProcess) -> None:
     content = os.urandom(1024) * 32 * 1024
     with node.client() as client:
@@ -167,6 +170,7 @@ def _accepts(address: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_download_is_aborted_after_the_drain_timeout(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1) as node:
         node.configure({"supervisor.drain_seconds": 0.5})
@@ -245,6 +249,7 @@ def test_reload_under_load_loses_no_request(node: NodeProcess) -> None:
     assert node.stop() == 0
 
 
+@pytest.mark.slow
 def test_reload_with_invalid_configuration_changes_nothing(node: NodeProcess) -> None:
     before = set(node.pids()[1:])
     node.configure({"limits.url_bites": 7})
@@ -257,6 +262,7 @@ def test_reload_with_invalid_configuration_changes_nothing(node: NodeProcess) ->
         push_image(client, "v1")
 
 
+@pytest.mark.slow
 def test_reload_keeps_old_gateways_if_new_ones_fail(node: NodeProcess) -> None:
     before = set(node.pids()[1:])
     identity = node.data_dir / "identity"
@@ -269,6 +275,7 @@ def test_reload_keeps_old_gateways_if_new_ones_fail(node: NodeProcess) -> None:
         push_image(client, "v1")
 
 
+@pytest.mark.slow
 def test_reload_reports_and_ignores_keys_that_need_a_restart(node: NodeProcess) -> None:
     node.configure({"listen.address": "127.0.0.1:1"})
     node.signal(signal.SIGHUP)

@@ -54,6 +54,7 @@ def test_reload_picks_up_a_renewed_certificate(node: NodeProcess, tmp_path: Path
         push_image(client, "v1")
 
 
+@pytest.mark.slow
 def test_reload_with_missing_certificate_changes_nothing(node: NodeProcess) -> None:
     before = set(node.pids()[1:])
     enable_tls(node)
@@ -62,6 +63,7 @@ def test_reload_with_missing_certificate_changes_nothing(node: NodeProcess) -> N
     assert set(node.pids()[1:]) == before
 
 
+@pytest.mark.slow
 def test_node_does_not_start_with_missing_certificate(tmp_path: Path) -> None:
     result = meridian("serve", cwd=tmp_path, MERIDIAN_LISTEN_TLS_CERTIFICATE="c.pem", MERIDIAN_LISTEN_TLS_KEY="k.pem")
     assert result.returncode == 1

@@ -18,6 +18,8 @@ from tests.support.nodes import replication_status, running_cluster, set_policy
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class TracedCluster:

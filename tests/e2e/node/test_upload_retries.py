@@ -20,7 +20,7 @@ from tests.support.nodes import running_node
 from tests.support.storage.buckets import PART_BYTES, node_settings, settings
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(300)  # The timeout allows for a busy machine.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # The timeout allows for a busy machine.
 
 
 @pytest.fixture(scope="module")

@@ -109,6 +109,7 @@ def test_blocked_image_is_signed_and_admitted(registry: SigningRegistry, form: s
     assert verified["critical"]["image"]["docker-manifest-digest"] == image.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMATS)
 def test_wrong_key_and_attestation_do_not_admit(registry: SigningRegistry, form: str) -> None:
     registry.push(repository := f"prod/wrong-{form}")
@@ -118,6 +119,7 @@ def test_wrong_key_and_attestation_do_not_admit(registry: SigningRegistry, form:
     assert "an attestation from a trusted signer, but no signature" in registry.refusal(repository)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMATS)
 def test_transplanted_signature_does_not_admit(registry: SigningRegistry, form: str) -> None:
     signed, client = registry.push(repository := f"prod/transplant-{form}"), registry.signer

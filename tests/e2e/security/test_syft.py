@@ -8,6 +8,8 @@ from tests.clients.workspace import find_program
 from tests.support.security.catalog import catalog
 from tests.support.security.layers import Files, jar, layer
 
+pytestmark = pytest.mark.slow
+
 
 def test_syft_ignores_configuration_in_the_layer_and_knows_spring(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(Path(find_program("syft")).parent))

@@ -18,6 +18,8 @@ from tests.support.outbound.proxy import PASSWORD, ForwardProxy, serving, use_tl
 from tests.support.security.images import Pushable
 from tests.support.security.remote import push
 
+pytestmark = pytest.mark.slow
+
 
 class _RedirectingRegistry(ThreadingHTTPServer):
     """A registry with the image app:v1, whose blobs are on another host."""

@@ -81,6 +81,7 @@ def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, o
     assert origin.proxy.count("GET", "/manifests/") == 1
 
 
+@pytest.mark.slow
 def test_response_survives_a_late_reply_of_the_fetching_member(regions: IsolatedRegions, origin: Origin) -> None:
     origin.apply(regions.nodes[EU], regions=["ap"], timeout_seconds=60)
     layer = origin.publish("v1", new_image(4 * MIB)).blobs[1]
@@ -97,6 +98,7 @@ def test_response_survives_a_late_reply_of_the_fetching_member(regions: Isolated
         assert digest_of(start + b"".join(chunks)) == digest_of(layer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("product", ["distribution", pytest.param("zot", marks=pytest.mark.slow)])
 def test_containerd_podman_and_crane_pull_through(
     regions: IsolatedRegions, workspace: Workspace, ctr: Ctr, product: str, tmp_path: Path
@@ -153,6 +155,7 @@ def injected(node: NodeProcess, fault_type: FaultType) -> Iterator[None]:
         file.write(None)
 
 
+@pytest.mark.slow
 def test_another_member_fetches_while_the_store_of_the_first_fails(regions: IsolatedRegions, origin: Origin) -> None:
     ap = regions.nodes[AP]
     origin.apply(regions.nodes[EU], regions=["ap", "us"])

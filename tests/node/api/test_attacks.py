@@ -24,6 +24,8 @@ from tests.support.gateway.node import image, index
 from tests.support.identity.issuer import encode_segment, new_key, running_issuer
 from tests.support.management import document
 
+pytestmark = pytest.mark.e2e
+
 MANIFEST = "/v2/a/manifests/v1"
 LAYER = digest_of(b"layer a")
 PULLS = (("GET", MANIFEST), ("HEAD", MANIFEST), ("GET", f"/v2/a/blobs/{LAYER}"))

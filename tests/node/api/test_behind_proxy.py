@@ -25,6 +25,8 @@ from tests.support.http_server import RawHttpClient, RawResponse
 from tests.support.management import ManagedNode, managed_node
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 PROXY, ALICE, BOB = "127.0.0.1", "192.0.2.1", "192.0.2.2"
 ORIGIN = "https://ui.example.com"
 UPLOADS = "/v2/a/blobs/uploads/"

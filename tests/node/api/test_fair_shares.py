@@ -27,6 +27,8 @@ from tests.support.access import Credentials, SecuredNode, headers_of, secured_n
 from tests.support.management import document
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 TAGS = {"tag": [f"t{number}" for number in range(100)]}
 
 

@@ -33,6 +33,8 @@ from tests.support.access import (
 from tests.support.management import document
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 MANIFEST = "/v2/a/manifests/v1"
 TAGS = "/v2/a/tags/list"
 TOKEN = "/token?service=meridian&scope=repository%3Aa%3Apull"

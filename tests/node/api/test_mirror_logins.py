@@ -15,6 +15,8 @@ from node.telemetry.audit import AuditType
 from tests.support.access import Credentials, SecuredNode, set_throttle_clock
 from tests.support.management import document
 
+pytestmark = pytest.mark.e2e
+
 SCOPE = "repository:library/alpine:pull"
 HUB_PASSWORD = "a password of Docker Hub"
 HUB_TOKEN = "dckr_pat_a-token-of-docker-hub"

@@ -21,7 +21,7 @@ from node.features.loaded import OPERATIONS
 from node.management.operation import Operation
 from tests.support.access import SecuredNode, Sender, headers_of
 
-pytestmark = pytest.mark.usefixtures("quick_usage_reports")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_usage_reports")]
 
 ROLES = ("reader", "writer", "maintainer", "auditor", "admin")
 ALL, OWN, OTHER = "**", "team/**", "other/**"  # Every request is about the repository team/app.

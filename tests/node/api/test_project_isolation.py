@@ -28,7 +28,7 @@ from node.management.operation import Operation
 from tests.support.access import SecuredNode, headers_of, secured_node
 from tests.support.management import Json, document
 
-pytestmark = pytest.mark.usefixtures("quick_usage_reports")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_usage_reports")]
 
 OWN, VICTIM, ABSENT = "team", "team-victim", "team-absent"  # The maintainer's project is a prefix of the others.
 HIDDEN = "confidential"  # It is in the victim's names and texts, and in no request.

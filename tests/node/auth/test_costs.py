@@ -18,6 +18,8 @@ from node.runtime import pacing
 from tests.support.access import SecuredNode, headers_of
 from tests.support.management import Json, document
 
+pytestmark = pytest.mark.e2e
+
 LONG_GLOB = f"team/{'*a' * 100}z"
 LONG_TAG_GLOB = "*a" * 60
 NAMES = [f"team/{'a' * 230}{number}" for number in range(12)]

@@ -12,6 +12,7 @@ from consensus.model import globs
 from node.access import Action
 from node.auth.kinds import BUILT_IN_ROLES, Role, RoleBinding
 from node.auth.rules import ANONYMOUS_ACTIONS, BINDINGS, PROJECTS, Policy, Rule, decode_roles
+from tests.support.seeds import examples
 
 SEGMENTS = ("a", "b", "ab")
 NAMES = ["/".join(parts) for depth in (1, 2, 3) for parts in itertools.product(SEGMENTS, repeat=depth)]
@@ -20,7 +21,7 @@ GLOBS = st.lists(
 ).map("/".join)
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.lists(GLOBS, min_size=1, max_size=2), GLOBS)
 @example(["a/*"], "a/**")
 @example(["a/**"], "a**")
@@ -86,7 +87,7 @@ BINDING_SPECS = st.builds(
 )
 
 
-@settings(max_examples=200)
+@settings(max_examples=examples(200))
 @given(st.lists(BINDING_SPECS, max_size=5), st.lists(GLOBS, max_size=4))
 def test_indexed_decisions_equal_a_scan_of_all_rules(bindings: list[RoleBinding], glob_targets: list[str]) -> None:
     rows = [("RoleBinding", str(number), msgspec.json.encode(binding)) for number, binding in enumerate(bindings)]

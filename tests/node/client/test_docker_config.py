@@ -128,6 +128,7 @@ def test_an_unusable_file_is_reported(
     assert (reason in warning, str(config) in warning, "the secret" in warning) == (True, True, False)
 
 
+@pytest.mark.e2e
 async def test_commands_use_the_login_of_docker(terminal: Terminal, config: Path) -> None:
     await terminal.node.admin.node.push_image("app", "v1")
     name, key = await terminal.node.robot("ci", "writer")

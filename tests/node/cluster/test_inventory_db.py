@@ -20,6 +20,8 @@ from replication.peers.directory import PeerProtocolError
 from replication.peers.inventory import InventoryCursor, InventoryPage
 from tests.support.seeds import examples
 
+pytestmark = pytest.mark.e2e
+
 STORE, OTHER = StoreId("a" * 32), StoreId("b" * 32)
 
 

@@ -22,6 +22,8 @@ from tests.support.storage.file_stores import add_blob
 from tests.support.storage.histories import CONTENTS, random_history
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FilesystemStore]:
@@ -30,6 +32,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Filesyste
         yield opened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "max_changed_blobs"), [(0, 10_000), (1, 10_000), (2, 1)])
 async def test_random_histories(
     tmp_path: Path, store: FilesystemStore, monkeypatch: pytest.MonkeyPatch, seed: int, max_changed_blobs: int

@@ -25,6 +25,7 @@ from node.config.loader import (
     section_types,
 )
 from node.config.schema import Config, HttpConfig
+from tests.support.seeds import examples
 
 
 @pytest.fixture
@@ -283,7 +284,7 @@ def test_every_key_has_a_description_and_accepted_values() -> None:
 KEYS = [(section, key) for section, kind in section_types().items() for key in key_types(kind)]
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100))
 @given(st.sampled_from(KEYS), st.text() | st.integers() | st.floats() | st.booleans() | st.none() | st.lists(st.text()))
 def test_any_value_is_accepted_or_rejected_with_its_key(setting: tuple[str, str], value: Any) -> None:
     section, key = setting

@@ -8,6 +8,8 @@ from importlib.metadata import files
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from node.console.fields import fields_of
 from node.console.forms import spec_from
 from node.features.loaded import KINDS
@@ -16,6 +18,8 @@ from node.resources.kinds import ResourceKind
 from tests.support.console.client import Browser, Document
 from tests.support.management import Json, document, managed_node
 from tests.support.security.signing import SigningKey
+
+pytestmark = pytest.mark.e2e
 
 URL = "https://id.example"
 SECRET = "/the-stored-secret-value"

@@ -14,6 +14,8 @@ from tests.support.access import Credentials, SecuredNode
 from tests.support.console.client import Browser, Document, console_node
 from tests.support.management import document
 
+pytestmark = pytest.mark.e2e
+
 IMAGE, PASSWORD = "/ui/images/team/app:v1", "another long password"
 
 

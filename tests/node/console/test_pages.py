@@ -61,6 +61,7 @@ async def create_reader(node: SecuredNode) -> Browser:
     return await Browser(node).log_in(credentials)
 
 
+@pytest.mark.e2e
 async def test_hidden_repositories_change_no_page_of_a_reader(secured: SecuredNode) -> None:
     push, hidden = secured.admin.node.push_image, ["secret/app", "team/secret"]
     digest = await push("team/app", "v1")
@@ -101,6 +102,7 @@ async def test_a_reader_can_change_nothing(secured: SecuredNode) -> None:
     assert secured.services.state.applied() == applied
 
 
+@pytest.mark.e2e
 @pytest.mark.usefixtures("cheap_passwords")
 async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
     pairs, layer = {SCRIPT: SCRIPT}, build_layer({"a": b"a"})
@@ -143,6 +145,7 @@ async def test_stored_script_is_shown_as_text(data_dir: Path) -> None:
         assert not await node.admin.items("/users")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("odd", [SCRIPT, "\0\r\n\u202e😀%ff../{kind}*[", "9" * 18], ids=["script", "control", "number"])
 async def test_odd_parameters_are_refused_or_escaped(secured: SecuredNode, admin: Browser, odd: str) -> None:
     await secured.admin.node.push_image("team/app", "v1")
@@ -165,6 +168,7 @@ async def test_odd_parameters_are_refused_or_escaped(secured: SecuredNode, admin
     assert (await admin.get("/ui/access")).status_code == 200
 
 
+@pytest.mark.e2e
 async def test_odd_headers_cookies_and_bodies_cause_no_server_error(admin: Browser) -> None:
     token = admin.cookies["__Host-meridian_csrf"].encode()
     for path in paths("POST", name=["ci"]):

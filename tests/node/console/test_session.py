@@ -16,6 +16,8 @@ from tests.support.console.client import LIVE, ORIGIN, Browser, Document, consol
 from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.management import document, managed_node
 
+pytestmark = pytest.mark.e2e
+
 ACCESS = "__Host-meridian_access"
 
 

@@ -14,6 +14,8 @@ from tests.support.management import ManagedNode, document, managed_node
 from tests.support.security.signing import SigningKey
 from tests.support.toy_kinds import HOOK, TOY
 
+pytestmark = pytest.mark.e2e
+
 PUBLIC_KEY = SigningKey().public_pem
 TEAM, URL, SECRET = {"repositories": ["team/**", "a"]}, "https://id.example", "the stored secret value"
 SPECS: dict[str, dict[str, Any]] = {  # A kind that is not listed needs no fields.

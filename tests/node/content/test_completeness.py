@@ -17,6 +17,8 @@ from node.features.loaded import CONTROLLERS, OPERATIONS
 from tests.support.content_paths.table import WAYS
 from tests.support.project.sources import python_files, short_lived_syntax_trees
 
+pytestmark = pytest.mark.e2e
+
 # The entry points that neither return nor add a manifest or a blob. They handle names, results, settings or deletions.
 WITHOUT_CONTENT = """
     abort_migration anomalies apply_resources audit-checkpoints audit-event-export audit-expiry

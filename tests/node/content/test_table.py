@@ -21,6 +21,7 @@ RESTRICTIONS = {
 }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("check", [*CHECKS, "audit"])
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.use.__name__)
 async def test_way_meets_check(site: Site, way: Way, check: str) -> None:

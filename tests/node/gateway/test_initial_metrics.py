@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from consensus.version import RELEASE
@@ -32,6 +33,7 @@ def test_every_labelled_counter_and_histogram_has_initial_series() -> None:
     assert not labelled - initial_series().keys(), "add these to node/gateway/initial_metrics.py"
 
 
+@pytest.mark.e2e
 def test_first_scrape_has_every_counter_at_zero_and_no_removed_series(tmp_path: Path) -> None:
     variables = {**os.environ, "PROMETHEUS_MULTIPROC_DIR": str(tmp_path)}
     body = subprocess.check_output([sys.executable, "-c", PROGRAM], env=variables, text=True)

@@ -6,17 +6,21 @@ import gzip
 import json
 from pathlib import Path
 
+import pytest
+
 from node.local.artifacts import LAYER_TYPE, digest_of
 from node.local.samples import sample_repositories, sample_resources
 from tests.support.management import managed_node
 
 
+@pytest.mark.slow
 def test_content_is_the_same_in_every_run_and_stays_under_demo() -> None:
     repositories = sample_repositories()
     assert repositories == sample_repositories()
     assert all(name.startswith("demo/") for name in repositories)
 
 
+@pytest.mark.e2e
 def test_image_configs_describe_their_layers() -> None:
     pushed = [manifest for pushes in sample_repositories().values() for manifest, _ in pushes]
     manifests = [each for manifest in pushed for each in manifest.children or [manifest]]

@@ -194,6 +194,7 @@ class Crash(BaseException):
     """The process dies."""
 
 
+@pytest.mark.e2e
 async def test_repair_that_crashes_at_any_sync_can_be_repeated(
     members: Members, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -199,7 +199,8 @@ async def test_closing_the_client_fails_pending_and_later_calls(tmp_path: Path) 
 
 
 @on_uvloop
-async def test_calls_in_flight_are_bounded(tmp_path: Path) -> None:
+async def test_calls_in_flight_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rpc, "MAX_IN_FLIGHT", 20)
     release = asyncio.Event()
 
     async def wait() -> CommandResult:

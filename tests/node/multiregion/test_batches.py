@@ -23,6 +23,8 @@ from tests.support.gateway.replication import set_policy
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.mark.parametrize("serves_batches", [True, False], ids=["batch", "failed batch"])
 @on_uvloop

@@ -25,6 +25,8 @@ from tests.support.gateway.replication import blob_url, peer_api_client, peer_ro
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture(autouse=True)
 def fast_gossip(monkeypatch: pytest.MonkeyPatch) -> None:

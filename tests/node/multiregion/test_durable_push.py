@@ -36,6 +36,8 @@ from tests.support.gateway.replication import (
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 async def push_blobs(nodes: ThreeNodes, *contents: bytes) -> None:
     """Push the blobs to the first node, and record their location on the other nodes."""
@@ -361,6 +363,7 @@ async def test_slow_confirmations_are_reported_over_several_responses(
         assert answers > 1
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_concurrent_pushes_all_reach_three_regions(cluster: InProcessCluster) -> None:
     async with three_regions(cluster, durable(3, deadline_seconds=28)) as (eu, us, ap):

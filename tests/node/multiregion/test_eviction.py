@@ -21,6 +21,8 @@ from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessClus
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 SIZE = 1000
 
 

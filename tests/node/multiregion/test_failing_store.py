@@ -29,6 +29,8 @@ from tests.support.gateway.node import error_code, image
 from tests.support.gateway.replication import EMPTY, blob_url, durable, push_manifest, set_policy, three_regions
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 FAILED = Outcome("failed", "the disk cannot be read")
 LAYER = noise(2 * MIB, "layer")
 SMALL = noise(1000, "small")  # The fast path serves this one.

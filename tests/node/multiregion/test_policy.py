@@ -43,6 +43,8 @@ from tests.support.registries import Unconfirmed
 from tests.support.replication.fetching import until_idle
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 DENY_US = ReplicationPolicy(residency=(ResidencyRule(repositories=("team/*",), denied_regions=("us",)),))
 ALLOWED_REPOSITORY = "tools"
 
@@ -297,6 +299,7 @@ async def test_plan_reports_unsatisfiable_rules_and_unknown_regions(cluster: InP
         assert found["unsatisfiable_durability"] == [{"repositories": ["hr/*"], "copies": 2}]
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_policy_with_most_rules_and_patterns_can_be_applied_and_read(cluster: InProcessCluster) -> None:
     def patterns(kind: str, number: int) -> tuple[str, ...]:

@@ -30,7 +30,7 @@ from tests.support.gateway.replication import blob_url, peer_routes
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("fetch_whole_pieces", "no_hedging")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces", "no_hedging")]
 
 
 async def blob_requests(node: ClusterNode, at_least: int) -> list[RequestRecord]:
@@ -272,6 +272,7 @@ async def test_request_while_corrupt_download_is_deleted_gets_only_valid_bytes(
         assert (await us.client.get(url, headers={"range": "bytes=100-199"})).status_code == 503
 
 
+@pytest.mark.slow
 @on_uvloop
 @pytest.mark.parametrize("parts", ["none", "all", "last", "other-blob"])
 async def test_pull_succeeds_despite_invalid_part_digests(
@@ -295,6 +296,7 @@ async def test_pull_succeeds_despite_invalid_part_digests(
         assert ("part_digests_invalid" in caplog.text) == (parts != "none")
 
 
+@pytest.mark.slow
 @on_uvloop
 @pytest.mark.parametrize("size", [-1, 1, 100])
 async def test_source_reporting_wrong_size_is_skipped(cluster: InProcessCluster, size: int) -> None:

@@ -261,6 +261,7 @@ async def test_presence_query_is_split_into_batches(cluster: InProcessCluster, m
         assert "fetch failed once" in reasons[digest_of(layers[4])]
 
 
+@pytest.mark.e2e
 @on_uvloop
 async def test_lost_blobs_do_not_block_other_requested_fetches(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch

@@ -27,6 +27,8 @@ from tests.support.gateway.replication import blob_locations, copy_requests, set
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 OTHER = "hr/payroll"
 
 

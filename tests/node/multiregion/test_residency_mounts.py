@@ -20,6 +20,8 @@ from tests.support.gateway.replication import EMPTY, REPLICATION_PATH, managemen
 from tests.support.http_server import on_uvloop
 from tests.support.replication.fetching import until_idle
 
+pytestmark = pytest.mark.e2e
+
 SECRET = b"the payroll"
 DIGEST = digest_of(SECRET)
 POLICY = ReplicationPolicy(

@@ -18,7 +18,7 @@ from tests.support.gateway.replication import blob_url, peer_routes
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("fetch_whole_pieces")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_whole_pieces")]
 
 
 async def push_image(source: ClusterNode, target: ClusterNode, *contents: bytes) -> list[str]:

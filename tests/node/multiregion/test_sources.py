@@ -1,7 +1,7 @@
 """Tests of fetching from a source that stalls, disconnects or sends corrupt data, with or without a healthy source.
 
 The faults are injected at each of the offsets in a fixed list. The fast tier runs every fault and every offset at least
-once, and the chaos tier runs the remaining combinations.
+once, and the slow tier runs the remaining combinations.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.gateway.replication import blob_url
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("fetch_in_spans")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("fetch_in_spans")]
 
 PIECE = 256 * 1024
 SIZE = 6 * PIECE + 1313
@@ -52,7 +52,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 def fault_cases(faults: Sequence[Fault], offsets: dict[str, int], *, fast: int) -> list[Any]:
     """Return a test case for each fault at each offset.
 
-    The first `fast` cases on the diagonal of that table are in the fast tier. The others are in the chaos tier.
+    The first `fast` cases on the diagonal of that table are in the fast tier. The others are in the slow tier.
     """
     names = [*offsets]
     diagonal = {(faults[step % len(faults)], names[step % len(names)]) for step in range(fast)}

@@ -86,6 +86,7 @@ async def put(region: ClusterNode, layer: bytes, tag: str = "v1") -> httpx.Respo
     return await region.client.put(url, content=content, headers={"content-type": IMAGE_MANIFEST})
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
 async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProcessCluster) -> None:
@@ -114,6 +115,7 @@ async def test_chunked_upload_is_prefetched_without_blob_fetch(cluster: InProces
         assert (await put(eu, layer)).status_code == 201
 
 
+@pytest.mark.e2e
 @pytest.mark.usefixtures("no_hedging")
 @on_uvloop
 async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> None:
@@ -132,6 +134,7 @@ async def test_monolithic_upload_is_prefetched(cluster: InProcessCluster) -> Non
         assert bytes_sent(eu, "peer_blob") <= 5 * MIB
 
 
+@pytest.mark.e2e
 @on_uvloop
 async def test_distant_upload_is_prefetched_in_slices(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
@@ -146,6 +149,7 @@ async def test_distant_upload_is_prefetched_in_slices(
         assert prefetch_responses(eu)[0] == ledbat.MIN_SLICE_BYTES
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("copies", [1, 2])
 @on_uvloop
 async def test_upload_with_equal_requests_is_copied_as_its_digest_shows(cluster: InProcessCluster, copies: int) -> None:

@@ -27,6 +27,8 @@ from tests.support.gateway.replication import (
 from tests.support.http_server import RawHttpClient, on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @asynccontextmanager
 async def waiting_push(

@@ -38,6 +38,7 @@ async def list_buckets(url: str) -> None:
         await s3.list_buckets()
 
 
+@pytest.mark.e2e
 async def test_s3_verifies_certificates_behind_the_proxy(proxy: ForwardProxy, tmp_path: Path) -> None:
     server = FakeIssuer()
     server.responses["/"] = (200, b"<ListAllMyBucketsResult/>")

@@ -20,6 +20,8 @@ from node.outbound import Outbound, OutboundError, OutboundResponse
 from tests.support.identity.issuer import FakeIssuer
 from tests.support.outbound.proxy import PASSWORD, ForwardProxy, serving, use_tls
 
+pytestmark = pytest.mark.e2e
+
 Names = dict[str, list[str]]
 INTERNAL_HOSTS = (
     "10.0.0.1 10.0.0.1. 167772161 0xa000001 012.0.0.1 10.1 0xa.0.0.0x1 10.0.0.1.. %31%30.0.0.1 \uff11\uff10.0.0.1 0 "

@@ -25,6 +25,8 @@ from tests.support.consensus.large_manifests import (
 )
 from tests.support.gateway.node import STORE_ID, InProcessNode, error_code, in_process_node, index
 
+pytestmark = pytest.mark.e2e
+
 REPOSITORY = RepositoryName("a")
 
 
@@ -45,6 +47,7 @@ def referenced_blobs(node: InProcessNode, content: bytes) -> set[Digest]:
     return {digest for digest, _ in rows}
 
 
+@pytest.mark.slow
 async def test_image_with_most_layers_keeps_all_of_them(node: InProcessNode) -> None:
     content, count = numbered(IMAGE + b'"layers":[', SHA256, b"]}")
     blobs = (CONFIG, *numbered_digests(range(count)))
@@ -77,6 +80,7 @@ async def test_optional_blobs_are_kept_if_they_exist(node: InProcessNode) -> Non
     assert referenced_blobs(node, image_of(2500, WITH_URL)) == {CONFIG, *present[:-1]}
 
 
+@pytest.mark.slow
 async def test_index_with_most_children_keeps_the_last_one(data_dir: Path) -> None:
     async with in_process_node(data_dir, registry={"sparse_indexes": True}) as node:
         assert (await node.push_manifest("a", "child", b"x", media_type="text/plain")).status_code == 201

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from consensus.errors import LogFull
@@ -36,6 +37,7 @@ from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 from node.registry.manifest_push import ManifestPush
 from replication.stores import BlobReader
 from tests.support.content import single_chunk, typed_digest
+from tests.support.gateway.controllers import watching
 from tests.support.gateway.policy import replace_policy
 from tests.support.registries import (
     APP,
@@ -94,8 +96,8 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
         if isinstance(command, RecordBlobs):
             open_tasks.append(asyncio.create_task(registry.open_local(command.blobs[0].digest, "us")))
 
-    async with standalone_replica(tmp_path) as (replica, views):
-        registry = make_registry(InterferingChannel(replica, open_before_commit), views)
+    async with standalone_replica(tmp_path) as (replica, views), watching(replica, tmp_path / "state") as watch:
+        registry = make_registry(InterferingChannel(replica, open_before_commit), views, watch=watch)
         policy = ReplicationPolicy(residency=(ResidencyRule(repositories=("hr/*",), denied_regions=("us",)),))
         await Proposer(replica, "operator").propose(replace_policy(views, policy))
         for content in (b"free", b"denied"):
@@ -114,8 +116,9 @@ async def test_peer_request_waits_for_blob_that_is_about_to_be_recorded(
 
 async def test_rejected_upload_does_not_count_against_limit(tmp_path: Path) -> None:
     async with standalone_replica(tmp_path) as (replica, views):
-        registry = make_registry(replica, views, Unconfirmed())
-        for _ in range(Config().limits.uploads + 1):
+        config = msgspec.convert({"limits": {"uploads": 100}}, Config)
+        registry = make_registry(replica, views, Unconfirmed(), config)
+        for _ in range(config.limits.uploads + 1):
             with pytest.raises(StateUnconfirmed):
                 await registry.uploads.begin(APP, "sha256")
 

@@ -94,6 +94,7 @@ USE_CASES: dict[str, tuple[int, UseCase]] = {
 }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("times", "use_case"), USE_CASES.values(), ids=USE_CASES)
 async def test_operation_makes_expected_number_of_reads(tmp_path: Path, times: int, use_case: UseCase) -> None:
     async with standalone_replica(tmp_path) as (replica, views):

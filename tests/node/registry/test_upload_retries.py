@@ -173,6 +173,7 @@ SCENARIOS: dict[str, list[Step]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", [*EXACT_STYLES, FIRST_URL], ids=str)
 async def test_push_succeeds_despite_retries(node: InProcessNode, style: Style) -> None:
     for steps in SCENARIOS.values():
@@ -326,6 +327,7 @@ async def test_size_limit_counts_repeated_content_but_not_resent_bytes() -> None
         await memory_client(FIRST_URL, 200).push([(A, []), (A, []), (A, [])])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_log")
 @pytest.mark.parametrize("style", STYLES, ids=str)
 async def test_retries_succeed_after_more_requests_than_an_upload_remembers(style: Style) -> None:

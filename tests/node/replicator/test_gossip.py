@@ -33,6 +33,8 @@ from replication.peers.client import PeerClient
 from tests.support.storage.file_stores import add_blob
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 STORE = StoreId("a" * 32)
 
 

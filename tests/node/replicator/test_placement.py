@@ -39,6 +39,8 @@ from tests.support.storage.file_stores import add_blob
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 T = TypeVar("T")
 OLD = ReplicationRule(name="old", repositories=("**",), tags=("old*",), regions=("us",))
 URGENT = ReplicationRule(name="urgent", repositories=("**",), tags=("v*",), regions=("us",), priority=100)

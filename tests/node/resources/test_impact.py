@@ -64,6 +64,7 @@ def test_every_kind_has_a_check_or_cannot_affect_existing_images() -> None:
     assert {kind.name for kind in KINDS} - checked == WITHOUT_IMPACT
 
 
+@pytest.mark.e2e
 async def test_each_kind_reports_its_creation_and_deletion(repo: Repo) -> None:
     upstream = {"url": URL, "prefix": "team", "overwrite_tags": True}
     cases = [
@@ -141,6 +142,7 @@ async def test_new_quota_is_measured_as_the_state_machine_does(repo: Repo) -> No
     assert await preview(repo.api, rule("Quota", max_bytes=status["size_bytes"] + 1)) == []
 
 
+@pytest.mark.e2e
 async def test_admission_names_the_defaults_that_block_images(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     images = {
         "clean": python_image(flask="3.0"),

@@ -12,6 +12,8 @@ from consensus.state.commands import Command, CommandResult
 from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.management import Json, document, problems
 
+pytestmark = pytest.mark.e2e
+
 
 def member(project: str, name: str, subject: str, role: str, **fields: Any) -> Json:
     return document("RoleBinding", name, {"subjects": [subject], "role": role}, project=project, **fields)
@@ -48,10 +50,13 @@ async def test_projects_can_use_the_same_name(node: SecuredNode) -> None:
     assert stored["spec"]["repositories"] == ["pay/**"]
 
 
-@pytest.mark.parametrize("globs", [["pay-eu/**"], ["pay**"], ["pay*/**"], ["**"], ["pay/a", "other/a"], []])
-async def test_resource_selects_only_its_project(node: SecuredNode, globs: list[str]) -> None:
-    outside = document("ImmutabilityRule", "releases", {"repositories": globs}, project="pay")
-    assert list(problems(await node.admin.try_apply(outside))) == ["resources[0].spec.repositories"]
+async def test_resource_selects_only_its_project(node: SecuredNode, subtests: pytest.Subtests) -> None:
+    globss = [["pay-eu/**"], ["pay**"], ["pay*/**"], ["**"], ["pay/a", "other/a"], []]
+
+    for globs in globss:
+        with subtests.test(repr(globs)):
+            outside = document("ImmutabilityRule", "releases", {"repositories": globs}, project="pay")
+            assert list(problems(await node.admin.try_apply(outside))) == ["resources[0].spec.repositories"]
 
 
 async def test_project_must_exist_and_allow_the_kind(node: SecuredNode) -> None:

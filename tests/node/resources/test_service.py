@@ -84,9 +84,10 @@ async def test_spec_that_another_release_stored_in_another_order_is_unchanged(ap
     assert actions(await api.apply(rule())) == {"rule": "unchanged"}
 
 
-@pytest.mark.parametrize(
-    ("invalid", "field", "message"),
-    [
+async def test_invalid_document_names_its_field_and_nothing_is_applied(
+    api: ManagedNode, subtests: pytest.Subtests
+) -> None:
+    cases = [
         (document("Toys", "a"), "kind", "unknown kind 'Toys'; did you mean Toy?"),
         (document("SecretKey", "a"), "kind", "unknown kind"),
         (document("Toy", "a b"), "name", "such as team-releases"),
@@ -99,13 +100,12 @@ async def test_spec_that_another_release_stored_in_another_order_is_unchanged(ap
         (document("PrefetchRule", "a"), "spec.repositories", "required"),
         (rule(repositories=["team/**", "Team"]), "spec.repositories[1]", "such as team/app or team/**"),
         (rule(copies=2), "spec.copies", "lists only 1"),
-    ],
-)
-async def test_invalid_document_names_its_field_and_nothing_is_applied(
-    api: ManagedNode, invalid: Json, field: str, message: str
-) -> None:
-    assert message in problems(await api.try_apply(toy("valid"), invalid))[f"resources[1].{field}"]
-    assert await sizes(api) == {}
+    ]
+
+    for invalid, field, message in cases:
+        with subtests.test(repr(invalid)):
+            assert message in problems(await api.try_apply(toy("valid"), invalid))[f"resources[1].{field}"]
+            assert await sizes(api) == {}
 
 
 async def test_errors_of_several_documents_are_reported_up_to_a_limit(api: ManagedNode) -> None:

@@ -15,6 +15,8 @@ from node.runtime.ipc import _HEADER, MAX_MESSAGE_BYTES, STREAM_WINDOW, IpcClien
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 SERVER_SCRIPT = """
 import asyncio, pathlib, sys, uvloop
 from node.runtime.ipc import serve_ipc

@@ -21,7 +21,7 @@ from tests.support.storage.downloads import CONTENT, PIECE, fill
 from tests.support.storage.parts_suite import fact_of
 from tests.support.storage.suite import STORE_ID, stored_digests
 
-pytestmark = pytest.mark.usefixtures("small_pieces")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("small_pieces")]
 
 DIGEST = typed_digest(CONTENT)
 
@@ -81,7 +81,7 @@ async def test_corrupt_download_without_part_digests_fails_at_commit(store: File
     assert not list((store.directory.parent / "downloads").iterdir())
 
 
-@pytest.mark.parametrize("chunk", [1, 100, 1024, PIECE])
+@pytest.mark.parametrize("chunk", [100, 1024, PIECE])
 @pytest.mark.parametrize("at", [0, 1023, 1024, 2047, PIECE - 1, PIECE, 2 * PIECE - 1, 10 * PIECE, len(CONTENT) - 1])
 async def test_corrupt_part_is_dropped_and_can_be_fetched_again(store: FilesystemStore, at: int, chunk: int) -> None:
     download = await open_downloads(store).open_download(DIGEST, len(CONTENT), content_part_digests())

@@ -30,6 +30,8 @@ from tests.support.storage.suite import (
     wait_for_count,
 )
 
+pytestmark = pytest.mark.e2e
+
 HUGE_BYTES = 1 << 60
 
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from node.storage.hashing import ALGORITHMS, PlainHash, ResumableHash, RunningHash, new_hash, restore_hash
 from tests.support.content import noise
+from tests.support.seeds import examples
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
@@ -17,7 +18,7 @@ def test_hashes_are_resumable_on_this_machine(algorithm: str) -> None:
 
 
 @pytest.mark.parametrize("make", [new_hash, PlainHash])
-@settings(max_examples=50, deadline=None)
+@settings(max_examples=examples(50))
 @given(algorithm=st.sampled_from(ALGORITHMS), chunks=st.lists(st.binary(max_size=300), max_size=6))
 def test_digest_matches_hashlib_after_every_chunk(
     make: Callable[[str], RunningHash], algorithm: str, chunks: list[bytes]
@@ -30,7 +31,7 @@ def test_digest_matches_hashlib_after_every_chunk(
     assert running.algorithm == algorithm
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100))
 @given(algorithm=st.sampled_from(ALGORITHMS), cut=st.integers(0, 1000), size=st.integers(0, 1000))
 def test_restored_hash_continues_from_the_saved_state(algorithm: str, cut: int, size: int) -> None:
     content = noise(cut + size)

@@ -8,6 +8,8 @@ from tests.support.storage.memory_store import MemoryStore, MemoryUploads
 from tests.support.storage.parts_suite import PartsSuite
 from tests.support.storage.suite import STORE_ID, MakeStores, Stores, StoreSuite
 
+pytestmark = pytest.mark.e2e
+
 
 def memory_stores() -> Stores:
     store = MemoryStore(STORE_ID)

@@ -58,6 +58,7 @@ def prefetch_count(store: FilesystemStore) -> int:
 CUTS = (1023, 1024, 1500, PIECE, PIECE + 1, 2 * PIECE, 3 * PIECE + 2000, 6 * PIECE, 6 * PIECE + 70, len(CONTENT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [3 * PIECE, len(CONTENT)])
 @pytest.mark.parametrize("cut", CUTS)
 async def test_download_adopts_the_prefetched_prefix(store: FilesystemStore, cut: int, size: int) -> None:

@@ -22,6 +22,8 @@ from tests.support.storage.file_stores import FileStores
 from tests.support.storage.parts_suite import fact_of
 from tests.support.storage.suite import pull, stored_digests
 
+pytestmark = pytest.mark.e2e
+
 CONTENT = noise(3 * MIB + 5)
 HALF = 2 * MIB + 1
 
@@ -100,7 +102,7 @@ def test_upload_with_a_corrupt_state_file_is_not_found(files: FileStores) -> Non
         with pytest.raises(UploadNotFound):
             await uploads.resume(upload_id)
 
-    @settings(max_examples=examples(40), deadline=None)
+    @settings(max_examples=examples(40))
     @given(content=st.none() | st.binary(max_size=64), position=st.integers(0, 1 << 20))
     def check(content: bytes | None, position: int) -> None:
         asyncio.run(damage(content, position))
@@ -108,7 +110,7 @@ def test_upload_with_a_corrupt_state_file_is_not_found(files: FileStores) -> Non
     check()
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=examples(100))
 @given(content=st.binary(max_size=300))
 def test_state_decoder_accepts_or_rejects_arbitrary_bytes(content: bytes) -> None:
     body = zlib.crc32(content).to_bytes(4, "big") + content

@@ -24,6 +24,8 @@ from node.telemetry.audit import CATEGORIES, MAX_TEXT, AuditLog, AuditType, audi
 from node.telemetry.metrics import metrics
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 MIB = 1024**2
 
 

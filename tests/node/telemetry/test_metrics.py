@@ -276,6 +276,7 @@ def test_library_logs_and_warnings_go_to_stderr_as_json(tmp_path: Path) -> None:
 # --- Metrics of several processes ---
 
 
+@pytest.mark.e2e
 def test_any_process_reports_totals_that_include_exited_processes(tmp_path: Path) -> None:
     directory = tmp_path / "metrics [a]"
     run_script("print(prepare_metrics(Path(%r)))" % str(directory), directory)  # noqa: UP031
@@ -364,6 +365,7 @@ HOLD_LOCK = "import fcntl\nfcntl.flock(os.open(os.environ['PROMETHEUS_MULTIPROC_
 FILL_DISK = "import resource\nresource.setrlimit(resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))\n"
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("obstacle", [FILL_DISK, HOLD_LOCK], ids=["full disk", "stopped lock holder"])
 def test_gauges_of_a_dead_process_go_at_once_and_its_counters_are_merged_later(obstacle: str, tmp_path: Path) -> None:
     work = "import os\nmetrics().is_leader.set(1)\nmetrics().compactions.inc()\nprint(os.getpid())"

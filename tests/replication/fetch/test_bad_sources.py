@@ -26,6 +26,8 @@ from tests.support.content import typed_digest
 from tests.support.virtual_time import on_virtual_time_with_threads
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 KIB = 1024
 PIECE = 64 * KIB
 STORES = [StoreId(f"{number}" * 32) for number in range(4)]

@@ -102,6 +102,7 @@ def test_window_recovers_after_base_delay_increases() -> None:
     assert simulate_link(window, 200, 0.13, begin=62, seconds=330)[0] > 0.85
 
 
+@pytest.mark.e2e
 def test_long_repairs_do_not_mistake_own_queue_for_base_delay() -> None:
     assert simulate_link(LedbatWindow(), 200, 0.08, seconds=1100, later=LedbatWindow())[1] < 0.06
 
@@ -168,6 +169,7 @@ async def test_repair_switches_away_from_slow_source(tmp_path: Path) -> None:
     assert AP in transfer.used_sources
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("case", ["repair", "policy", "prefetch", "part of a pull", "limited", "on demand"])
 @on_virtual_time_with_threads
 async def test_only_unlimited_background_traffic_uses_ledbat(tmp_path: Path, case: str) -> None:

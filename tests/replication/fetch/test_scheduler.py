@@ -26,6 +26,7 @@ from tests.support.replication.simulated_sources import (
     SlowFirstRequestTransfer,
     simulate_transfer,
 )
+from tests.support.seeds import examples
 
 
 def test_nearest_source_is_used_first_and_nothing_is_fetched_twice() -> None:
@@ -298,7 +299,7 @@ def test_max_requests_is_respected_with_waiting_readers() -> None:
     assert len(simulation.scheduler.requests) == 1
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(
     st.integers(1, 30),
     st.dictionaries(st.sampled_from(["a", "b", "c"]), st.sampled_from([0, 3, 400, 5000]), min_size=1),

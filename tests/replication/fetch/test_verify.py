@@ -13,6 +13,7 @@ from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_at, part_count, part_start
 from replication.fetch.verify import PartDigests, Verifier
 from tests.support.content import typed_digest
+from tests.support.seeds import examples
 
 SIZE = 200_000
 CONTENT = hashlib.shake_128(b"proof").digest(SIZE)
@@ -38,7 +39,7 @@ def test_fixture_splits_blob_into_eight_parts() -> None:
     assert part_count(SIZE) == 8
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(
     st.integers(0, SIZE - 1),
     st.lists(st.integers(1, 50_000), min_size=1, max_size=20),

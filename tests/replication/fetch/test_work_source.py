@@ -66,6 +66,7 @@ async def test_planned_blobs_are_all_fetched_with_bounded_concurrency(store: Fil
         assert fetcher.status.transfers == 0
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("size_bytes", "at_once"), [(fetcher_module.SMALL_COPY_BYTES, 8), (fetcher_module.SMALL_COPY_BYTES + 1, 2)]
 )

@@ -14,6 +14,8 @@ from consensus.model.names import Digest
 from replication.placement.backlog import BATCH_SIZE, MAX_BACKOFF_SECONDS, Backlog, PlannedFetch, merge_fetches, plan
 from tests.support.content import numbered_digest, typed_digest
 
+pytestmark = pytest.mark.e2e
+
 NOW_MS = 1000
 DIGESTS = [numbered_digest(number) for number in range(12)]
 TIMES = st.integers(0, 2 * NOW_MS)

@@ -269,6 +269,7 @@ def test_many_children_cannot_restart_the_scan_of_all_projects(
     assert registry.planned() == {"amd", "arm", "shared"}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("wanted", [(), ("linux/amd64", "linux/arm64", "linux/s390x")], ids=["tags", "platforms"])
 def test_push_reads_a_bounded_number_of_indexes_that_share_its_children(
     registry: Registry, monkeypatch: pytest.MonkeyPatch, wanted: tuple[str, ...]

@@ -34,6 +34,7 @@ def rule(*regions: str, **more: object) -> ReplicationRule:
     return ReplicationRule(name="one", repositories=("**",), regions=regions, **more)  # type: ignore[arg-type]
 
 
+@pytest.mark.e2e
 @settings(max_examples=examples(300))
 @given(policies(), NAMES, SELECTOR_LISTS)
 def test_placement_respects_residency_and_matches_rules(
@@ -52,6 +53,7 @@ def test_placement_respects_residency_and_matches_rules(
         assert requirement.deadline_seconds == min(deadlines, default=None)
 
 
+@pytest.mark.e2e
 @settings(max_examples=examples(300))
 @given(policies(), NAMES, SELECTOR_LISTS)
 def test_each_rule_gets_its_copies_or_is_unsatisfiable(

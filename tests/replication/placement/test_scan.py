@@ -32,6 +32,8 @@ from tests.support.content import numbered_digest, typed_digest
 from tests.support.gateway.policy import replace_policy
 from tests.support.seeds import examples
 
+pytestmark = pytest.mark.e2e
+
 NO_LIMIT = 1 << 30
 R = RepositoryName("r")
 TAGGED = ReplicationPolicy(

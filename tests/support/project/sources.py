@@ -1,17 +1,16 @@
-"""The project's own files, for the tests that check rules about the source code."""
+"""The project's own files, for the tests that read the source code or the documentation."""
 
 from __future__ import annotations
 
 import ast
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path, PurePosixPath
 
 ROOT = Path(__file__).parents[3]
-PRODUCT = ("consensus", "replication", "node")
 
 TEXT_SUFFIXES = {".py", ".toml", ".md", ".sh", ".yaml", ".yml", ".sql", ".txt", ".cfg", ".tf", ".c", ".go", ".svg", ""}
 HIDDEN_SOURCES = {".ci", ".github", ".gitignore", ".pre-commit-config.yaml"}  # Tools create all other hidden files.
@@ -29,45 +28,9 @@ class Source:
     def tree(self) -> ast.Module:
         return ast.parse(self.text, self.name)
 
-    @cached_property
-    def nodes(self) -> list[ast.AST]:
-        return list(ast.walk(self.tree))
-
     @property
     def package(self) -> str:
         return PurePosixPath(self.name).parts[0]
-
-    def finding(self, node: ast.AST, problem: str) -> str:
-        return f"{self.name}:{getattr(node, 'lineno', 1)}: {problem}"
-
-    @cached_property
-    def imports(self) -> list[tuple[ast.stmt, str, str]]:
-        """Every import as (statement, dotted name of the imported object, local name)."""
-        found: list[tuple[ast.stmt, str, str]] = []
-        for node in self.nodes:
-            if isinstance(node, ast.Import):
-                found += [(node, alias.name, alias.asname or alias.name.partition(".")[0]) for alias in node.names]
-            elif isinstance(node, ast.ImportFrom):
-                module = "." * node.level + (node.module or "")
-                found += [(node, f"{module}.{alias.name}", alias.asname or alias.name) for alias in node.names]
-        return found
-
-    @cached_property
-    def uses(self) -> list[tuple[ast.AST, str]]:
-        """Every name and attribute that the file uses, as a dotted name with import aliases resolved."""
-        origins = {local: full if local != full.partition(".")[0] else local for _, full, local in self.imports}
-        reads = [(node, full) for node, full, _ in self.imports]
-        chains = [node for node in self.nodes if isinstance(node, ast.Attribute | ast.Name)]
-        return [*reads, *((node, _dotted(node, origins)) for node in chains)]
-
-
-Check = Callable[[Source], Iterator[str]]
-
-
-def _dotted(node: ast.expr, origins: dict[str, str]) -> str:
-    if isinstance(node, ast.Attribute):
-        return f"{_dotted(node.value, origins)}.{node.attr}"
-    return origins.get(node.id, node.id) if isinstance(node, ast.Name) else "?"
 
 
 @cache

@@ -29,6 +29,7 @@ from replication.stores import (
     UploadStore,
 )
 from tests.support.content import MIB, noise, typed_digest
+from tests.support.seeds import examples
 from tests.support.waiting import until
 
 STORE_ID = StoreId("0123456789abcdef0123456789abcdef")
@@ -395,7 +396,7 @@ class StoreSuite:
 
         size = st.sampled_from([0, 1, 63, 64, 65, 4095, 4096, 65_537, MIB - 1, MIB, MIB + 1, 2 * MIB + 7])
 
-        @settings(max_examples=50, deadline=None)
+        @settings(max_examples=examples(50))
         @given(sizes=st.lists(size, max_size=8), suspended=st.integers(0, 8))
         def check(sizes: list[int], suspended: int) -> None:
             asyncio.run(receive(sizes, suspended))

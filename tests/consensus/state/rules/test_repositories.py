@@ -29,6 +29,8 @@ from tests.support.consensus import invariants
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, signature_tag
 from tests.support.consensus.state_node import STORES
 
+pytestmark = pytest.mark.e2e
+
 OLD = RepositoryName("r")
 NEW = RepositoryName("s")
 TAGS = {"v1": "index", signature_tag("index"): "signature"}

@@ -24,7 +24,7 @@ from node.resources.service import ResourceService
 from tests.support.management import ManagedNode, api_client, document, drill_summary, managed_node, problems
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("quick_usage_reports")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_usage_reports")]
 
 JSON_TYPE = {"content-type": "application/json"}
 STREAM = {"accept": "text/event-stream"}
@@ -202,9 +202,8 @@ async def test_body_is_limited_in_time(api: ManagedNode, monkeypatch: pytest.Mon
     assert "did not arrive" in problems(await api.client.post("/apply", content=stalled(), headers=JSON_TYPE))[""]
 
 
-@pytest.mark.parametrize(
-    ("request_line", "body", "name", "message"),
-    [
+async def test_malformed_request_names_the_field(api: ManagedNode, subtests: pytest.Subtests) -> None:
+    cases: list[tuple[str, object, str, str]] = [
         ("GET /resources?limt=1", None, "limt", "unknown field; did you mean limit?"),
         ("GET /resources?limit=0", None, "limit", ">= 1"),
         ("GET /resources?limit=1001", None, "limit", "<= 1000"),
@@ -219,13 +218,12 @@ async def test_body_is_limited_in_time(api: ManagedNode, monkeypatch: pytest.Mon
         ("POST /apply", {"resources": [{"kind": "A", "name": "a"}]}, "resources[0].spec", "required"),
         ("POST /replication/policy/plan", {"policy": CONTRADICTION}, "policy", "ReplicationRule a replicates"),
         ("PUT /resources/PrefetchRule/a", {"name": "b", "spec": {}}, "name", "differs"),
-    ],
-)
-async def test_malformed_request_names_the_field(
-    api: ManagedNode, request_line: str, body: object, name: str, message: str
-) -> None:
-    method, path = request_line.split()
-    assert message in problems(await api.client.request(method, path, json=body))[name]
+    ]
+
+    for request_line, body, name, message in cases:
+        with subtests.test(repr(request_line)):
+            method, path = request_line.split()
+            assert message in problems(await api.client.request(method, path, json=body))[name]
 
 
 async def test_too_many_requests_wait_and_then_get_429(api: ManagedNode, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -49,9 +49,8 @@ async def test_unknown_path_returns_404(node: InProcessNode, path: str) -> None:
     assert (response.status_code, error_code(response)) == (404, "UNSUPPORTED")
 
 
-@pytest.mark.parametrize(
-    ("path", "allowed"),
-    [
+async def test_unsupported_method_returns_405_with_allow_header(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    cases = [
         ("/v2/", "GET, HEAD"),
         ("/v2/_catalog", "GET, HEAD"),
         ("/v2/a/manifests/x", "GET, HEAD, PUT, DELETE"),
@@ -60,14 +59,19 @@ async def test_unknown_path_returns_404(node: InProcessNode, path: str) -> None:
         ("/v2/a/blobs/uploads/x", "GET, HEAD, PATCH, PUT, DELETE"),
         ("/v2/a/tags/list", "GET, HEAD"),
         ("/v2/a/referrers/x", "GET, HEAD"),
-    ],
-)
-async def test_unsupported_method_returns_405_with_allow_header(node: InProcessNode, path: str, allowed: str) -> None:
-    options = await node.client.options(path)
-    assert (options.status_code, options.headers["allow"]) == (200, f"{allowed}, OPTIONS")
-    for method in ("TRACE", "BREW"):
-        response = await node.client.request(method, path)
-        assert (response.status_code, error_code(response), response.headers["allow"]) == (405, "UNSUPPORTED", allowed)
+    ]
+
+    for path, allowed in cases:
+        with subtests.test(repr(path)):
+            options = await node.client.options(path)
+            assert (options.status_code, options.headers["allow"]) == (200, f"{allowed}, OPTIONS")
+            for method in ("TRACE", "BREW"):
+                response = await node.client.request(method, path)
+                assert (response.status_code, error_code(response), response.headers["allow"]) == (
+                    405,
+                    "UNSUPPORTED",
+                    allowed,
+                )
 
 
 async def test_valid_request_id_is_echoed_and_invalid_one_is_replaced(node: InProcessNode) -> None:

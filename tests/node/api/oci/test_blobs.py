@@ -52,43 +52,38 @@ async def test_invalid_digest_returns_400(node: InProcessNode, digest: str) -> N
         assert (response.status_code, error_code(response)) == (400, "DIGEST_INVALID")
 
 
-@pytest.mark.parametrize(
-    ("header", "first", "stop"),
-    [("bytes=0-0", 0, 1), ("bytes=5-9", 5, 10), ("bytes=1000-", 1000, 1024), ("bytes=-24", 1000, 1024)]
-    + [("bytes=1000-5000", 1000, 1024), ("bytes=-5000", 0, 1024), ("bytes=2000-3000,5-9", 5, 10)],
-)
-async def test_range_request_returns_partial_content(node: InProcessNode, header: str, first: int, stop: int) -> None:
+async def test_range_request_returns_partial_content(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    cases = [("bytes=0-0", 0, 1), ("bytes=5-9", 5, 10), ("bytes=1000-", 1000, 1024), ("bytes=-24", 1000, 1024)] + [
+        ("bytes=1000-5000", 1000, 1024),
+        ("bytes=-5000", 0, 1024),
+        ("bytes=2000-3000,5-9", 5, 10),
+    ]
     digest = await node.push_blob("a", CONTENT)
-    response = await node.client.get(f"/v2/a/blobs/{digest}", headers={"range": header})
-    assert (response.status_code, response.content) == (206, CONTENT[first:stop])
-    assert response.headers["content-range"] == f"bytes {first}-{stop - 1}/1024"
-    assert response.headers["content-length"] == str(stop - first)
-    assert response.headers["etag"] == f'"{digest}"'
+
+    for header, first, stop in cases:
+        with subtests.test(repr(header)):
+            response = await node.client.get(f"/v2/a/blobs/{digest}", headers={"range": header})
+            assert (response.status_code, response.content) == (206, CONTENT[first:stop])
+            assert response.headers["content-range"] == f"bytes {first}-{stop - 1}/1024"
+            assert response.headers["content-length"] == str(stop - first)
+            assert response.headers["etag"] == f'"{digest}"'
 
 
-@pytest.mark.parametrize(
-    "header",
-    [
+async def test_unsupported_range_is_ignored(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    headers = [
         "bytes=0-,1-",
         "bytes=" + "0-," * 9000 + "0-",
         "bytes=" + "0-0," * 100,
         "lines=1-2",
         "bytes=x",
         "bytes=\u0663-\u0664",
-    ],
-    ids=[
-        "more than the blob",
-        "thousands of ranges",
-        "repeated range",
-        "unknown unit",
-        "not a number",
-        "non-ASCII digits",
-    ],
-)
-async def test_unsupported_range_is_ignored(node: InProcessNode, header: str) -> None:
+    ]
     digest = await node.push_blob("a", CONTENT)
-    response = await node.client.get(f"/v2/a/blobs/{digest}", headers={b"range": header.encode()})
-    assert (response.status_code, response.content) == (200, CONTENT)
+
+    for header in headers:
+        with subtests.test(repr(header)):
+            response = await node.client.get(f"/v2/a/blobs/{digest}", headers={b"range": header.encode()})
+            assert (response.status_code, response.content) == (200, CONTENT)
 
 
 @pytest.mark.parametrize("header", ["bytes=1024-", "bytes=5-4", "bytes=-0", "bytes=1024-1030,2000-"])

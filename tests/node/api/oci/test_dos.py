@@ -28,6 +28,8 @@ from tests.support.gateway.node import (
 )
 from tests.support.waiting import TIMEOUT_SECONDS, until
 
+pytestmark = pytest.mark.e2e
+
 SECRET = b"only in a"
 FOREIGN = "application/vnd.oci.image.layer.nondistributable.v1.tar"
 

@@ -27,6 +27,8 @@ from tests.support.gateway.policy import replace_policy
 from tests.support.gateway.traces import RecordedSpan, recorded_spans
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 TAG = "/v2/a/manifests/v1"
 TAGS = "/v2/a/tags/list"
 TRACE = "00-" + "1" * 32 + "-" + "2" * 16 + "-01"

@@ -11,6 +11,8 @@ from chaos.harness.images import IMAGE_MANIFEST, digest_of
 from tests.support.content import single_chunk
 from tests.support.gateway.node import InProcessNode, error_code, image, raw_connection, serving
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.mark.parametrize(
     ("path", "location"),

@@ -25,6 +25,8 @@ from node.http.server import HttpServer
 from tests.support.gateway.node import InProcessNode, in_process_node, raw_connection, serving
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 PATH = "/v2/a/tags/list"
 TAGS = [f"v{number:04}" for number in range(1001)]
 

@@ -233,9 +233,8 @@ async def test_absent_child_and_blob_in_place_of_manifest_count_as_missing(node:
         assert rejected.json()["errors"][0]["detail"] == {"digest": digest}
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
+async def test_invalid_manifest_returns_400(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    contents = [
         b"",
         b"not json",
         b"[]",
@@ -246,23 +245,12 @@ async def test_absent_child_and_blob_in_place_of_manifest_count_as_missing(node:
         image(layers=[{"mediaType": "a/b", "digest": UNKNOWN, "size": -1}]),
         image(manifests=[]),
         b'{"schemaVersion":2,"schemaVersion":2}',
-    ],
-    ids=[
-        "empty",
-        "not JSON",
-        "not an object",
-        "not UTF-8",
-        "deeply nested",
-        "wrong media type",
-        "invalid digest",
-        "negative size",
-        "both image and index",
-        "duplicate key",
-    ],
-)
-async def test_invalid_manifest_returns_400(node: InProcessNode, content: bytes) -> None:
-    response = await node.push_manifest("a", "v1", content)
-    assert (response.status_code, error_code(response)) == (400, "MANIFEST_INVALID")
+    ]
+
+    for content in contents:
+        with subtests.test(repr(content)):
+            response = await node.push_manifest("a", "v1", content)
+            assert (response.status_code, error_code(response)) == (400, "MANIFEST_INVALID")
 
 
 async def test_missing_content_type_falls_back_to_media_type_field(node: InProcessNode) -> None:

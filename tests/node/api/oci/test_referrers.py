@@ -17,6 +17,8 @@ from node.registry.manifest_push import ManifestPush
 from tests.support.gateway.node import InProcessNode, error_code, image, in_process_node, index
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 SUBJECT = b"subject manifest"
 PATH = f"/v2/a/referrers/{digest_of(SUBJECT)}"
 SBOM, SIGNATURE = "application/spdx+json", "application/vnd.example.signature"

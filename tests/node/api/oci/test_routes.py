@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from consensus.errors import InvalidName
 from node.api.oci import routes
 from node.http.errors import RouteUnknown
+from tests.support.seeds import examples
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def test_repository_name_of_maximum_length_is_accepted() -> None:
     assert routes.match(f"/v2/{name}/tags/list".encode()).repository
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300))
 @given(st.lists(st.sampled_from(["a", "blobs", "uploads", "manifests", "tags", "list", "referrers", "", "%2f", ".."])))
 def test_any_path_segments_match_route_or_are_rejected(segments: list[str]) -> None:
     try:
@@ -70,7 +71,7 @@ def test_any_path_segments_match_route_or_are_rejected(segments: list[str]) -> N
     assert match.route.name
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=examples(300))
 @given(st.binary(max_size=60))
 def test_any_path_bytes_match_route_or_are_rejected(path: bytes) -> None:
     try:

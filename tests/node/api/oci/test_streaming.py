@@ -29,6 +29,8 @@ from tests.support.gateway.byte_ranges import check_parts, range_header, range_s
 from tests.support.gateway.node import InProcessNode, error_code, raw_connection, serving
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 LARGE_BYTES = 48 * MIB
 CONTENT = noise(3 * MIB, "ranges")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 
 import httpx
@@ -44,11 +45,13 @@ async def test_tags_are_listed_in_ascii_order(node: InProcessNode) -> None:
     assert head.headers["content-length"] == str(len(response.content))
 
 
-@pytest.mark.parametrize("size", range(1, 8))
-async def test_link_headers_page_through_all_tags(node: InProcessNode, size: int) -> None:
+async def test_link_headers_page_through_all_tags(node: InProcessNode, subtests: pytest.Subtests) -> None:
     await push_tags(node, "team/app")
-    expected = [TAGS[start : start + size] for start in range(0, len(TAGS), size)]
-    assert await pages(node, f"/v2/team/app/tags/list?n={size}", "tags") == expected
+
+    for size in range(1, 8):
+        with subtests.test(repr(size)):
+            expected = [TAGS[start : start + size] for start in range(0, len(TAGS), size)]
+            assert await pages(node, f"/v2/team/app/tags/list?n={size}", "tags") == expected
 
 
 async def test_page_size_zero_returns_no_tags(node: InProcessNode) -> None:
@@ -58,9 +61,8 @@ async def test_page_size_zero_returns_no_tags(node: InProcessNode) -> None:
     assert (await node.client.get("/v2/b/tags/list?n=0")).status_code == 404
 
 
-@pytest.mark.parametrize(
-    ("query", "expected"),
-    [
+async def test_last_parameter_selects_following_tags(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    cases = [
         ("last=A", ["_x", "a", "b"]),
         ("last=A&n=1", ["_x"]),
         ("last=9", ["A", "_x", "a", "b"]),
@@ -69,11 +71,12 @@ async def test_page_size_zero_returns_no_tags(node: InProcessNode) -> None:
         ("last=%F0%9F%90%B3", []),
         ("last=zzz", []),
         ("n=2&n=2", ["1.0", "1.1"]),
-    ],
-)
-async def test_last_parameter_selects_following_tags(node: InProcessNode, query: str, expected: list[str]) -> None:
+    ]
     await push_tags(node)
-    assert (await node.client.get(f"/v2/a/tags/list?{query}")).json()["tags"] == expected
+
+    for query, expected in cases:
+        with subtests.test(repr(query)):
+            assert (await node.client.get(f"/v2/a/tags/list?{query}")).json()["tags"] == expected
 
 
 async def test_list_is_not_cut_at_the_batch_size(data_dir: Path) -> None:
@@ -89,16 +92,16 @@ async def test_list_is_not_cut_at_the_batch_size(data_dir: Path) -> None:
         assert await pages(node, "/v2/a/tags/list?n=5", "tags") == [TAGS[:5], TAGS[5:]]
 
 
-@pytest.mark.parametrize("path", ["/v2/a/tags/list", "/v2/_catalog", "/v2/a/referrers/sha256:" + "0" * 64])
-@pytest.mark.parametrize(
-    "query",
-    ["n=-1", "n=x", "n=1_0", "n=%2B1", "n=+1", "n=%201", "n=1.0", "n=%EF%BC%91", "n=1&n=2"]
-    + ["last=" + "x" * 513, "last=%ff", "n=%ed%a0%80", "n=%c3%28"],
-)
-async def test_malformed_pagination_parameters_return_400(node: InProcessNode, path: str, query: str) -> None:
+async def test_malformed_pagination_parameters_return_400(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    paths = ["/v2/a/tags/list", "/v2/_catalog", "/v2/a/referrers/sha256:" + "0" * 64]
+    queries = ["n=-1", "n=x", "n=1_0", "n=%2B1", "n=+1", "n=%201", "n=1.0", "n=%EF%BC%91", "n=1&n=2"]
+    queries += ["last=" + "x" * 513, "last=%ff", "n=%ed%a0%80", "n=%c3%28"]
     await push_tags(node)
-    response = await node.client.get(f"{path}?{query}")
-    assert (response.status_code, error_code(response)) == (400, "UNSUPPORTED")
+
+    for path, query in product(paths, queries):
+        with subtests.test(repr((path, query))):
+            response = await node.client.get(f"{path}?{query}")
+            assert (response.status_code, error_code(response)) == (400, "UNSUPPORTED")
 
 
 async def test_too_many_query_parameters_return_414(node: InProcessNode) -> None:

@@ -27,6 +27,8 @@ from tests.support.gateway.uploads import unfinished_request
 from tests.support.http_server import RawHttpClient, on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 UPLOADS = f"/v2/{REPOSITORY}/blobs/uploads/"
 
 

@@ -189,16 +189,17 @@ async def test_empty_chunk_may_have_content_range(node: InProcessNode, span: str
     assert response.status_code == 201
 
 
-@pytest.mark.parametrize(
-    "span", ["items 0-999/*", "0-499,500-999", "-999", "0", "999-0", "x-y", "0-999\u0660", "+0-999"]
-)
-async def test_malformed_content_range_returns_400(node: InProcessNode, span: str) -> None:
+async def test_malformed_content_range_returns_400(node: InProcessNode, subtests: pytest.Subtests) -> None:
+    spans = ["items 0-999/*", "0-499,500-999", "-999", "0", "999-0", "x-y", "0-999\u0660", "+0-999"]
     location = await node.start_upload("a")
-    for method in ("PATCH", "PUT"):
-        response = await node.client.request(
-            method, f"{location}?digest={UNKNOWN}", content=ONE, headers={b"content-range": span.encode()}
-        )
-        assert (response.status_code, error_code(response)) == (400, "BLOB_UPLOAD_INVALID")
+
+    for span in spans:
+        with subtests.test(repr(span)):
+            for method in ("PATCH", "PUT"):
+                response = await node.client.request(
+                    method, f"{location}?digest={UNKNOWN}", content=ONE, headers={b"content-range": span.encode()}
+                )
+                assert (response.status_code, error_code(response)) == (400, "BLOB_UPLOAD_INVALID")
 
 
 async def test_content_range_must_match_body_length(node: InProcessNode) -> None:

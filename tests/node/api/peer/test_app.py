@@ -16,6 +16,8 @@ from tests.support.gateway.replication import peer_api_client
 from tests.support.http_server import CLOSE_SECONDS, on_uvloop
 from tests.support.membership.member_certificates import CLUSTER_ID, CertificateAuthority, CertificateFiles
 
+pytestmark = pytest.mark.e2e
+
 IDENTITY = "/meridian/peer/v1/identity"
 BLOBS = "/meridian/peer/v1/blobs/"
 

@@ -16,6 +16,8 @@ from tests.support.gateway.replication import peer_api_client
 from tests.support.http_server import on_uvloop
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 STATUS = "/meridian/peer/v1/replication"
 PRESENCE = "/meridian/peer/v1/blobs/presence"
 FETCHES = "/meridian/peer/v1/fetches"

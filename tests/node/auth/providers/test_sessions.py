@@ -16,6 +16,8 @@ from tests.support.access import Credentials, SecuredNode, advance_wall_clock, s
 from tests.support.identity.issuer import CLIENT_ID, FakeIssuer
 from tests.support.management import document
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 async def node(tmp_path: Path, issuer: FakeIssuer) -> AsyncIterator[SecuredNode]:

@@ -40,6 +40,8 @@ from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 LOGIN = {"username": USERNAME, "password": PASSWORD}
 SHARED = noise(MIB + 1)  # A blob of this size is streamed.
 AMD64 = image_of(SHARED, b"amd64")
@@ -124,7 +126,6 @@ async def mirror(node: ManagedNode) -> AsyncIterator[Any]:
         yield target_for
 
 
-@pytest.mark.e2e
 @every_profile
 def test_crane_or_skopeo_pulls_and_pushes(start: Start, tmp_path: Path, name: str) -> None:
     crane = find_program("crane")

@@ -74,6 +74,7 @@ def restarted_holder(cluster: SharedLogCluster, member: SharedLogMember) -> Inte
     return IntentHolder(holder.member, holder.region, holder.records, holder.blobs, cluster.direct, holder.read)
 
 
+@pytest.mark.e2e
 async def test_push_of_40_layers_waits_for_two_writes(cluster: SharedLogCluster) -> None:
     ap = cluster.members["ap"]
     layers = []
@@ -92,6 +93,7 @@ async def test_push_of_40_layers_waits_for_two_writes(cluster: SharedLogCluster)
     assert len(cluster.log.waiting_requests) == 2
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("name", ["ap", "us"])
 @pytest.mark.parametrize("way", ["head", "get", "manifest", "mount", "mount from anywhere", "delete"])
 async def test_every_member_sees_a_pending_blob(cluster: SharedLogCluster, layer: str, name: str, way: str) -> None:

@@ -136,6 +136,7 @@ class TestImitation(BucketSuite):
         assert bucket.objects() == ["bytes/a"]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("content", [None, "", "not a key", "[]", "{}"])
 def test_unusable_credentials_are_reported_with_their_setting(settings: BucketConfig, content: str | None) -> None:
     file = Path(settings.credentials)

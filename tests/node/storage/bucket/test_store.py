@@ -122,7 +122,7 @@ async def test_throttled_requests_are_retried(proxied_buckets: BucketStores, pro
     assert proxy.busy_requests == 0
 
 
-@pytest.mark.parametrize("attempts", [1, client.ATTEMPTS])
+@pytest.mark.parametrize("attempts", [1, pytest.param(client.ATTEMPTS, marks=pytest.mark.slow)])
 async def test_outage_fails_requests_but_loses_no_uploaded_bytes(
     proxied_buckets: BucketStores, proxy: FaultyS3Proxy
 ) -> None:
@@ -241,6 +241,7 @@ async def test_every_object_uses_server_side_encryption(s3_server: SeaweedServer
             assert found["ServerSideEncryption"] == "AES256"
 
 
+@pytest.mark.slow
 def test_memory_use_is_independent_of_the_upload_size(s3_server: SeaweedServer, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.support.storage.s3_worker"]
     arguments = [str(tmp_path / "node"), s3_server.endpoint, str(s3_server.credentials)]

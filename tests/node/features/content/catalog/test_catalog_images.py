@@ -17,6 +17,8 @@ from tests.support.access import SecuredNode
 from tests.support.console.images import push_built
 from tests.support.management import ManagedNode, document, managed_node, problems
 
+pytestmark = pytest.mark.e2e
+
 IMAGES, MANIFESTS = "/repositories/team/app/images", "/images/team/app/manifests"
 LAYER, EMPTY = artifacts.build_layer({"a": b"a"}), json_blob("application/vnd.oci.empty.v1+json", {})
 IMAGE = build_manifest(build_config([LAYER]), [LAYER])

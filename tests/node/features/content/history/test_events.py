@@ -79,6 +79,7 @@ async def test_stream_ends_instead_of_skipping_trimmed_events(api: ManagedNode) 
     assert await anext(stream, None) is None
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("scanned", [1, 1000])
 async def test_recent_events_are_filtered_and_paged_newest_first(
     api: ManagedNode, monkeypatch: pytest.MonkeyPatch, scanned: int

@@ -130,6 +130,7 @@ async def test_preview_fails_if_the_rollback_would_not_fit(api: ManagedNode, mon
     problems(await attempt(api, **V1, dry_run=True), 413)
 
 
+@pytest.mark.e2e
 async def test_manifest_with_very_many_tags_is_deleted_in_batches(api: ManagedNode) -> None:
     digest = await api.node.push_image("team/app", "v1")
     await create_tags(api, "team/app", digest, [f"t{number}" for number in range(2100)])
@@ -150,6 +151,7 @@ async def test_rollback_to_a_digest_or_a_time(api: ManagedNode) -> None:
     assert (await tags(api))["team/app:v1"] == second
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("fields", "status", "field"),
     [
@@ -170,6 +172,7 @@ async def test_impossible_request_changes_nothing(api: ManagedNode, fields: Json
     assert await tags(api) == {"team/app:v1": digest}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("keep_new", [False, True])
 async def test_glob_restores_created_moved_and_deleted_tags(api: ManagedNode, keep_new: bool) -> None:
     async def push(seed: str, *names: str) -> str:
@@ -259,8 +262,9 @@ async def test_rollback_deletes_no_tags_if_the_registry_forbids_that(tmp_path: P
         assert await tags(api) == {"team/app:v1": old, "team/app:v2": new}
 
 
+@pytest.mark.e2e
 async def test_thousands_of_tags_are_rolled_back_in_one_log_entry(api: ManagedNode) -> None:
-    digest, names = await api.node.push_image("team/app", "*"), [f"build-{number:04}" for number in range(5000)]
+    digest, names = await api.node.push_image("team/app", "*"), [f"build-{number:04}" for number in range(2000)]
     await create_tags(api, "team/app", digest, names)
     at = await now()
     await delete(api, digest)

@@ -9,12 +9,16 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from tests.support.cli import MERIDIAN, clean_environment
 from tests.support.identity.team import Team, push
 from tests.support.identity.team import team as team
 from tests.support.lifecycle.retention import Repo, policy
 from tests.support.management import document
 from tests.support.terminal import terminal as terminal
+
+pytestmark = pytest.mark.e2e
 
 QUESTION = "[y/N]"
 

@@ -22,6 +22,7 @@ def explain(*arguments: str, code: int = 0) -> str:
     return result.output
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_every_field_is_described_and_the_example_is_valid(kind: ResourceKind[Any]) -> None:
     described = json.loads(explain(kind.name, "--json"))

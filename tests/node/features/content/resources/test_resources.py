@@ -52,16 +52,21 @@ async def test_kind_in_a_path_may_be_lower_case_or_plural(api: ManagedNode) -> N
     assert "did you mean UpgradePolicy?" in problems(await api.client.get("/resources/UpgradPolicy"), 404)[""]
 
 
-@pytest.mark.parametrize("limit", [1, 2, 3, 4, 9, 10])
-async def test_pages_have_no_gaps_or_repeats_across_kinds(api: ManagedNode, limit: int) -> None:
+async def test_pages_have_no_gaps_or_repeats_across_kinds(api: ManagedNode, subtests: pytest.Subtests) -> None:
+    limits = [1, 2, 3, 4, 9, 10]
     names = ["B", "a", "a-1", "z"]
     documents = [document("Hook", name, {"url": ""}) for name in names] + [document("Toy", name) for name in names]
     documents.append(document("UpgradePolicy", "default"))
     await api.apply(*reversed(documents))
-    pages = await api.pages("/resources", limit=limit)
-    assert [len(page) for page in pages] == [len(documents[start : start + limit]) for start in range(0, 9, limit)]
-    assert [document(each["kind"], each["name"], each["spec"]) for page in pages for each in page] == documents
-    assert [each["name"] for each in await api.items("/resources/Toy", limit=limit)] == names
+
+    for limit in limits:
+        with subtests.test(repr(limit)):
+            pages = await api.pages("/resources", limit=limit)
+            assert [len(page) for page in pages] == [
+                len(documents[start : start + limit]) for start in range(0, 9, limit)
+            ]
+            assert [document(each["kind"], each["name"], each["spec"]) for page in pages for each in page] == documents
+            assert [each["name"] for each in await api.items("/resources/Toy", limit=limit)] == names
 
 
 async def test_cursor_survives_the_deletion_of_its_resource(api: ManagedNode) -> None:

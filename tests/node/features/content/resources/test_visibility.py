@@ -17,6 +17,8 @@ from tests.support.identity.team import team as team
 from tests.support.management import document
 from tests.support.terminal import terminal as terminal
 
+pytestmark = pytest.mark.e2e
+
 SPECS: dict[str, dict[str, Any]] = {
     "AdmissionPolicy": {"vulnerabilities": {}},
     "CopyRule": {"copies": 1},

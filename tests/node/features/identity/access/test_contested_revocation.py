@@ -14,6 +14,8 @@ from tests.support.console.client import Browser
 from tests.support.identity.projects import new_key, project_with_lead
 from tests.support.management import document
 
+pytestmark = pytest.mark.e2e
+
 PASSWORD = "a new and long password"
 DISABLED = {"disabled": True}
 PRUNING = {"resources": [document("User", "alice", DISABLED), document("User", "bob")], "prune": True}

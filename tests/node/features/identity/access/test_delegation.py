@@ -15,6 +15,8 @@ from consensus.state.commands import Command, CommandResult
 from tests.support.access import Credentials, SecuredNode, headers_of
 from tests.support.management import Json, document
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 async def lead(secured: SecuredNode) -> Credentials:

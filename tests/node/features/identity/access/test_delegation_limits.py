@@ -14,6 +14,8 @@ from tests.support.identity.issuer import CLIENT_ID, running_issuer
 from tests.support.identity.projects import in_project, new_key, project_with_lead
 from tests.support.management import Json, document
 
+pytestmark = pytest.mark.e2e
+
 ISSUER = "https://ci.example"
 IDENTITY = document("WorkloadIdentity", "job", {"issuer": ISSUER, "audience": CLIENT_ID, "claims": {"sub": ["id-1"]}})
 DAY_SECONDS = 86_400

@@ -10,6 +10,8 @@ import pytest
 from tests.support.access import Credentials, SecuredNode, Sender, advance_wall_clock
 from tests.support.management import document, problems
 
+pytestmark = pytest.mark.e2e
+
 DAY = 86400
 
 

@@ -12,6 +12,8 @@ from node.access import Action
 from node.auth.principal import Principal
 from tests.support.access import SecuredNode, headers_of, secured_node
 
+pytestmark = pytest.mark.e2e
+
 
 async def test_pages_of_repositories_skip_hidden_names(data_dir: Path) -> None:
     visible = ["a/seen", "c/seen", "d/seen", "e/seen"]

@@ -33,6 +33,8 @@ from tests.support.gateway.controllers import controller_context
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 SWAP = (
     "UPDATE events SET cursor = -5 WHERE cursor = 2; UPDATE events SET cursor = 2 WHERE cursor = 5;"
     "UPDATE events SET cursor = 5 WHERE cursor = -5"

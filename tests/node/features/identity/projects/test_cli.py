@@ -91,6 +91,7 @@ async def test_last_maintainer_cannot_leave_by_accident(team: Team) -> None:
     await team.run("root", "project remove-member pay bob")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("subject", "warning"),
     [
@@ -114,6 +115,7 @@ async def test_forgotten_project_option_is_suggested(team: Team) -> None:
         assert "add --project" in await team.run("carol", command, code=1)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("source", "advice"),
     [
@@ -220,6 +222,7 @@ async def test_cluster_wide_name_of_another_team_is_reported_as_taken(team: Team
     assert "name is taken" in await team.run("carol", "apply -f -", stdin=devs, code=1)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("user", "option"), [("carol", "--project pay"), ("root", "--project pay"), ("root", "")])
 @pytest.mark.parametrize("has_rule", [False, True])
 async def test_export_applies_without_a_change(team: Team, user: str, option: str, has_rule: bool) -> None:

@@ -68,6 +68,7 @@ async def test_different_signature_tag_in_the_target_is_kept_with_a_warning(api:
 PROD = {"repositories": ["prod/**"]}
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("second", "resource", "status", "message"),
     [
@@ -112,6 +113,7 @@ async def test_dry_run_predicts_the_usage_exactly(api: ManagedNode) -> None:
         assert [(await promote(api, *request, dry_run=each)).status_code for each in (True, False)] == [status] * 2
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("kind", "spec", "status"),
     [
@@ -150,6 +152,7 @@ async def test_permissions_are_checked_without_revealing_repositories(tmp_path: 
         assert responses[0].text.replace("secret/app", "secret/none") == responses[1].text
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("is_new", [True, False])
 @pytest.mark.parametrize("limit", [1, 1000])
 async def test_replication_sees_all_images_of_one_promotion(

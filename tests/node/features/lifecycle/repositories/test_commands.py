@@ -60,6 +60,7 @@ async def undo(team: Team, output: str, code: int = 0) -> str:
     return await team.run("carol", output.partition("To undo this, run: meridian ")[2], code=code)
 
 
+@pytest.mark.e2e
 async def test_rename_escapes_no_rule(team: Team) -> None:
     admin = team.node.admin
     await push(team.node, "pay/app")
@@ -265,6 +266,7 @@ async def test_tags_are_deleted_and_restored_together(team: Team) -> None:
     assert await tags_of(team, "pay/app") == await tags_of(team, "pay/web") == ["v1"]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("expression", ["image.pushed_by.contains('carol')", "image.age_seconds < 30"])
 async def test_deleting_and_restoring_does_not_admit_an_image(
     team: Team, expression: str, monkeypatch: pytest.MonkeyPatch
@@ -292,6 +294,7 @@ async def test_a_rename_does_not_gain_the_vex_statements_about_a_name(team: Team
     await team.run("root", "repo rename pay/new pay/cleared")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("status", "product", "code"),
     [

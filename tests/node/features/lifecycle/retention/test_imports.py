@@ -27,6 +27,8 @@ from tests.support.content import typed_digest
 from tests.support.distribution.memory import MemorySource, registry_writer
 from tests.support.lifecycle.retention import Repo, policy
 
+pytestmark = pytest.mark.e2e
+
 APP = RepositoryName("team/app")
 DAY_SECONDS = 86_400
 

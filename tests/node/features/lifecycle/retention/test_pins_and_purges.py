@@ -23,7 +23,7 @@ from tests.support.access import secured_node
 from tests.support.lifecycle.retention import Repo, signature_tag
 from tests.support.management import document, problems
 
-pytestmark = pytest.mark.usefixtures("quick_purges")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_purges")]
 
 SECRET = digest_of(b"layer secret")
 

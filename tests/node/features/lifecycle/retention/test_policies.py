@@ -16,6 +16,8 @@ from tests.support.access import advance_wall_clock, secured_node
 from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import document, problems
 
+pytestmark = pytest.mark.e2e
+
 
 def builds(count: int) -> list[str]:
     return [f"ci-{number:02d}" for number in range(count)]

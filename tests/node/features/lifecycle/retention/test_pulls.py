@@ -24,6 +24,8 @@ from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import managed_node
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 def record(repo: Repo, *digests: str, principal: str = "user:alice") -> None:
     with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:

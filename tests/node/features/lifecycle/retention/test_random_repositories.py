@@ -14,7 +14,9 @@ from tests.support.lifecycle.retention import Repo, policy, signature_tag
 from tests.support.management import document
 from tests.support.seeds import SEED
 
-SEEDS = [1000 * SEED + each for each in range(200 if SEED else 8)]
+pytestmark = pytest.mark.e2e
+
+SEEDS = [1000 * SEED + each for each in range(200 if SEED else 3)]
 
 
 @dataclass

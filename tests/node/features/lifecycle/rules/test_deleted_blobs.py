@@ -12,6 +12,8 @@ from tests.support.gateway.node import image
 from tests.support.gateway.quotas import promote, push, quota, refusal, settings, upload
 from tests.support.management import Json, ManagedNode, problems
 
+pytestmark = pytest.mark.e2e
+
 MAX_BYTES = 10_000
 LAYERS = [noise(9000, number) for number in range(DELETED_QUOTA_FACTOR * MAX_BYTES // 9000 + 1)]
 NEW_LAYER = noise(8000)

@@ -13,7 +13,7 @@ from tests.support.management import document, managed_node
 from tests.support.security.images import Pushable, image_of, index_of, referrer
 from tests.support.security.node import ScanningNode
 
-pytestmark = pytest.mark.usefixtures("quick_purges")
+pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("quick_purges")]
 
 SUBJECT = image_of(b"subject")
 RELEASE = image_of(b"release")

@@ -22,6 +22,8 @@ from tests.support.gateway.quotas import promote, push, quota, refusal, settings
 from tests.support.identity.projects import project_with_lead
 from tests.support.management import Json, ManagedNode, document
 
+pytestmark = pytest.mark.e2e
+
 MIB = 2**20
 
 

@@ -26,6 +26,8 @@ from tests.support.lifecycle.webhooks import FakeLeases, delivering, put_manifes
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 async def status(api: ManagedNode, name: str = "deploy") -> Json:
     return next(each for each in await api.items("/webhooks") if each["name"] == name)

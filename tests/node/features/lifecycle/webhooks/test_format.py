@@ -11,8 +11,10 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build
 from node.features.lifecycle.webhooks import payload
 from tests.support.lifecycle.receiver import SECRET, WebhookReceiver
 from tests.support.lifecycle.webhooks import delivering, put_blob, put_manifest, set_tags, webhook
-from tests.support.management import Json, ManagedNode, problems
+from tests.support.management import ManagedNode, problems
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize(
@@ -93,18 +95,19 @@ async def test_manifests_without_a_parent_and_deleted_ones_are_sent(
     assert ["image" in each["data"] for each in receiver.accepted()] == [True, False, False]
 
 
-@pytest.mark.parametrize(
-    "spec",
-    [
+async def test_invalid_specs_are_rejected(api: ManagedNode, subtests: pytest.Subtests) -> None:
+    specs = [
         *({"url": url} for url in ("ftp://a", "http://u:p@a", "http://a:99999", "http://[", "http:///a", "http://a b")),
         {"secret": "whsec_"},
         {"authorization": "a\r\nb: c"},
         {"ca_certificate": "none"},
-    ],
-    ids=str,
-)
-async def test_invalid_specs_are_rejected(api: ManagedNode, spec: Json) -> None:
-    assert next(iter(spec)) in str(problems(await api.try_apply(webhook(**{"url": "https://example.com", **spec}))))
+    ]
+
+    for spec in specs:
+        with subtests.test(repr(spec)):
+            assert next(iter(spec)) in str(
+                problems(await api.try_apply(webhook(**{"url": "https://example.com", **spec})))
+            )
 
 
 async def test_apply_warns_about_unknown_types_and_a_missing_secret(api: ManagedNode) -> None:

@@ -17,6 +17,8 @@ from tests.support.lifecycle.webhooks import delivering, put_manifest, set_tags,
 from tests.support.management import ManagedNode, document, managed_node, problems
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 TOKEN = "0123456789abcdef"
 
 

@@ -186,6 +186,7 @@ async def test_restore_has_the_projects_and_names_their_lost_secrets(registry: R
         assert txn.rows("SELECT name FROM resources ORDER BY kind") == [("pay",), ("pay/deploy",)]
 
 
+@pytest.mark.e2e
 @both_formats
 async def test_verify_names_damage_and_the_next_backup_repairs_it(registry: Registry) -> None:
     flipped, deleted = registry.file_of(registry.push("v1")), registry.file_of(registry.push("v2"))
@@ -210,6 +211,7 @@ async def test_verify_names_damage_and_the_next_backup_repairs_it(registry: Regi
         assert [each.file for each in await registry.verify()] == [name]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("part", ["manifest", "page", "schema"])
 async def test_state_that_could_not_be_restored_is_not_backed_up(registry: Registry, part: str) -> None:
     registry.push("v1")
@@ -259,6 +261,7 @@ async def test_residency_rules_apply(registry: Registry) -> None:
     assert (report.manifest.source_region, report.manifest.region) == ("eu", "ap")
 
 
+@pytest.mark.e2e
 async def test_pruning_removes_only_what_the_schedule_no_longer_needs(registry: Registry) -> None:
     async def create_with(content: bytes, schedule: str) -> tuple[str, Path]:
         digest = registry.upload(content)
@@ -307,6 +310,7 @@ async def test_an_interrupted_backup_is_not_listed_and_its_blobs_are_reused(regi
     assert (await registry.create()).copied_bytes == 0
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "statement",
     [
@@ -371,6 +375,7 @@ async def test_restore_keeps_quotas_and_treats_later_pulls_as_unknown(registry: 
         assert result.violation == Violation("tags", "a", usage=2, needed=1, limit=2)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("days", [100, -100])
 async def test_backups_are_ordered_by_the_log_and_not_by_the_clock(registry: Registry, days: int) -> None:
     ids = []
@@ -392,6 +397,7 @@ async def test_backups_from_before_the_log_went_back_are_older_and_are_kept(regi
     assert await prune_backups(registry.archive, "cluster", "daily", 1) == []
 
 
+@pytest.mark.e2e
 @both_formats
 async def test_pruning_keeps_files_that_no_listed_backup_accounts_for(registry: Registry) -> None:
     shared = registry.upload(b"shared")

@@ -24,6 +24,8 @@ from tests.support.security.images import Pushable, python_image
 from tests.support.security.node import ScanningNode
 from tests.support.security.withdrawals import SOURCE_SPEC, record_withdrawal
 
+pytestmark = pytest.mark.slow
+
 IMAGE = python_image(flask="1.0")
 APP = RepositoryName("team/app")
 TEXTS = "/repository-descriptions/team/app"

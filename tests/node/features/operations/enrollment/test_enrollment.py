@@ -159,6 +159,7 @@ async def test_only_one_of_several_racing_nodes_gets_a_token_or_a_name(cluster: 
     assert sorted(type(each).__name__ for each in results) == ["Conflict"] * 3 + ["JoinReply"]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("fields", "message"),
     [

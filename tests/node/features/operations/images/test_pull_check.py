@@ -94,6 +94,7 @@ async def create_subjects(node: SecuredNode, monkeypatch: pytest.MonkeyPatch) ->
     return senders | {"group:devs": senders["user:member"]}
 
 
+@pytest.mark.e2e
 async def test_check_agrees_with_real_pulls(secured: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     await create_images(secured)
     senders = await create_subjects(secured, monkeypatch)

@@ -26,6 +26,7 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Config:
     return Config(node=NodeConfig(runtime_dir=str(tmp_path)))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", range(5))
 async def test_random_histories_and_layouts(
     tmp_path: Path, config: Config, monkeypatch: pytest.MonkeyPatch, seed: int

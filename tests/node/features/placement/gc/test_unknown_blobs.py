@@ -22,6 +22,8 @@ from tests.support.storage.garbage import store_with_log
 from tests.support.storage.suite import push
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 YEAR_MS = 365 * 86_400_000
 
 

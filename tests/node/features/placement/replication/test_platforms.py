@@ -166,6 +166,7 @@ async def test_invalid_platform_is_reported_with_its_field(api: ManagedNode) -> 
     assert message.endswith("platforms lists 'linux/amd46': the architecture is unknown; did you mean amd64?")
 
 
+@pytest.mark.e2e
 @on_uvloop
 async def test_each_region_is_asked_to_fetch_only_what_it_needs(cluster: InProcessCluster) -> None:
     async with three_regions(cluster, ReplicationPolicy(rules=(only_amd64_in("us"),))) as (eu, _, _):

@@ -33,6 +33,8 @@ from tests.support.gateway.node import image
 from tests.support.gateway.replication import EMPTY, management_client, push_manifest, until_peers_known
 from tests.support.http_server import on_uvloop
 
+pytestmark = pytest.mark.e2e
+
 Json = dict[str, Any]
 
 
@@ -253,6 +255,7 @@ def largest_policy() -> ReplicationPolicy:
     )
 
 
+@pytest.mark.slow
 @on_uvloop
 async def test_review_of_largest_policy_is_bounded_and_leaves_event_loop_free(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch

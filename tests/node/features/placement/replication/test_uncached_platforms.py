@@ -23,6 +23,8 @@ from tests.support.lifecycle.webhooks import put_blob, put_manifest
 from tests.support.management import ManagedNode, document, managed_node
 from tests.support.replication.platforms import attestation_entry, entry, image_of
 
+pytestmark = pytest.mark.e2e
+
 AMD = image_of(b"amd")
 ARM = image_of(b"arm")
 RISCV = image_of(b"riscv")

@@ -132,6 +132,7 @@ async def test_a_source_cannot_move_a_blob_of_the_target_by_naming_it(
     assert not await meridian.has_blob(OTHER, typed_digest(b"private"))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("layer", [b"small", LARGE], ids=["buffered", "streamed"])
 @pytest.mark.parametrize("damage", ["changed", "short", "long", "missing"])
 async def test_a_damaged_blob_stores_nothing(
@@ -226,6 +227,7 @@ async def test_unusual_references(source: MemorySource, meridian: RegistryWriter
     assert await meridian.manifest(APP, opaque.digest) == opaque
 
 
+@pytest.mark.e2e
 async def test_cycles_end_and_depth_is_limited(source: MemorySource, meridian: RegistryWriter) -> None:
     image = source.image("team/app:v1", b"layer")
     source.add(f"team/app:{referrers_tag(image.digest)}.sig", image.content)

@@ -61,6 +61,7 @@ def index_around(content: bytes, media_type: str) -> Pushable:
     return Pushable(build_index([descriptor_of(content, media_type)]), IMAGE_INDEX, (content,))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("has_record", [False, True])
 async def test_unrecorded_entries_get_no_content_of_other_repositories(
     terminal: Terminal, tmp_path: Path, has_record: bool

@@ -19,6 +19,8 @@ from tests.support.content import typed_digest
 from tests.support.distribution.memory import registry_writer
 from tests.support.distribution.servers import QuietHandler, serving
 
+pytestmark = pytest.mark.e2e
+
 APP = RepositoryName("app")
 SUBJECT = typed_digest(b"subject")
 PATHS = {"tags": "/v2/app/tags/list", "repositories": "/v2/_catalog", "manifests": f"/v2/app/referrers/{SUBJECT}"}

@@ -32,6 +32,8 @@ from tests.support.scripted_server import server as server
 from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 
+pytestmark = pytest.mark.e2e
+
 
 def file_mode(name: str) -> int:
     return stat.S_IMODE(Path(name).stat().st_mode)
@@ -309,6 +311,7 @@ async def test_blocked_images_are_imported_with_pull_unverified(terminal: Termin
     assert (report["verified_tags"], report["failures"]) == (3, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second"),
     [("robot$team+x", "robot$team+x-2"), ("robot$team+a b", "robot$team+a-b"), ("robot$ci", "robot$team+ci")],

@@ -118,6 +118,7 @@ def protected_tags(txn: ReadTxn) -> set[tuple[str, str]]:
     }
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_retention_and_immutability(terminal: Terminal, seed: int) -> None:
     rng = Random(seed)

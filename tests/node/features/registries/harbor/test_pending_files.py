@@ -23,6 +23,7 @@ async def require_refusal(terminal: Terminal, file: str) -> None:
     assert await terminal.run("export") == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shared", ["robot", "user", "project"])
 async def test_files_of_two_harbors_cannot_share_a_name(terminal: Terminal, harbor: FakeHarbor, shared: str) -> None:
     async with fake_harbor() as other:
@@ -52,6 +53,7 @@ async def test_a_recreated_robot_does_not_get_the_keys_from_a_pending_file(
     await require_refusal(terminal, "harbor-2.yaml")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("kind", "name"), [("Project", "team"), ("User", "ann"), ("Robot", "ci")])
 async def test_a_file_does_not_take_over_what_was_created_after_it(
     terminal: Terminal, harbor: FakeHarbor, kind: str, name: str
@@ -154,6 +156,7 @@ async def test_the_file_of_a_dry_run_does_not_expose_a_repository_of_the_same_na
     await require_refusal(terminal, "harbor.yaml")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("tag", ["latest", "other"])
 async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
     terminal: Terminal, harbor: FakeHarbor, tag: str
@@ -170,6 +173,7 @@ async def test_a_rename_stays_a_rename_when_harbor_replaces_every_image(
     assert written(await terminal.json(rename)) == first
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(("path", "code"), [(".*/artifacts", 1), (".*/repositories", 3)])
 async def test_an_outage_is_not_taken_for_other_images(
     terminal: Terminal, harbor: FakeHarbor, path: str, code: int
@@ -185,6 +189,7 @@ async def test_an_outage_is_not_taken_for_other_images(
     assert "could not be compared" in omitted(report)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("merges", [False, True])
 async def test_harbors_with_the_same_repositories_are_told_apart(
     terminal: Terminal, harbor: FakeHarbor, merges: bool
@@ -224,6 +229,7 @@ async def test_a_newer_file_warns_of_what_harbor_has_revoked(terminal: Terminal,
     assert "earlier import" not in await terminal.run("apply -f harbor-2.yaml")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arrival", ["import", "tag", "untagged", "deleted", "rename"])
 async def test_a_file_does_not_expose_other_images_in_a_repository_that_it_expects(
     terminal: Terminal, harbor: FakeHarbor, arrival: str
@@ -265,6 +271,7 @@ async def test_later_images_do_not_renew_a_reservation(terminal: Terminal, monke
     assert [manifest["digest"] for manifest in first["items"] + rest["items"]] == digests[:3]
 
 
+@pytest.mark.e2e
 async def test_the_sboms_of_scans_are_not_taken_for_other_images(
     terminal: Terminal, harbor: FakeHarbor, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,6 +42,8 @@ from tests.support.security.node import ScanningNode, speed_up
 from tests.support.security.signing import SigningKey
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 ONE, TWO, THREE = (image_of(each) for each in (b"one", b"two", b"three"))
 SIGNATURE = Evidence("application/vnd.dsse.envelope.v1+json", {}, b"signature")
 

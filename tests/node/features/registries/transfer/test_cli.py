@@ -63,6 +63,7 @@ async def tags(terminal: Terminal, repository: str) -> dict[str, str]:
     return {each["name"]: each["digest"] for each in (await terminal.json(f"tag list {repository}"))["items"]}
 
 
+@pytest.mark.e2e
 async def test_filters_prefix_and_dry_run(terminal: Terminal, command: str, proxy: FaultyProxy) -> None:
     command += " --repository 'team/*' --tag 'v*' --prefix old"
     planned = await terminal.json(f"{command} --dry-run")
@@ -84,6 +85,7 @@ async def test_tag_list_marks_undated_tags(terminal: Terminal, command: str) -> 
     assert "(undated)" in await terminal.run("tag list team/app")
 
 
+@pytest.mark.e2e
 async def test_catching_up(terminal: Terminal, command: str, address: str) -> None:
     source, command = MemorySource(), f"{command} --repository changing --tag 'v*'"
     signed, old = source.image("changing:v1", b"signed"), source.image("changing:v2", b"old")
@@ -104,6 +106,7 @@ async def test_catching_up(terminal: Terminal, command: str, address: str) -> No
         assert await meridian.resolve(RepositoryName("changing"), Tag("v2")) == new.digest
 
 
+@pytest.mark.e2e
 async def test_failures_do_not_stop_other_images(terminal: Terminal, command: str, proxy: FaultyProxy) -> None:
     proxy.fault, proxy.only = "corrupt", str(typed_digest(b"other:dev"))
     output = await terminal.run(f"{command} --repository other --repository absent", code=1)
@@ -149,6 +152,7 @@ async def test_each_registry_gets_only_its_own_credentials(
     assert {each.get("Cache-Control") for each in sent[True]} == {"only-if-cached"}
 
 
+@pytest.mark.e2e
 async def test_clear_errors(terminal: Terminal, command: str, proxy: FaultyProxy) -> None:
     assert "refused the login with 401" in await terminal.run(command, code=1, MERIDIAN_SOURCE_PASSWORD="wrong")
     wrong = {"MERIDIAN_USERNAME": "nobody", "MERIDIAN_PASSWORD": "wrong"}
@@ -165,6 +169,7 @@ async def test_clear_errors(terminal: Terminal, command: str, proxy: FaultyProxy
     assert "check the logins and permissions" in await terminal.run(f"{command} --repository other", code=1)
 
 
+@pytest.mark.e2e
 async def test_export_and_import_of_a_layout(terminal: Terminal, command: str, tmp_path: Path) -> None:
     await terminal.run(f"{command} --repository 'team/*' --prefix docker.io")
     assert (await terminal.json("image export layout --dry-run"))["tags"]["created"] == 4
@@ -217,6 +222,7 @@ async def test_a_list_that_is_cut_without_any_sign_is_not_verified(
     assert "verified:" in await terminal.run(f"{command} --trust-lists")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "expected"),
     [("docker.io", "library/alpine"), ("registry-1.docker.io", "library/alpine"), ("quay.io", "alpine")],

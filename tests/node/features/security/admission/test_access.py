@@ -30,6 +30,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield node
 
 
+@pytest.mark.e2e
 async def test_fast_path_follows_every_change_to_a_verdict(node: SecuredNode, monkeypatch: pytest.MonkeyPatch) -> None:
     scanning, reader = ScanningNode(node.admin), await node.robot("reader", "reader", "**")
     async with scanning.controllers(), node.real_server() as server:

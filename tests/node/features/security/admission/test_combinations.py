@@ -13,6 +13,8 @@ from tests.support.security.images import image_of, index_of, referrer
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey
 
+pytestmark = pytest.mark.e2e
+
 KEY = SigningKey()
 SIGNED = {"require_signature": {"public_keys": [KEY.public_pem]}}
 NO_DEBUG = {"expression": '!("debug" in image.annotations)'}

@@ -57,6 +57,7 @@ async def test_promotion_is_checked_after_its_durable_copies(
     assert (await node.pull("prod", IMAGE.digest)).status_code == 404
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("exceeded", [None, "MAX_HASHED_PACKAGES", "MAX_HASHED_BYTES"])
 async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch, exceeded: str | None
@@ -78,6 +79,7 @@ async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
     assert (await node.pull("prod", IMAGE.digest)).status_code == 404
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize("is_rescanned", [False, True])
 async def test_promotion_conflicts_with_a_new_result_but_not_with_other_images(
     node: ScanningNode, is_rescanned: bool

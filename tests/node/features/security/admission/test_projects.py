@@ -19,6 +19,8 @@ from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 KEY, OTHER_KEY = SigningKey(), SigningKey()
 IMAGE = python_image(flask="1.0")
 SIGNATURE = referrer(IMAGE, KEY.bundle_signature(IMAGE.digest))

@@ -18,6 +18,8 @@ from tests.support.security.advisories import osv_record
 from tests.support.security.images import Pushable
 from tests.support.security.node import scanning_node
 
+pytestmark = pytest.mark.e2e
+
 RECORDED = json.loads(Path(__file__).with_name("real_tools.json").read_text())
 
 

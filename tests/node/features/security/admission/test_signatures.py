@@ -63,6 +63,7 @@ async def test_image_is_admitted_exactly_while_it_has_its_signature(
     assert "it is not signed" in await node.refusal("prod/app", IMAGE.digest)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("attachment", "reason"),
     [
@@ -152,6 +153,7 @@ async def test_too_many_attachments_deny(node: ScanningNode, monkeypatch: pytest
     assert "too many platforms, indexes and attachments" in await node.refusal("prod/app", "v1")
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("builder", "source", "key", "reason"),
     [
@@ -188,6 +190,7 @@ async def test_promotion_needs_what_a_pull_from_the_target_needs(node: ScanningN
     assert not await node.refusal("prod/app", OTHER_IMAGE.digest)
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("spec", "message"),
     [

@@ -30,6 +30,8 @@ from tests.support.security.node import ScanningNode, scanning_node, speed_up
 from tests.support.security.signing import IN_TOTO, SigningKey, to_json
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 KEY = SigningKey()
 SIGNERS = {"public_keys": [KEY.public_pem]}
 GOOD = python_image(flask="3.0")

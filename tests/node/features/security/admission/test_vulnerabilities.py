@@ -26,6 +26,8 @@ from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 CLEAN, VULNERABLE = python_image(flask="3.0"), python_image(flask="1.0")
 CVE = "CVE-2030-0001"
 RECORD = osv_record("PYSEC-1", "PyPI", "flask", fixed="2.0", severity="high", aliases=[CVE])

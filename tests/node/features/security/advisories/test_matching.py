@@ -27,6 +27,8 @@ from tests.support.security.feeds import (
 from tests.support.security.node import speed_up
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 A, B, C = (f"pkg:pypi/{name}@1.0" for name in "abc")
 LATER = "2025-01-01T00:00:00Z"
 

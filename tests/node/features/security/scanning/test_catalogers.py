@@ -27,6 +27,8 @@ from tests.support.security.images import python_image
 from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 BUILT_IN = Cataloger(CATALOG_REVISION)
 SYFT = Cataloger(CATALOG_REVISION, "1.44.0")
 NEWER_SYFT = Cataloger(CATALOG_REVISION, "1.45.0")

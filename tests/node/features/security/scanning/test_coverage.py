@@ -104,6 +104,7 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
     assert (await node.api.node.client.get("/v2/team/app/manifests/v1")).status_code == 403
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "qualifiers",
     ["distro=debian-12&vendor=unknown", "distro=debian-11&vendor=unknown", "distro=debian&vendor=other"],

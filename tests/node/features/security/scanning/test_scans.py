@@ -32,6 +32,8 @@ from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey, in_toto_statement
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 IMAGE = python_image(flask="1.0", jinja2="2.10")
 RECORDS = (
     osv_record("PYSEC-1", "PyPI", "flask", fixed="2.0", severity="medium", aliases=["CVE-2030-0001"]),
@@ -155,9 +157,8 @@ async def test_package_that_debian_owns_is_left_to_its_advisories(node: Scanning
     assert ids(await node.scan("team/app", "v1")) == []
 
 
-@pytest.mark.parametrize(
-    ("query", "tags"),
-    [
+async def test_search(node: ScanningNode, subtests: pytest.Subtests) -> None:
+    cases = [
         ({"vulnerability": "cve-2030-0001"}, ["old"]),
         ({"vulnerability": "PYSEC-1"}, ["old"]),
         ({"vulnerability": "CVE-2030-000"}, []),
@@ -168,17 +169,16 @@ async def test_package_that_debian_owns_is_left_to_its_advisories(node: Scanning
         ({"package": "flas"}, []),
         ({"severity": "high"}, ["old"]),
         ({"severity": "high", "package": "flask"}, []),
-    ],
-)
-async def test_search(node: ScanningNode, query: dict[str, str], tags: list[str]) -> None:
+    ]
     await node.advise(*RECORDS)
     for tag, image in (("old", index_of(IMAGE)), ("new", python_image(flask="3.0", zope_interface="1"))):
         await node.push("team/app", image, tag)
         await node.report("team/app", tag)
-    assert (
-        sorted(tag for each in await node.api.items("/search/contents", limit=1, **query) for tag in each["tags"])
-        == tags
-    )
+
+    for query, tags in cases:
+        with subtests.test(repr(query)):
+            images = await node.api.items("/search/contents", limit=1, **query)
+            assert sorted(tag for image in images for tag in image["tags"]) == tags
 
 
 def sbom_of(content: object) -> Evidence:

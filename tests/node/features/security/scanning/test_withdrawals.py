@@ -22,6 +22,8 @@ from tests.support.security.node import ScanningNode, scanning_node
 from tests.support.security.signing import SigningKey, in_toto_statement
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 IMAGE = python_image(flask="1.0")
 CVE = "CVE-2030-0001"
 OPENVEX = "https://openvex.dev/ns/v0.2.0"

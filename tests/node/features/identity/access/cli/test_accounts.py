@@ -12,6 +12,8 @@ from tests.support.terminal import Terminal
 from tests.support.terminal import terminal as terminal
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.e2e
+
 
 @pytest.fixture
 async def admin(terminal: Terminal) -> Terminal:

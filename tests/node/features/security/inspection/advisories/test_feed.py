@@ -107,6 +107,7 @@ def test_large_and_bzip2_entries_are_skipped(tmp_path: Path, monkeypatch: pytest
     assert convert_file(path)[0] == FeedSummary({"PyPI": 1}, 2, NEWEST)
 
 
+@pytest.mark.e2e
 def test_parts_are_limited_in_size_and_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     generator, lines = random.Random(1), []
     for number, count in enumerate([2000, 2000, 2000, 6000]):

@@ -72,6 +72,7 @@ def test_malformed_part_leaves_the_old_index(tmp_path: Path, content: bytes, mon
     assert len(advisories(index)) == 1
 
 
+@pytest.mark.e2e
 async def test_calls_run_in_a_limited_process(tmp_path: Path) -> None:
     path, index = osv_zip(tmp_path / "all.zip", osv_record("A", "PyPI", "demo")), str(tmp_path / "in?dex #1")
     scratch, limits = tmp_path / "scratch", ProcessLimits()

@@ -22,6 +22,7 @@ from node.features.security.inspection.packages import layer as layer_module
 from node.features.security.inspection.sandbox import InspectionFailed, ProcessLimits
 from tests.support.security.catalog import MAX_UNPACKED_BYTES, catalog
 from tests.support.security.layers import debian_system, jar, layer, link, npm_package
+from tests.support.seeds import examples
 
 MIB = 1024**2
 PLAIN = layer({"a": "x" * 2000, "b": "y"}, "none")
@@ -124,7 +125,7 @@ POM = {"META-INF/maven/a/b/pom.properties": "groupId=a\nartifactId=b\nversion=1"
 SAMPLE = layer({"a.jar": jar({"b.jar": jar(POM)}, 0), **debian_system(11, {"a": "1"}), **npm_package("a", "1")}, "none")
 
 
-@settings(max_examples=60)
+@settings(max_examples=examples(60))
 @given(st.dictionaries(st.integers(0, 4095), st.integers(0, 255), max_size=4))
 def test_damage_causes_no_other_error(changes: dict[int, int]) -> None:
     content = bytes(changes.get(index, byte) for index, byte in enumerate(SAMPLE[:5120]))
@@ -132,6 +133,7 @@ def test_damage_causes_no_other_error(changes: dict[int, int]) -> None:
         layer_module.catalog_layer(LayerRequest(len(content), MIB, use_syft=False), io.BytesIO(content))
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("case", "reason"),
     [("bomb", "decompression bomb"), ("pax header", "tar header"), ("traversal", "malformed")],

@@ -26,6 +26,8 @@ from tests.support.security.images import image_of, referrer
 from tests.support.security.node import scanning_node
 from tests.support.security.signing import SigningKey, to_base64, to_json, verify_layers
 
+pytestmark = pytest.mark.e2e
+
 DIGEST = "sha256:" + "a" * 64
 NOW = datetime.fromtimestamp(clock.wall_ms() // 1000, UTC)
 SCHEME, EXPIRY, TIME, AUTHENTIC_TIME = (

@@ -1,4 +1,4 @@
-# Runs `make check` and the project rules before each commit. Enable it with `.venv/bin/pre-commit install`.
+# Runs the checks of `make check` before each commit. Enable it with `.venv/bin/pre-commit install`.
 # The hooks use the tools in .venv, which `make check` installs, so that all versions come from one lock file.
 repos:
   - repo: local
@@ -22,9 +22,9 @@ repos:
         types_or: [python, pyi]
         pass_filenames: false
         require_serial: true
-      - id: tidy
-        name: project rules
-        entry: .venv/bin/python -m pytest -q tests/test_tidy.py tests/test_readability.py tests/test_layers.py
+      - id: import-linter
+        name: import-linter
+        entry: .venv/bin/lint-imports --no-logo
         language: unsupported
         pass_filenames: false
         require_serial: true

@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 RUNTIME := $(VENV)/.runtime
+TEST := $(VENV)/.test
 DEV := $(VENV)/.dev
 DOCS := $(VENV)/.docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
@@ -10,13 +11,14 @@ INSTALL := $(BIN)/python deploy/install_packages.py
 LOCK := $(BIN)/uv pip compile --quiet --no-config --universal --generate-hashes --no-annotate --no-emit-index-url \
 	--no-emit-find-links --no-header
 
-# Tests spend part of their time waiting for I/O, so there are more workers than cores.
-# Most tests of the longer tiers keep a cluster under load, and more of them than cores would starve each other.
-EXTRA_JOBS = 2
-test-slow test-etcd test-on-etcd test-chaos: EXTRA_JOBS = 0
+# Tests spend part of their time waiting, so there is one more worker than there are cores. Most slow tests keep a
+# cluster under load, and would starve each other.
+EXTRA_JOBS = 1
+test-slow: EXTRA_JOBS = 0
 JOBS ?= $(shell n=$$(( $$(nproc) + $(EXTRA_JOBS) )); echo $$(( n < 8 ? n : 8 )))
-SERIAL_PYTEST = $(BIN)/python -m pytest $(if $(TEST_STATE),--record="$(TEST_STATE)")
-PYTEST = $(SERIAL_PYTEST) -n $(JOBS) --dist loadfile --no-loadscope-reorder $(ARGS)
+ENGINE ?= raft
+PYTEST = MERIDIAN_TEST_ENGINE=$(ENGINE) $(BIN)/python -m pytest
+PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 ROUNDS ?= 100
 SEEDS ?= 10000
 RUNS ?= 150
@@ -27,12 +29,12 @@ RELEASE_DIR ?= dist/release
 # Without cached bytecode, every node that a test starts would compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help up down demo test test-all test-e2e test-slow test-chaos test-chaos-smoke coverage conformance soak fuzz check \
-	test-etcd test-on-etcd test-drills test-identity test-deploy test-security dist format docs docs-serve lock clean bench bench-compare \
-	bench-scale docs-reference etcd-stubs release minimal-root whole-system
+.PHONY: help up down demo test test-e2e test-slow test-deploy check format docs docs-serve docs-reference coverage \
+	conformance soak fuzz whole-system minimal-root dist release bench bench-compare bench-scale etcd-stubs lock clean
 
-help: ## List the targets.
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
+help:
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 16
+	@echo "CONTRIBUTING.md has the other targets."
 
 # If PYTHON is given and the environment was made with another Python, it is made again. The installed tools are kept.
 identify = $(shell $(1) -c 'import os, sys; print(os.path.realpath(sys.base_prefix), sys.version)' 2>/dev/null)
@@ -45,7 +47,7 @@ endif
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys, ensurepip; sys.version_info >= (3, 11) or sys.exit("Meridian needs Python 3.11 or later")'
 	@if [ -e $@ ]; then echo "$(VENV) was made with another Python, so it is made again with $(PYTHON)."; fi
-	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(DEV) $(DOCS); fi
+	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(TEST) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
 
 $(RUNTIME): requirements.lock requirements-uv.lock pyproject.toml | $(BIN)/python
@@ -53,7 +55,11 @@ $(RUNTIME): requirements.lock requirements-uv.lock pyproject.toml | $(BIN)/pytho
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@
 
-$(DEV): requirements-dev.lock $(RUNTIME)
+$(TEST): requirements-test.lock $(RUNTIME)
+	$(INSTALL) requirements-test.lock
+	@touch $@
+
+$(DEV): requirements-dev.lock $(TEST)
 	$(INSTALL) requirements-dev.lock
 	@touch $@
 
@@ -61,17 +67,17 @@ $(DOCS): requirements-docs.lock $(RUNTIME)
 	$(INSTALL) requirements-docs.lock
 	@touch $@
 
-up: $(RUNTIME) ## Run three regions on this machine, in the foreground (REGIONS, BASE_PORT, MERIDIAN_DATA, AUTH, ETCD).
+up: $(RUNTIME) ## Run three regions on this machine (REGIONS, BASE_PORT, AUTH).
 	@exec $(BIN)/meridian local up
 
 down: $(RUNTIME) ## Stop the regions that `make up` started.
 	@exec $(BIN)/meridian local down
 
-demo: $(RUNTIME) ## Push and pull a small image, and fill the cluster of `make up` with sample content.
+demo: $(RUNTIME) ## Push and pull an image, and add sample content to `make up`.
 	@exec $(BIN)/meridian local demo
 
 # The bundle's packages must suit the servers, which have SERVER_PYTHON and at least glibc 2.34, and not this machine.
-dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd service without a network (ARCH, SERVER_PYTHON).
+dist: $(RUNTIME) ## Build the wheel and the server bundle (ARCH, SERVER_PYTHON).
 	rm -rf dist build/bundle
 	mkdir -p build/bundle/meridian
 	cp deploy/systemd/* build/bundle/meridian
@@ -89,56 +95,30 @@ dist: $(RUNTIME) ## Build the wheel, and a bundle that installs a systemd servic
 	tar -C build/bundle --owner=0 --group=0 -czf dist/meridian-linux-$(ARCH).tar.gz meridian
 	@echo "The bundle is for servers with Python $(SERVER_PYTHON). Set SERVER_PYTHON to build it for another version."
 
-release: dist ## Build the wheel, bundle, image and chart, with SBOMs and checksums (BASE_IMAGE, IMAGE_OPTIONS).
+release: dist ## Build the wheel, bundle, image and chart, with checksums.
 	deploy/release.sh "$(RELEASE_DIR)" $(if $(BASE_IMAGE),--build-arg=BASE="$(BASE_IMAGE)") \
 		$(if $(SYFT_CHANNEL),--build-arg=SYFT_CHANNEL="$(SYFT_CHANNEL)") $(IMAGE_OPTIONS)
 
-test: $(DEV) ## Run the fast tests, which need only Python (JOBS; ARGS is passed to pytest).
-	$(PYTEST) --tier=fast
+test: $(TEST) ## Run the fast tests, which need only Python (ARGS, JOBS).
+	$(PYTEST) $(PARALLEL) -m fast $(ARGS)
 
-test-all: $(DEV) ## Run every tier, or resume an earlier run, and print one summary (needs root; TIERS, TEST_STATE).
-	@exec $(BIN)/python -m tests.runner --state "$(or $(TEST_STATE),build/test-all)" --tiers $(TIERS)
+test-e2e: $(DEV) ## Run the rest of CI's tests (ARGS, JOBS, ENGINE).
+	$(PYTEST) $(PARALLEL) -m e2e $(ARGS)
 
-minimal-root: ## Run up, demo, down and test as an ordinary user in a minimal Debian (needs root and mmdebstrap).
-	@.ci/minimal-root
+test-slow: $(DEV) ## Run the rare and long tests, for hours (ARGS, JOBS, ENGINE).
+	$(PYTEST) $(PARALLEL) -m slow $(ARGS)
 
-test-e2e: $(DEV) ## Run the tests with real processes, clients, S3 and the OCI conformance suite.
-	$(PYTEST) --tier=e2e
-
-test-slow: $(DEV) ## Run the rarer and longer e2e tests, and the tests of the benchmarks, which CI does not run.
-	$(PYTEST) --tier=slow
-
-test-etcd: $(DEV) ## Test the etcd engine and the migration to it with a real etcd (MERIDIAN_TEST_ETCD).
-	@.ci/install-clients etcd
-	$(PYTEST) tests/etcd
-
-test-on-etcd: $(DEV) ## Run the e2e and slow tests of clusters with the log in etcd.
-	@.ci/install-clients
-	MERIDIAN_TEST_ENGINE=etcd $(PYTEST) -m "not raft_only" $$(grep -rlE "running_cluster|running_deployment|isolated_regions|pair: " --include="test_*.py" tests/e2e)
-
-test-identity: $(DEV) ## Test logins with real Keycloak, Chromium and kube-apiserver, which CI does not run.
-	@.ci/install-clients identity
-	$(SERIAL_PYTEST) --tier=identity tests/identity $(ARGS)
-
-test-deploy: $(DEV) dist ## Test everything in deploy/ with moto, containers, Kubernetes and Prometheus (needs root).
+test-deploy: $(DEV) dist ## Test everything in deploy/ (needs root; ARGS).
 	@.ci/install-clients deploy
-	MERIDIAN_REQUIRE_CLIENTS=1 $(SERIAL_PYTEST) tests/deploy tests/e2e/node/test_tracing.py $(ARGS)
+	MERIDIAN_REQUIRE_CLIENTS=1 $(PYTEST) -m deploy $(ARGS)
 
-test-security: $(DEV) ## Compare scans with real scanners, and verify signature vectors.
-	@.ci/install-clients security
-	MERIDIAN_REQUIRE_CLIENTS=1 $(SERIAL_PYTEST) --tier=security tests/security $(ARGS)
-
-test-chaos: $(DEV) ## Run the fault injection and property tests with a fresh random seed (MERIDIAN_SEED).
-	MERIDIAN_SEED=$${MERIDIAN_SEED:-random} $(PYTEST) --tier=chaos
-
-test-drills: $(DEV) ## Run every built-in drill in the WAN lab on both engines, with reports in build/drills (45 minutes).
-	@.ci/install-clients etcd
-	@mkdir -p build
-	$(SERIAL_PYTEST) --basetemp=build/drills tests/chaos/lab/test_drills.py $(ARGS)
+minimal-root:
+	@.ci/minimal-root
 
 # Each run is a target named system-ENGINE-SEED-DURATION. It needs two idle cores.
 SYSTEM_RUNS ?= raft-4-1h raft-1-20m etcd-1-20m raft-2-20m etcd-2-20m raft-3-20m etcd-3-20m
-whole-system: $(SYSTEM_RUNS:%=system-%) ## Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
+# Run all features under all faults for three hours (needs root; SYSTEM_RUNS).
+whole-system: $(SYSTEM_RUNS:%=system-%)
 
 system-%: $(DEV) install-etcd
 	$(BIN)/python -m chaos system --work build/system $(join --engine= --seed= --duration=,$(subst -, ,$*))
@@ -147,25 +127,22 @@ system-%: $(DEV) install-etcd
 install-etcd: | $(BIN)/python
 	@.ci/install-clients etcd
 
-test-chaos-smoke: $(DEV) ## Run the short, fixed slice of the chaos tests that CI runs.
-	$(PYTEST) --tier=chaos -m smoke
-
-coverage: $(DEV) ## Measure the coverage of the fast, e2e and slow tests, and require 90% in each package.
+coverage: $(DEV) ## Measure the coverage of CI's tests.
 	rm -f .coverage .coverage.*
-	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=fast
-	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=e2e --ignore tests/clients
-	$(BIN)/coverage run -m pytest -n $(JOBS) --dist loadfile --tier=slow
+	$(BIN)/coverage run -m pytest $(PARALLEL) -m "not slow and not deploy"
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage html --quiet --directory build/coverage
 	for package in consensus replication node; do \
 		$(BIN)/coverage report --include="$$package/*" --fail-under=90 || exit; \
 	done
 
-conformance: $(RUNTIME) ## Run the OCI conformance suite and write its reports to build/conformance (needs Go).
+# Run the OCI conformance suite and write its reports to build/conformance (needs Go).
+conformance: $(RUNTIME)
 	@.ci/install-clients conformance
 	@$(BIN)/python -m tests.clients.conformance
 
-soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests for hours (ROUNDS, RUNS, SEEDS).
+# Run the crash, power loss, linearizability and simulation tests for hours (ROUNDS, RUNS, SEEDS).
+soak: $(DEV)
 	$(BIN)/python -m chaos crash --rounds $(ROUNDS)
 	$(BIN)/python -m chaos crash --rounds $$(( ($(ROUNDS) + 1) / 2 )) --lossy
 	$(BIN)/python -m chaos regions --rounds $$(( $(ROUNDS) * 2 / 5 )) --fault leader
@@ -185,29 +162,33 @@ soak: $(DEV) ## Run the crash, power loss, linearizability and simulation tests 
 	$(BIN)/python -m chaos simulate --intents --seeds 500
 	$(BIN)/python -m chaos simulate --seeds $$(( $(SEEDS) / 4 )) --engine etcd --state build/simulation-etcd.json
 
-fuzz: $(DEV) ## Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.
+# Fuzz each parser of untrusted input for MINUTES (default 10). ONLY=http selects one.
+fuzz: $(DEV)
 	$(INSTALL) requirements-fuzz.lock
 	$(BIN)/python -m tests.fuzz --minutes $(or $(MINUTES),10) $(if $(ONLY),--only $(ONLY))
 
-check: $(DEV) ## Run the linter, the format check and the type checker.
+check: $(DEV) ## Check the style, the order of imports and the types.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-logo
 	$(BIN)/mypy
 
 format: $(DEV) ## Sort imports and format the code.
 	$(BIN)/ruff check --fix --select I .
 	$(BIN)/ruff format .
 
-docs: $(DOCS) ## Build the documentation site in build/site. Any warning is an error.
+docs: $(DOCS) ## Build the documentation site in build/site.
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-docs-reference: $(RUNTIME) ## Regenerate the pages in docs/reference that come from the code.
+docs-reference: $(RUNTIME) ## Regenerate the pages that come from the code.
 	$(BIN)/python -m docs.generate
 
-docs-serve: $(DOCS) ## Serve the documentation site at http://127.0.0.1:8000.
+# Serve the documentation site at http://127.0.0.1:8000.
+docs-serve: $(DOCS)
 	$(BIN)/mkdocs serve
 
-etcd-stubs: | $(BIN)/python ## Generate the messages of etcd's API after a change to consensus/etcd/api.proto.
+# Generate the messages of etcd's API after a change to consensus/etcd/api.proto.
+etcd-stubs: | $(BIN)/python
 	$(PIP) --target build/protoc --upgrade grpcio-tools==1.86.0
 	PYTHONPATH=build/protoc $(BIN)/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. consensus/etcd/api.proto
 
@@ -215,23 +196,26 @@ lock: | $(BIN)/python ## Update the lock files after a change to pyproject.toml.
 	$(INSTALL) requirements-uv.lock
 	echo uv | $(LOCK) --python-version 3.11 - -o requirements-uv.lock
 	$(LOCK) --extra server --group build pyproject.toml -o requirements.lock
-	$(LOCK) --extra server --group dev --constraint requirements.lock pyproject.toml -o requirements-dev.lock
+	$(LOCK) --group dev --constraint requirements.lock -o requirements-dev.lock
+	$(LOCK) --group test --constraint requirements.lock --constraint requirements-dev.lock -o requirements-test.lock
 	$(LOCK) --group bench --constraint requirements.lock --constraint requirements-dev.lock -o requirements-bench.lock
 	$(LOCK) --group docs --constraint requirements.lock --constraint requirements-dev.lock -o requirements-docs.lock
 	$(LOCK) --group fuzz -o requirements-fuzz.lock
 
 # `python -m bench` lists all benchmarks. Only a complete run replaces the results in bench/results.
-bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY=TLS for the headline cases, or QUICK=1).
+bench: $(RUNTIME) ## Compare speed and memory with other registries (ONLY, QUICK).
 	@.ci/install-clients bench
 	$(BIN)/python -m bench registries $(if $(QUICK),--quick) $(if $(ONLY),--only "$(ONLY)") \
 		$(if $(QUICK)$(subst TLS,,$(ONLY)),,--publish)
 
-bench-compare: $(RUNTIME) ## Compare the speed of the working tree with the revision BASE (ONLY=word).
+# Compare the speed of the working tree with the revision BASE (ONLY=word).
+bench-compare: $(RUNTIME)
 	$(BIN)/python -m bench compare $(or $(BASE),$(error set BASE to a git revision)) $(if $(ONLY),--only "$(ONLY)")
 
-bench-scale: $(RUNTIME) ## Measure both log engines with 3, 6 and 12 nodes, and under overload (needs wrk).
+# Measure both log engines with 3, 6 and 12 nodes, and under overload (needs wrk).
+bench-scale: $(RUNTIME)
 	@.ci/install-clients etcd
 	$(BIN)/python -m bench scale --publish
 
 clean: ## Remove .venv, build output and caches. Cluster data is kept.
-	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .coverage*
+	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .import_linter_cache .pytest_cache .hypothesis .coverage*

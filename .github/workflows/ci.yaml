@@ -17,6 +17,6 @@ jobs:
     uses: ./.github/workflows/job.yaml
     with:
       command: .ci/run
-      minutes: 90
+      minutes: 60
       artifact: reports
       path: build/ci

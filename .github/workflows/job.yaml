@@ -1,4 +1,4 @@
-# The environment of all other workflows: Debian 12, as root, with Go, micromamba and the whole git history.
+# The environment of all other workflows: Debian 12, as root, with Go and micromamba.
 name: Job
 
 on:
@@ -34,7 +34,6 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0  # The tests of upgrades extract earlier releases from the history.
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
         with:

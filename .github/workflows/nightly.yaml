@@ -9,20 +9,23 @@ permissions:
   contents: read
 
 jobs:
-  # Each tier has a job of its own, because together they could exceed the limit of six hours.
-  test-all:
+  # The tests run in parts, because together they would exceed the limit of six hours.
+  tests:
     strategy:
       fail-fast: false
       matrix:
-        tier: [fast, e2e, slow, etcd, security, identity, deploy, chaos, drills, on-etcd]
+        arguments:
+          - test test-e2e
+          - test-slow ARGS=tests/chaos
+          - test-slow ARGS=--ignore=tests/chaos
+          - test-e2e test-slow ENGINE=etcd ARGS=tests/e2e
+          - test-deploy
     uses: ./.github/workflows/job.yaml
     with:
       command: |
-        .ci/install-clients
-        make test-all TIERS=${{ matrix.tier }}
+        .ci/install-clients slow
+        MERIDIAN_SEED=random MERIDIAN_REQUIRE_CLIENTS=1 make --keep-going ${{ matrix.arguments }}
       minutes: 330
-      artifact: results-${{ matrix.tier }}
-      path: build/test-all
 
   minimal-root:
     uses: ./.github/workflows/job.yaml

@@ -44,6 +44,7 @@ def test_skips_fail_only_in_strict_mode(strict: str, outcome: str, tmp_path: Pat
         "pytest",
         "-p",
         "no:cacheprovider",
+        "--override-ini=markers=fast",
         "--rootdir",
         str(tmp_path),
         "-ra",

@@ -151,5 +151,14 @@ def _create_bucket(s3: SeaweedSetup) -> bool:
         try:
             client.wait(client.call("create_bucket"))
         except StoreError as error:
-            return "BucketAlready" in str(error)
+            if "BucketAlready" not in str(error):
+                return False
+
+        # The first conditional write after a start takes about 15 s, which is longer than a node waits.
+        try:
+            client.wait(client.call("delete_object", Key="first-write"))
+            client.wait(client.call("put_object", Key="first-write", Body=b"content", IfNoneMatch="*"))
+            client.wait(client.call("delete_object", Key="first-write"))
+        except StoreError:
+            return False
     return True

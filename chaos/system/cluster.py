@@ -154,7 +154,7 @@ def _create_bucket(s3: SeaweedSetup) -> bool:
             if "BucketAlready" not in str(error):
                 return False
 
-        # The first conditional write after a start takes about 15 s, which is longer than a node waits.
+        # The first write after a start can take longer than a node waits.
         try:
             client.wait(client.call("delete_object", Key="first-write"))
             client.wait(client.call("put_object", Key="first-write", Body=b"content", IfNoneMatch="*"))

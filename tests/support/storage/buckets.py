@@ -53,7 +53,7 @@ def with_bucket(directory: Path) -> Iterator[SeaweedServer]:
 
 
 def wait_until_writable(server: SeaweedServer) -> None:
-    """Make the first conditional write after a start. It takes about 15 s, which is longer than a node waits."""
+    """Make the first write after a start, which can take longer than a node waits."""
     with connected(settings(server)) as s3:
         s3.wait(s3.call("put_object", seconds=TIMEOUT_SECONDS, Key="first-write", Body=b"content", IfNoneMatch="*"))
         s3.wait(s3.call("delete_object", Key="first-write"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,12 @@ def buckets(s3_server: SeaweedServer, tmp_path: Path) -> Iterator[BucketStores]:
         yield buckets
 
 
-def test_concurrent_starts_agree_on_one_store_id(buckets: BucketStores, tmp_path: Path) -> None:
+def test_concurrent_starts_agree_on_one_store_id(
+    buckets: BucketStores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # SeaweedFS stalls its first concurrent conditional writes for about 15 s, which is longer than a node waits.
+    monkeypatch.setattr(buckets.s3, "call", partial(buckets.s3.call, seconds=60))
+
     record_files = [tmp_path / f"note-{number // 2}" for number in range(8)]  # Four nodes with two processes each.
     with ThreadPoolExecutor(len(record_files)) as threads:
         found = {

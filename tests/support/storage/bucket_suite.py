@@ -25,7 +25,7 @@ from node.storage.bucket.identity import resolve_store_id
 from node.storage.bucket.lease import MaintenanceLease
 from replication.stores import DigestMismatch, InvalidStore, StoreFailed, StoreUnavailable
 from tests.support.content import MIB, noise, typed_digest
-from tests.support.storage.buckets import PART_BYTES, StoresInBucket, with_new_prefix
+from tests.support.storage.buckets import PART_BYTES, RACING_WRITERS, StoresInBucket, with_new_prefix
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
 from tests.support.storage.suite import MakeStores, pull, push
 from tests.support.waiting import eventually
@@ -71,7 +71,7 @@ class BucketSuite:
 
     def test_only_one_of_several_conditional_writes_succeeds(self, bucket: StoresInBucket) -> None:
         client = bucket.client
-        writes = [client.submit(client.put("key", b"%d" % number, replace=False)) for number in range(8)]
+        writes = [client.submit(client.put("key", b"%d" % number, replace=False)) for number in range(RACING_WRITERS)]
         errors = [write.exception() for write in writes]
 
         assert all(isinstance(error, BucketErrorResponse) and error.is_conflict for error in errors if error)

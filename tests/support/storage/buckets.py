@@ -23,6 +23,9 @@ from tests.support.waiting import TIMEOUT_SECONDS
 
 BUCKET = "meridian-tests"
 PART_BYTES = 5 * 1024 * 1024  # The smallest part size that S3 accepts.
+# SeaweedFS 4.18 locks a key during a write. The losers of a race sleep and then race again, after 2, 4.5, 8 and 12 s.
+# With more writers, the last one can take longer than a node waits for a response.
+RACING_WRITERS = 3
 
 AnyConfig = TypeVar("AnyConfig", bound=BucketConfig)
 

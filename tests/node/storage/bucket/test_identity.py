@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from node.storage.bucket.lease import MaintenanceLease
 from replication.stores import InvalidStore, StoreUnavailable
 from tests.support.content import typed_digest
 from tests.support.gateway.node import in_process_node
-from tests.support.storage.buckets import BucketStores, connected
+from tests.support.storage.buckets import RACING_WRITERS, BucketStores, connected
 from tests.support.storage.faulty_s3 import faulty_s3_proxy
 from tests.support.storage.suite import push, stored_digests
 
@@ -34,13 +33,8 @@ def buckets(s3_server: SeaweedServer, tmp_path: Path) -> Iterator[BucketStores]:
         yield buckets
 
 
-def test_concurrent_starts_agree_on_one_store_id(
-    buckets: BucketStores, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # SeaweedFS stalls its first concurrent conditional writes for about 15 s, which is longer than a node waits.
-    monkeypatch.setattr(buckets.s3, "call", partial(buckets.s3.call, seconds=60))
-
-    record_files = [tmp_path / f"note-{number // 2}" for number in range(8)]  # Four nodes with two processes each.
+def test_concurrent_starts_agree_on_one_store_id(buckets: BucketStores, tmp_path: Path) -> None:
+    record_files = [tmp_path / f"note-{number // 2}" for number in range(RACING_WRITERS)]  # Two processes per node.
     with ThreadPoolExecutor(len(record_files)) as threads:
         found = {
             *threads.map(lambda record_file: resolve_store_id(buckets.s3, record_file, CLUSTER, "eu"), record_files)

@@ -26,6 +26,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.usefixtures("no_hedging")
 @pytest.mark.parametrize("serves_batches", [True, False], ids=["batch", "failed batch"])
 @on_uvloop
 async def test_second_copies_arrive_in_one_batch_or_else_one_by_one(

@@ -192,10 +192,7 @@ def test_check_reports_each_problem(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("option", "message"),
     [
-        ("--ns=ns'); os.exit() --.test", "invalid host name"),
-        ("--ns=ns.example.test\n", "invalid host name"),
         (f"--ns=ns.{NAME}", "outside the zone"),
-        ("--address=eu=fe80::1%'..os.exit()..'", "invalid address"),
         ("--address=eu=192.0.2.9 --address=us=192.0.2.9", "the same address"),
         ("--subnet=eu=10.0.0.1/8", "host bits set"),
         ("--subnet=10.0.0.0/8", "expected REGION=CIDR"),

@@ -189,7 +189,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 @pytest.fixture
 def tmp_path(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """The test's own directory. If it is in memory, it is deleted even after a failure."""
-    if request.node.get_closest_marker("fast") and can_use_memory(request.node.nodeid, request.fixturenames):
+    if can_use_memory(request.node.nodeid, request.fixturenames):
         with TemporaryDirectory(prefix="meridian-test-", dir=MEMORY_DIRECTORY, ignore_cleanup_errors=True) as directory:
             yield Path(directory)
     else:

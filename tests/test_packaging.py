@@ -1,4 +1,4 @@
-"""What the wheel contains, and what the CLI can do without the extra `server`."""
+"""Checks the contents of the wheel, and the commands that work without the extra `server`."""
 
 from __future__ import annotations
 

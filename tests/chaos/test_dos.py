@@ -25,7 +25,6 @@ def test_node_withstands_attack(attack: Attack, tmp_path: Path) -> None:
     assert result.passed, (str(result), result.errors)
 
 
-@pytest.mark.e2e
 def test_hostile_project_does_not_stop_another_project(tmp_path: Path) -> None:
     result = projects.run_hostile_project(tmp_path, scale=0.1, seconds=3)
     assert result.passed, (str(result), result.errors)

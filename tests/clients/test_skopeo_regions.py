@@ -18,7 +18,7 @@ from tests.support.regions import AP, EU, US, IsolatedRegions
 
 IMAGES = int(os.environ.get("MERIDIAN_IMAGES", "2"))
 
-pytestmark = pytest.mark.timeout(120 + 10 * IMAGES)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120 + 10 * IMAGES)]
 
 
 @pytest.fixture
@@ -64,7 +64,6 @@ def test_pushed_image_is_immediately_available_in_other_regions(
             assert Layout(output_dir).tree(digest) == images.tree(digest)
 
 
-@pytest.mark.slow
 def test_no_region_returns_stale_tag(skopeo: Workspace, repository_urls: list[str], tmp_path: Path) -> None:
     images = Layout(tmp_path / "images")
     first, second = (images.tag(seed, images.add_image(seed=seed)) for seed in ("first", "second"))

@@ -19,6 +19,7 @@ DASHBOARDS = sorted(MONITORING.glob("dashboards/*.json"))
 RULES = [rule for each in yaml.safe_load((MONITORING / "alerts.yaml").read_text())["groups"] for rule in each["rules"]]
 
 
+@pytest.mark.deploy
 def test_promtool_accepts_the_files_and_passes_the_rule_tests() -> None:
     run("promtool", "check", "rules", "alerts.yaml", cwd=MONITORING)
     run("promtool", "check", "config", "prometheus.yaml", cwd=MONITORING)

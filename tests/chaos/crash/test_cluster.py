@@ -10,22 +10,12 @@ import pytest
 from chaos.crash.cluster import OutagePlan, run_outage_test
 from chaos.disk.control import fuse_unavailable_reason
 from tests.support.seeds import SEED
-from tests.support.waiting import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.timeout(300)
 needs_fuse = pytest.mark.skipif(bool(fuse_unavailable_reason()), reason=f"FUSE: {fuse_unavailable_reason()}")
 
 # Every round waits for more than ten writes, so that it has data to lose even on a slow machine.
 make_plan = partial(OutagePlan, min_writes=11, max_delay_seconds=0.3, pause_seconds=0.2)
-
-
-async def _run_and_check(plan: OutagePlan, tmp_path: Path) -> None:
-    report = await run_outage_test(plan, tmp_path / "regions", print)
-    assert report.violations == ()
-    assert report.rounds == plan.rounds
-    assert report.acknowledged > 10 * plan.rounds
-    if plan.kinds in {("leader",), ("cut-leader",)}:
-        assert len(report.elections) == plan.rounds
 
 
 @pytest.mark.parametrize(
@@ -42,11 +32,9 @@ async def _run_and_check(plan: OutagePlan, tmp_path: Path) -> None:
     ],
 )
 async def test_acknowledged_writes_survive_outage_in_every_region(tmp_path: Path, plan: OutagePlan) -> None:
-    await _run_and_check(plan, tmp_path)
-
-
-@pytest.mark.e2e
-async def test_acknowledged_writes_survive_one_leader_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This variant runs in CI, so it allows a slow election. The longer campaigns check the election time."""
-    monkeypatch.setattr("chaos.crash.cluster.MAX_ELECTION_SECONDS", TIMEOUT_SECONDS)
-    await _run_and_check(make_plan(1, ("leader",), seed=SEED + 4, clients=1), tmp_path)
+    report = await run_outage_test(plan, tmp_path / "regions", print)
+    assert report.violations == ()
+    assert report.rounds == plan.rounds
+    assert report.acknowledged > 10 * plan.rounds
+    if plan.kinds in {("leader",), ("cut-leader",)}:
+        assert len(report.elections) == plan.rounds

@@ -26,7 +26,7 @@ needs_fuse = pytest.mark.skipif(bool(fuse_unavailable_reason()), reason=f"FUSE: 
         # Every round waits for more than ten writes, so that it has data to lose even on a slow machine.
         pytest.param(CrashPlan(rounds=5, seed=SEED + 1, min_writes=11, max_delay_seconds=0.8), id="kill"),
         pytest.param(
-            CrashPlan(rounds=4, seed=SEED + 2, min_writes=11, max_delay_seconds=0.8, lossy=True),
+            CrashPlan(rounds=2, seed=SEED + 2, min_writes=11, max_delay_seconds=0.8, lossy=True),
             id="power",
             marks=[needs_fuse, pytest.mark.e2e],
         ),

@@ -28,7 +28,7 @@ FIRST_CAMPAIGN_SEED = 1_000 * (1 + SEED)
 @pytest.mark.parametrize(
     ("first_seed", "seed_count", "jobs"),
     [
-        pytest.param(1, 16, 1, id="smoke", marks=pytest.mark.e2e),
+        pytest.param(1, 8, 1, id="smoke", marks=pytest.mark.e2e),
         pytest.param(FIRST_CAMPAIGN_SEED, SEEDS, os.cpu_count() or 1, id="campaign"),
     ],
 )

@@ -27,6 +27,8 @@ from tests.support.oci_client import push_blob, push_image, push_layers
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def regions(tmp_path_factory: pytest.TempPathFactory) -> Iterator[IsolatedRegions]:
@@ -111,7 +113,6 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     assert {each["state"] for each in everywhere.json["members"]} == {"complete"}
 
 
-@pytest.mark.slow
 def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "look")
     result = ReplicationCommand(regions, EU, "wait", "team/app:look", "--region", "ap", "--timeout", "5s", "--no-fetch")
@@ -126,7 +127,6 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
     assert ap["replication"]["transfers"] == []
 
 
-@pytest.mark.slow
 def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "v1")
     for arguments, code, text in (
@@ -147,7 +147,6 @@ def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) ->
         assert text in line
 
 
-@pytest.mark.slow
 def test_shell_completion_offers_regions_and_members(regions: IsolatedRegions) -> None:
     directory = regions.nodes[EU].directory
 
@@ -179,7 +178,6 @@ def lines_of_us(path: Path) -> list[bytes]:
     return [line for line in path.read_bytes().splitlines() if b"us-1 [us]" in line]
 
 
-@pytest.mark.slow
 def test_watch_prints_lines_until_interrupted(regions: IsolatedRegions, tmp_path: Path) -> None:
     path = tmp_path / "output"
     with path.open("wb") as file, start_watch(regions, file.fileno(), PYTHONUNBUFFERED="1") as process:
@@ -196,7 +194,6 @@ def test_watch_prints_lines_until_interrupted(regions: IsolatedRegions, tmp_path
         assert process.wait(60) == 0
 
 
-@pytest.mark.slow
 def test_watch_redraws_on_a_terminal(regions: IsolatedRegions) -> None:
     controller, terminal = os.openpty()
     with start_watch(regions, terminal, TERM="xterm", COLUMNS="120") as process:
@@ -209,7 +206,6 @@ def test_watch_redraws_on_a_terminal(regions: IsolatedRegions) -> None:
     os.close(controller)
 
 
-@pytest.mark.slow
 def test_status_and_wait_report_an_unreachable_region(regions: IsolatedRegions) -> None:
     push_image(regions.clients[US], "gone")
     digest = layer_of("gone")
@@ -238,7 +234,6 @@ def relayed_pair(tmp_path: Path) -> Iterator[ProcessCluster]:
         yield cluster
 
 
-@pytest.mark.slow
 def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: ProcessCluster) -> None:
     eu, us = relayed_pair["eu"], relayed_pair["us"]
     with eu.client() as client:
@@ -268,7 +263,6 @@ def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: Process
         assert b"us [us]: team/app:slow is complete: 1 blobs, 32.0 MiB" in waiting.stdout.read()
 
 
-@pytest.mark.slow
 @pytest.mark.raft_only
 def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster) -> None:
     eu, us = pair["eu"], pair["us"]
@@ -307,7 +301,6 @@ def is_responding(node: NodeProcess) -> bool:
         return False
 
 
-@pytest.mark.slow
 def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1) as node, node.client() as client:
         push_image(client, "v1")
@@ -328,7 +321,6 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.slow
 def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     for arguments in (("status",), ("watch",), ("explain", f"sha256:{'0' * 64}"), ("wait", "team/app:v1")):

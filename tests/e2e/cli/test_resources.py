@@ -97,6 +97,7 @@ def apply(node: NodeProcess, text: str, *arguments: str, code: int = 0) -> subpr
     return result
 
 
+@pytest.mark.slow
 def test_export_applied_to_an_empty_node_exports_the_same(node: NodeProcess, tmp_path: Path) -> None:
     assert {*SPECS} == {kind.name for kind in KINDS}, "add an example of the new kind"
     names = dict.fromkeys(SPECS, "default") | {"LdapProvider": "directory"}  # Providers need distinct names.

@@ -19,6 +19,8 @@ from tests.support.oci_client import push_image
 from tests.support.upgrade.source_tree import PACKAGES, copy_sources, run
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/development/add-a-feature.md").read_text()
 NEW_PACKAGE = "node/features/lifecycle/announcements/"
@@ -107,7 +109,6 @@ def test_one_registration_adds_the_command_the_page_and_the_metrics(tree: Path, 
             assert re.search("Handled the events up to [1-9]", browser.get("/ui/policies/announcements").text)
 
 
-@pytest.mark.slow
 def test_controller_of_the_page_runs_on_one_member_and_continues_on_another(tree: Path, tmp_path: Path) -> None:
     commands = follow_page(tree)
     secret = yaml.safe_load((tree / "announcer.yaml").read_text())["spec"]["signing_key"]

@@ -26,6 +26,8 @@ from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.registries import PLAIN_MEDIA_TYPE
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 Event = dict[str, Any]
 
 EVENTS = "/api/v1/events"
@@ -227,7 +229,6 @@ def test_regions_and_a_reconnecting_consumer_see_the_same_events_despite_leader_
     assert [each["time"] for each in events] == sorted(each["time"] for each in events)
 
 
-@pytest.mark.slow
 def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> None:
     cursor = get(regions.clients[EU], EVENTS, after="latest").json()["cursor"]
     for region in (EU, US, AP):
@@ -240,7 +241,6 @@ def test_events_name_the_actor_address_and_region(regions: IsolatedRegions) -> N
     ]
 
 
-@pytest.mark.slow
 def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions: IsolatedRegions) -> None:
     names, client = [f"{number:0128}" for number in range(5000)], regions.clients[EU]
     digest = regions.push(EU, b"bulk", repository="bulk")
@@ -258,7 +258,6 @@ def test_rollback_near_the_size_limit_reaches_every_region_as_one_entry(regions:
     assert [*Counter(each["index"] for each in changes).values()] == [len(names)]
 
 
-@pytest.mark.slow
 def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) -> None:
     node = regions.nodes[AP]
     with regions.clients[AP].stream("GET", EVENTS, params={"after": "latest"}, headers=STREAM) as response:
@@ -272,7 +271,6 @@ def test_open_stream_does_not_delay_a_graceful_stop(regions: IsolatedRegions) ->
     regions.start(AP)
 
 
-@pytest.mark.slow
 @pytest.mark.raft_only
 def test_region_without_a_quorum_ends_streams_and_serves_stale_pages(regions: IsolatedRegions) -> None:
     client = regions.clients[EU]

@@ -18,6 +18,8 @@ from tests.support.nodes import blobs_at, running_cluster, set_policy, wait_unti
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 GRACE_SECONDS = 5.0  # A blob is not evicted for this long after it was read.
 CACHE_SETTINGS = {"storage.cache_max_bytes": 3 * MIB}
 REQUIRED_RULE = {"name": "kept", "repositories": ["team/app"], "tags": ["kept"], "regions": ["us"]}

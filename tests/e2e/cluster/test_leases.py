@@ -253,6 +253,7 @@ def test_reads_stay_linearizable_across_metadata_server_kills(regions: IsolatedR
     assert newest[0] > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [pytest.param("follower", marks=pytest.mark.slow), "leader"])
 def test_writes_do_not_wait_for_a_drained_region(regions: IsolatedRegions, role: str) -> None:
     leader = regions.leader()
@@ -302,6 +303,7 @@ def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: Iso
         eventually(partial(succeeds_with_leases, count))
 
 
+@pytest.mark.slow
 def test_move_leader_transfers_leadership(regions: IsolatedRegions) -> None:
     local, leader = regions.nodes[EU].directory, regions.leader()
 
@@ -342,6 +344,7 @@ def open_intents(regions: IsolatedRegions, region: int) -> list[Intent]:
         return state.read(partial(intents_on, repository=None))
 
 
+@pytest.mark.slow
 def test_layers_are_acknowledged_under_a_write_intent_that_a_clean_stop_ends(regions: IsolatedRegions) -> None:
     region = follower(regions)
     other = regions.leader()

@@ -33,6 +33,8 @@ from tests.support.nodes import (
 from tests.support.oci_client import push_blob, push_layers, retry_on_503
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PLACEMENT_RULE = {"name": "all", "repositories": ["team/*"], "regions": ["eu", "us"]}
 SIZE = 48 * MIB
 RESIDENCY_RULE = {"repositories": ["hr/*"], "denied_regions": ["ap"]}
@@ -60,7 +62,6 @@ def preview(node: NodeProcess, **policy: Any) -> list[str]:
     return sorted(json.loads(result.stdout)["notes"])
 
 
-@pytest.mark.slow
 def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
     with eu.client() as client:
@@ -98,7 +99,6 @@ def test_rule_replicates_images_and_their_referrers(cluster: ProcessCluster) -> 
     assert not elsewhere & blobs_at(us)
 
 
-@pytest.mark.slow
 def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     with eu.client() as at_eu, ap.client() as at_ap:
@@ -117,7 +117,6 @@ def test_residency_rule_holds_while_metadata_server_is_frozen(cluster: ProcessCl
             eventually(lambda: at_ap.patch(location, content=b"through ap").status_code == 403)  # noqa: B023
 
 
-@pytest.mark.slow
 @pytest.mark.raft_only
 def test_unsatisfiable_and_unconfirmed_policies_are_reported(cluster: ProcessCluster) -> None:
     eu, us, ap = (cluster[name] for name in ("eu", "us", "ap"))
@@ -154,7 +153,6 @@ def received_bytes(node: NodeProcess) -> int:
     return sum(each["received_bytes"] for each in replication_status(node)["transfers"])
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_replication_resumes_after_replicator_and_node_kills(cluster: ProcessCluster) -> None:
     eu, us = cluster["eu"], cluster["us"]
@@ -225,7 +223,6 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
     assert not any((ap.data_dir / "downloads").iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) -> None:
     settings = {name: {"gc.grace_seconds": 10} for name in ("eu", "us", "ap")}  # New blobs are kept for this long.
@@ -246,7 +243,6 @@ def test_new_residency_rule_removes_blobs_once_copied_elsewhere(tmp_path: Path) 
                     assert pull_status(client, digest, "hr/payroll") == 200
 
 
-@pytest.mark.slow
 def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: ProcessCluster) -> None:
     eu, ap = cluster["eu"], cluster["ap"]
     eventually(eu.is_initialized)

@@ -210,6 +210,7 @@ def test_region_behind_the_compacted_log_catches_up_by_snapshot(regions: Isolate
     assert regions.get(EU, "newest", "away") == b"on"
 
 
+@pytest.mark.slow
 def test_stopping_leader_transfers_leadership(regions: IsolatedRegions) -> None:
     leader, term = regions.leader(), regions.status(EU)["term"]
     regions.push(leader, b"before", repository="drain")

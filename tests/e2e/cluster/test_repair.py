@@ -30,6 +30,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
         yield running
 
 
+@pytest.mark.slow
 def test_corrupt_bytes_from_another_member_reach_no_client(cluster: ProcessCluster) -> None:
     eu, us = cluster.nodes.values()
     eu.wait_for("scrub_ended")  # The first pass would otherwise quarantine the blob before it is sent.

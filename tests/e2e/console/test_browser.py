@@ -60,6 +60,7 @@ def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> N
     call(site.cluster["eu"], "DELETE", "/resources/RetentionPolicy/previewed")
 
 
+@pytest.mark.slow
 def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp_path: Path) -> None:
     site.push("shop/cart", image("cart"), "1.4")
     site.open(page, "/repositories")
@@ -190,6 +191,7 @@ def test_tag_list_keeps_the_focus_and_open_details_when_rows_move(page: Page, si
             expect(details).to_have_attribute("open", "")
 
 
+@pytest.mark.slow
 def test_reader_gets_live_updates_only_of_what_they_can_pull(page: Page, site: Site) -> None:
     site.push("open/app", image("open"), "1")
     site.open(page, "/activity", create_user(site.cluster["eu"], "rita", "reader", ["open/**"]))

@@ -81,6 +81,7 @@ def audited(node: NodeProcess, region: str) -> list[tuple[str, str, str]]:
     return [(each["type"], each["principal"], each["detail"]) for each in records if f" {region}:" in each["detail"]]
 
 
+@pytest.mark.slow
 def test_region_refuses_clients_until_the_fault_is_cleared_or_expires(cluster: ProcessCluster) -> None:
     eu, us, ap = cluster["eu"], cluster["us"], cluster["ap"]
     push(us, "v1")

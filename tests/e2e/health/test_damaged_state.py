@@ -22,6 +22,8 @@ from tests.support.oci_client import push_image, push_manifest, retry_on_503
 from tests.support.partial_failures import Image, MonitoredCluster, monitored_cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ALERT = "MeridianStateDamaged"
 
 
@@ -142,7 +144,6 @@ def test_flipped_bit_zeroed_page_and_corrupt_log(tmp_path: Path) -> None:
         survive_corrupt_log(monitored, flipped)
 
 
-@pytest.mark.slow
 def test_standalone_node_serves_what_is_intact_and_names_the_cure(tmp_path: Path) -> None:
     with running_node(tmp_path / "node") as node:
         flipped = push(node, "flipped")
@@ -182,7 +183,6 @@ def test_standalone_node_serves_what_is_intact_and_names_the_cure(tmp_path: Path
         assert read_alarm(node.data_dir) is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", ["header", "current", "missing current", "missing database"])
 def test_member_whose_database_cannot_be_opened_repairs_itself(cluster: ProcessCluster, part: str) -> None:
     eu, us, _ = cluster.nodes.values()
@@ -206,7 +206,6 @@ def test_member_whose_database_cannot_be_opened_repairs_itself(cluster: ProcessC
     asyncio.run(cluster.wait_converged())
 
 
-@pytest.mark.slow
 def test_learner_repairs_itself_until_it_reaches_the_limit(cluster: ProcessCluster) -> None:
     cluster.remove_bootstrap()
     learner = cluster.add("sa", "learner")
@@ -228,7 +227,6 @@ def test_learner_repairs_itself_until_it_reaches_the_limit(cluster: ProcessClust
     assert pull(learner, "v1") == manifest
 
 
-@pytest.mark.slow
 def test_same_bad_manifest_on_all_members_discards_nothing_and_keeps_the_quorum(cluster: ProcessCluster) -> None:
     members = list(cluster.nodes.values())
     eu = cluster["eu"]
@@ -253,7 +251,6 @@ def test_same_bad_manifest_on_all_members_discards_nothing_and_keeps_the_quorum(
     eventually(lambda: all(state_check(member)["state"] in ("ok", "warning") for member in members))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("event", ["member_halted", "state_repaired"])
 def test_repair_survives_a_crash(cluster: ProcessCluster, event: str) -> None:
     eu, us, _ = cluster.nodes.values()

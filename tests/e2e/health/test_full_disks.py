@@ -67,6 +67,7 @@ def get_manifest(regions: MonitoredCluster, member: str, image: Image) -> httpx.
         return oci.send(client, oci.get_manifest(image.repository, "v1"))
 
 
+@pytest.mark.slow
 def test_one_disk_and_then_every_disk_is_full(regions: MonitoredCluster, volumes: dict[str, Volume]) -> None:
     user = access.create_user(regions["us"], "alice", "admin")
     local = regions.push("eu", "team/local")
@@ -126,7 +127,6 @@ def test_one_disk_and_then_every_disk_is_full(regions: MonitoredCluster, volumes
     regions.wait_for_alert("MeridianDiskFull")
 
 
-@pytest.mark.slow
 def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(
     tmp_path: Path, volumes: dict[str, Volume]
 ) -> None:

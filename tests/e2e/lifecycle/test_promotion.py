@@ -23,6 +23,8 @@ from tests.support.oci_client import push_blob, push_image, push_layers, push_ma
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 20
 
 
@@ -129,7 +131,6 @@ def test_no_reader_sees_half_of_a_promotion(regions: IsolatedRegions) -> None:
         assert len({*numbers}) > 5
 
 
-@pytest.mark.slow
 def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegions) -> None:
     eu, us, ap = regions.nodes
     layers = [push_layers(regions.clients[EU], f"v{n}", noise(5000, n), repository="build/app") for n in range(2)]
@@ -158,7 +159,6 @@ def test_target_gets_its_durable_copies_and_its_replicas(regions: IsolatedRegion
     eventually(lambda: replicated <= blobs_at(ap))
 
 
-@pytest.mark.slow
 def test_immutable_image_is_signed_twice_and_verifies_after_promotion(regions: IsolatedRegions, tmp_path: Path) -> None:
     rule = document("ImmutabilityRule", "all", {"repositories": ["signed/**", "prod/**"]})
     regions.nodes[EU].api("/apply", {"resources": [rule]}).raise_for_status()

@@ -23,6 +23,8 @@ from tests.support.nodes import blobs_at, running_cluster, running_node, wait_un
 from tests.support.oci_client import push_image, push_layers, retry_on_503
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("eu-1", "us-1", "ap-1")
 LAYER_BYTES = 300_000
 
@@ -69,7 +71,6 @@ def test_last_pull_rule_sees_other_regions_and_waits_for_a_lost_one(cluster: Pro
     assert preview(eu, repository)["used"]["last_pulled"] == rows["used"]["last_pulled"]  # It has survived the kill.
 
 
-@pytest.mark.slow
 def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: ProcessCluster, tmp_path: Path) -> None:
     node = cluster["us-1"]
     with node.client() as client:
@@ -93,7 +94,6 @@ def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: Pro
     assert undone == "restored 11 tags and 11 manifests\n"
 
 
-@pytest.mark.slow
 def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, tmp_path: Path) -> None:
     secret, nodes = noise(LAYER_BYTES, "secret"), [*cluster.nodes.values()]
     with nodes[0].client() as client:
@@ -107,7 +107,6 @@ def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, 
     eventually(lambda: not any(digest_of(secret) in blobs_at(node) for node in nodes))
 
 
-@pytest.mark.slow
 def test_pin_and_preview_commands(tmp_path: Path) -> None:
     with running_node(tmp_path, gateways=1) as node, node.client() as client:
         run = partial(succeeds, tmp_path, **environment(node))
@@ -123,7 +122,6 @@ def test_pin_and_preview_commands(tmp_path: Path) -> None:
         assert json.loads(run("retention", "pin", "list", "--json")) == {"items": []}
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("skopeo"), reason="skopeo is not installed")
 def test_disk_use_falls_in_every_region_after_the_window_and_the_grace_period(tmp_path: Path) -> None:
     def copy(source: str, target: str) -> None:

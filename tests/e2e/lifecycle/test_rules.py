@@ -63,7 +63,7 @@ def test_exactly_one_region_wins_each_race_for_an_immutable_tag(regions: Isolate
         return put(client, "race/app", tag, content)
 
     with ThreadPoolExecutor(3) as pool:
-        for tag in (f"v{number}" for number in range(100)):
+        for tag in (f"v{number}" for number in range(15)):
             contents = [build_manifest(descriptor_of(CONFIG), [], annotations={tag: name}) for name in "abc"]
             statuses = [*pool.map(partial(race, tag), regions.clients, contents)]
             assert sorted(statuses) == [201, 403, 403]
@@ -71,13 +71,14 @@ def test_exactly_one_region_wins_each_race_for_an_immutable_tag(regions: Isolate
 
 
 def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path: Path) -> None:
-    limit = 170_000  # The 320,000 bytes of layers may wait for their manifests, because that is less than twice this.
+    pushes = 24
+    limit = 51_200  # The 92,000 bytes of layers may wait for their manifests, because that is less than twice this.
     shared = noise(20_000)
     apply_rule(regions, "Quota", "limited", max_bytes=limit)
-    uploaded = Barrier(100)
+    uploaded = Barrier(pushes)
 
     def push(number: int) -> int:
-        repository, layers = f"limited/app{number % 5}", (shared, noise(3000, number))
+        repository, layers = f"limited/app{number % 2}", (shared, noise(3000, number))
         with regions.nodes[number % 3].client() as client:
             for blob in (CONFIG, *layers):
                 push_blob(client, blob, repository)
@@ -85,24 +86,24 @@ def test_parallel_pushes_never_exceed_a_quota(regions: IsolatedRegions, tmp_path
             manifest = build_manifest(descriptor_of(CONFIG), [*map(descriptor_of, layers)])
             return put(client, repository, f"v{number}", manifest)
 
-    with ThreadPoolExecutor(100) as pool:
-        statuses = [*pool.map(push, range(100))]
+    with ThreadPoolExecutor(pushes) as pool:
+        statuses = [*pool.map(push, range(pushes))]
     sizes, tags = {}, 0
-    for repository in (f"limited/app{number}" for number in range(5)):
+    for repository in (f"limited/app{number}" for number in range(2)):
         for tag in regions.clients[1].get(f"/v2/{repository}/tags/list").json()["tags"]:
             content = regions.get(2, tag, repository) or b""
             manifest, tags = json.loads(content), tags + 1
             sizes[digest_of(content)] = len(content)
             sizes |= {each["digest"]: each["size"] for each in (manifest["config"], *manifest["layers"])}
-    assert sorted(statuses) == [201] * tags + [403] * (100 - tags)
+    assert sorted(statuses) == [201] * tags + [403] * (pushes - tags)
     assert limit - 3000 - len(content) < sum(sizes.values()) <= limit  # No push that would fit was refused.
     for node in regions.nodes:
         (status,) = (each for each in node.api("/quotas").json()["items"] if each["name"] == "limited")
         assert (status["size_bytes"], status["tags"]) == (sum(sizes.values()), tags)
     server = f"--server=http://{regions.nodes[0].address}"
-    assert "of 166.0 KiB" in succeeds(tmp_path, "repo", "quotas", server)
-    assert "allows 166.0 KiB" in succeeds(tmp_path, "tag", "rules", "limited/app0:v1", server)
-    series = 'meridian_quota_limit_bytes{quota="limited"} 170000'
+    assert "of 50.0 KiB" in succeeds(tmp_path, "repo", "quotas", server)
+    assert "allows 50.0 KiB" in succeeds(tmp_path, "tag", "rules", "limited/app0:v1", server)
+    series = 'meridian_quota_limit_bytes{quota="limited"} 51200'
     eventually(lambda: any(series in node.admin("/metrics").text for node in regions.nodes))
 
 

@@ -20,6 +20,8 @@ from tests.support.nodes import blobs_at, running_cluster, set_policy, wait_unti
 from tests.support.oci_client import push_layers
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 REGIONS = ("eu", "us", "ap")
 
 
@@ -51,7 +53,6 @@ def verified(*receivers: WebhookReceiver) -> list[dict[str, Any]]:
     return [*events.values()]
 
 
-@pytest.mark.slow
 def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: ProcessCluster) -> None:
     node, tags = cluster["eu"], [f"v{number}" for number in range(5)]
     with running_receiver() as slow, running_receiver() as fast:
@@ -69,7 +70,6 @@ def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: Process
         eventually(lambda: [each["data"]["tag"] for each in verified(slow)] == tags)
 
 
-@pytest.mark.slow
 def test_image_is_reported_once_per_region_after_its_blobs_arrive(cluster: ProcessCluster) -> None:
     set_policy(cluster["eu"], rules=[{"name": "ship", "repositories": ["ship"], "regions": ["us"]}])
     cluster["eu"].apply({"kind": "CopyRule", "name": "ship", "spec": {"repositories": ["ship"], "copies": 1}})
@@ -135,7 +135,6 @@ def test_receiver_gets_every_event_in_order_across_leader_kills_and_its_own_down
     assert len(set(reports)) == len(reports) > 0
 
 
-@pytest.mark.slow
 def test_commands_show_test_and_replay_a_webhook(cluster: ProcessCluster) -> None:
     node = cluster["us"]
     with running_receiver() as receiver:

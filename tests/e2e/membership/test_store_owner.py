@@ -22,7 +22,7 @@ from tests.support.oci_client import push_blob
 from tests.support.storage.buckets import BucketStores, node_settings
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture
@@ -107,7 +107,6 @@ def test_empty_cluster_refuses_the_bucket_until_the_volume_is_back(bucket: Bucke
         eventually(lambda: "OWNER" in bucket.objects())
 
 
-@pytest.mark.slow
 def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> None:
     with unattended_nodes(tmp_path, {"eu": {}}) as (node,):
         digest = push(node, b"layer")

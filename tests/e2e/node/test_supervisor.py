@@ -101,6 +101,7 @@ def is_live(node: NodeProcess) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_reads_are_refused_until_the_log_is_replayed(node: NodeProcess) -> None:
     with node.client() as client:
         push_image(client, "v1")
@@ -285,6 +286,7 @@ def test_reload_reports_and_ignores_keys_that_need_a_restart(node: NodeProcess) 
         assert client.get("/v2/").status_code == 200
 
 
+@pytest.mark.slow
 def test_second_node_on_same_data_directory_is_rejected(node: NodeProcess) -> None:
     second = subprocess.run(
         [*MERIDIAN, "serve", "--config", str(node.config_file)],

@@ -24,6 +24,8 @@ from tests.support.security.images import referrer
 from tests.support.security.remote import enforce, final_refusal, push
 from tests.support.security.signing import SigningKey
 
+pytestmark = pytest.mark.slow
+
 TAR = "application/vnd.oci.image.layer.v1.tar"
 # With these options, Podman works inside another container, and leaves no mount behind if it is killed.
 OPTIONS = ("--network=none", "--ipc=none", "--ulimit=nofile=1024:1024", "--ulimit=nproc=1024:1024")

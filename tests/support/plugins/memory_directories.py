@@ -1,4 +1,4 @@
-"""Decides which fast tests keep their files in memory.
+"""Decides which tests keep their files in memory.
 
 Many tests create a blob store with 512 directories. On a disk, creating and deleting them costs more than the test.
 """

@@ -11,6 +11,7 @@ SHARED_CLUSTER_PATHS = (
     "tests/clients/artifacts/test_oras.py",
     "tests/clients/artifacts/test_python_oras.py",
     "tests/clients/engines/",
+    "tests/clients/test_conformance.py",
     "tests/clients/test_crane.py",
     "tests/clients/test_skopeo.py",
 )

@@ -30,7 +30,7 @@ from hypothesis.internal.conjecture import providers
 from tests.support.plugins.exclusive import machine_lock
 from tests.support.plugins.memory_directories import MEMORY_DIRECTORY, can_use_memory
 from tests.support.plugins.node_logs import warnings_since
-from tests.support.plugins.scheduling import GroupScheduling, move_long_groups_first
+from tests.support.plugins.scheduling import GroupScheduling, interleave_groups
 
 if TYPE_CHECKING:
     from bench.harness.s3_server import SeaweedServer
@@ -131,7 +131,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
     if hasattr(config, "workerinput"):
-        move_long_groups_first(items)
+        interleave_groups(items)
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -1,6 +1,6 @@
 """Runs the OCI conformance suite against a node that keeps its log in etcd.
 
-One node and one etcd member keep this test short enough for CI. The tests of the engine cover three members.
+One node and one etcd member keep this test short. The tests of the engine cover three members.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from chaos.harness.images import digest_of
@@ -17,6 +18,8 @@ from node.features.security.inspection.model import Evidence
 from tests.clients.workspace import find_program
 from tests.support.oci_client import push_image
 from tests.support.security.signing import REPOSITORY, SIGNATURE_ANNOTATION, SigningKey, verify_layers
+
+pytestmark = pytest.mark.slow
 
 PREDICATE_TYPE, PREDICATE = "https://example.com/test", {"passed": True}
 BUNDLE_FORMAT = "--signing-config=config.json --trusted-root=root.json"

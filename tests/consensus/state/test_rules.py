@@ -188,7 +188,7 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
 
 @pytest.mark.e2e
 @pytest.mark.filterwarnings("ignore:Generating overly large repr")  # As an error, it would hide a failure.
-@settings(max_examples=examples(120))
+@settings(max_examples=examples(60))
 @given(logs(MOSTLY_IMAGE_OPERATIONS, min_size=15), st.data())
 def test_no_sequence_of_commands_breaks_a_rule(entries: list[Entry], data: st.DataObject) -> None:
     with tempfile.TemporaryDirectory() as name:

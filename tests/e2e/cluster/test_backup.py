@@ -37,7 +37,7 @@ def _push_until(stop: threading.Event, node: NodeProcess, acknowledged: list[str
         for number in count():
             push_image(client, tag := f"{node.directory.name}-{number}")
             acknowledged.append(tag)
-            if stop.wait(0.05):
+            if stop.wait(0.3):
                 return
 
 

@@ -28,12 +28,11 @@ from tests.support.identity.issuer import running_issuer
 from tests.support.nodes import wait_until_ready
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 RED, GREEN = "rgb(179, 32, 28)", "rgb(18, 104, 58)"
 
 
-@pytest.mark.slow
 def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> None:
     def stored() -> object:
         return call(site.cluster["eu"], "GET", "/resources/RetentionPolicy/previewed")["spec"]["keep_last"]
@@ -60,7 +59,6 @@ def test_editor_asks_before_a_policy_removes_images(page: Page, site: Site) -> N
     call(site.cluster["eu"], "DELETE", "/resources/RetentionPolicy/previewed")
 
 
-@pytest.mark.slow
 def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp_path: Path) -> None:
     site.push("shop/cart", image("cart"), "1.4")
     site.open(page, "/repositories")
@@ -86,7 +84,6 @@ def test_image_is_found_and_arrives_in_other_regions(page: Page, site: Site, tmp
         expect(ap).to_contain_text("Stored")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("host", ["127.0.0.1", HOST], ids=["secure context", "plain HTTP"])
 def test_copy_button_puts_the_pull_command_on_the_clipboard(page: Page, site: Site, host: str) -> None:
     site.push("shop/copied", image("copied"), "1")
@@ -100,7 +97,6 @@ def test_copy_button_puts_the_pull_command_on_the_clipboard(page: Page, site: Si
     eventually(lambda: reader.evaluate("navigator.clipboard.readText()") == command)
 
 
-@pytest.mark.slow
 def test_blocked_tag_is_explained_and_compared(page: Page, site: Site) -> None:
     site.push("gated/app", image("admitted"), "1")
     blocked = site.push("gated/app", image("blocked"), "2")
@@ -128,7 +124,6 @@ def test_blocked_tag_is_explained_and_compared(page: Page, site: Site) -> None:
     expect(page.get_by_role("main")).to_contain_text("The packages are unknown.")
 
 
-@pytest.mark.slow
 def test_rollback_needs_a_confirmation_and_reaches_other_regions(page: Page, site: Site) -> None:
     good, bad = (site.push("shop/pay", image(text), "prod") for text in ("good", "bad"))
     site.open(page, "/images/shop/pay:prod")
@@ -140,7 +135,6 @@ def test_rollback_needs_a_confirmation_and_reaches_other_regions(page: Page, sit
     assert site.digest("us", "shop/pay", "prod") == good.digest
 
 
-@pytest.mark.slow
 def test_secret_of_a_new_robot_works_and_is_shown_once(page: Page, site: Site, tmp_path: Path) -> None:
     site.push("robots/app", image("robots"), "1")
     site.open(page, "/access/robots")
@@ -157,7 +151,6 @@ def test_secret_of_a_new_robot_works_and_is_shown_once(page: Page, site: Site, t
     assert secret not in page.content()
 
 
-@pytest.mark.slow
 def test_activity_feed_adds_pushes_at_the_top_and_keeps_the_focus(page: Page, site: Site) -> None:
     site.push("feed/app", image("feed"), "v1", "v2")
     site.open(page, "/activity?repositories=feed/app&types=tag.*")
@@ -171,7 +164,6 @@ def test_activity_feed_adds_pushes_at_the_top_and_keeps_the_focus(page: Page, si
             expect(focused).to_be_focused()
 
 
-@pytest.mark.slow
 def test_tag_list_keeps_the_focus_and_open_details_when_rows_move(page: Page, site: Site) -> None:
     first, second = image("first"), image("second")
     for manifest in (first, second):
@@ -191,7 +183,6 @@ def test_tag_list_keeps_the_focus_and_open_details_when_rows_move(page: Page, si
             expect(details).to_have_attribute("open", "")
 
 
-@pytest.mark.slow
 def test_reader_gets_live_updates_only_of_what_they_can_pull(page: Page, site: Site) -> None:
     site.push("open/app", image("open"), "1")
     site.open(page, "/activity", create_user(site.cluster["eu"], "rita", "reader", ["open/**"]))
@@ -261,7 +252,6 @@ def test_form_on_another_origin_cannot_post(page: Page, site: Site) -> None:
     assert site.digest("eu", "forged/app", "1") == manifest.digest
 
 
-@pytest.mark.slow
 def test_admission_policy_is_written_without_json(page: Page, site: Site) -> None:
     site.cluster["eu"].apply({"kind": "Project", "name": "signed", "spec": {}})
     site.open(page, "/settings/AdmissionPolicy/new")
@@ -293,7 +283,6 @@ def test_admission_policy_is_written_without_json(page: Page, site: Site) -> Non
     }
 
 
-@pytest.mark.slow
 def test_regions_are_picked_and_an_unedited_time_is_kept(page: Page, site: Site) -> None:
     site.open(page, "/settings/ResidencyRule/new")
     page.get_by_label("Name", exact=True).fill("picked")
@@ -308,7 +297,6 @@ def test_regions_are_picked_and_an_unedited_time_is_kept(page: Page, site: Site)
     expect(page.locator("#preview")).to_contain_text("Nothing would change")
 
 
-@pytest.mark.slow
 def test_main_pages_are_accessible_and_fit_a_phone(page: Page, site: Site) -> None:
     site.push_samples("demo/shop/web")
     page.goto(site.url("/"))
@@ -321,7 +309,6 @@ def test_main_pages_are_accessible_and_fit_a_phone(page: Page, site: Site) -> No
     assert not problems
 
 
-@pytest.mark.slow
 def test_overview_follows_the_loss_and_return_of_regions(page: Page, site: Site) -> None:
     site.open(page, "/operations/overview")
     card = page.locator("[data-region=ap]")
@@ -353,7 +340,6 @@ def test_overview_follows_the_loss_and_return_of_regions(page: Page, site: Site)
         expect(offline).to_be_hidden()
 
 
-@pytest.mark.slow
 def test_describe_rename_delete_and_restore_a_repository(site: Site, page: Page) -> None:
     def open_tab(name: str) -> None:
         with page.expect_event("load"):

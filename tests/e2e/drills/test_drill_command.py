@@ -23,7 +23,7 @@ from tests.support.local.machine import Machine, read_until, with_cleanup
 from tests.support.oci_client import push_blob, push_image
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 CANARY_TAGS = "/v2/meridian-drill/canary/tags/list"
 PATIENT = ("--objective=pull_rto_seconds=60", "--objective=push_rto_seconds=60", "--objective=error_rate=1")
@@ -137,7 +137,6 @@ def test_drill_with_a_tight_objective_fails_restarts_the_region_and_cleans_up(ma
     assert {event["type"] for event in timeline} >= {"fault", "failing", "moved", "recovered", "reverted"}
 
 
-@pytest.mark.slow
 def test_command_line_sees_and_stops_a_drill_that_the_api_has_started(machine: Machine) -> None:
     with machine.client(1) as client:
         login = ("admin", machine.cluster.admin_password())
@@ -148,7 +147,6 @@ def test_command_line_sees_and_stops_a_drill_that_the_api_has_started(machine: M
     assert "no drill is running" in drill(machine, 1, "stop")
 
 
-@pytest.mark.slow
 @pytest.mark.exclusive  # It compares two measurements to within a second.
 def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machine) -> None:
     machine.cli("cluster", "move-leader", "ap-1")
@@ -179,7 +177,6 @@ def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machin
     assert result["faults"][0]["milestones"].keys() == {"detection", "election", "lease_expiry", "dns"}
 
 
-@pytest.mark.slow
 @pytest.mark.exclusive  # The probes start six durable pushes per second regardless of the load, which takes a core.
 def test_region_loss_finds_blobs_whose_copies_are_throttled_unless_pushes_are_durable(machine: Machine) -> None:
     rules = machine.directory / "rules.yaml"
@@ -198,7 +195,6 @@ def test_region_loss_finds_blobs_whose_copies_are_throttled_unless_pushes_are_du
         machine.cli("delete", "DurabilityRule", "all")
 
 
-@pytest.mark.slow
 def test_live_cluster_heals_when_the_fault_of_a_killed_runner_expires(machine: Machine) -> None:
     with start(machine, "run", drill_file(machine, action="kill", seconds=5), "--target=live", "--yes") as process:
         wait_for_fault(process)
@@ -213,7 +209,6 @@ def test_live_cluster_heals_when_the_fault_of_a_killed_runner_expires(machine: M
     assert canary_tags(machine) == []
 
 
-@pytest.mark.slow
 @pytest.mark.exclusive  # The probes keep their rate regardless of the load.
 @pytest.mark.parametrize("name", ["store-outage", "disk-full", "hung-process", "silent-region"])
 def test_partial_failure_is_diagnosed_and_survived_on_a_live_cluster(machine: Machine, name: str) -> None:
@@ -223,7 +218,6 @@ def test_partial_failure_is_diagnosed_and_survived_on_a_live_cluster(machine: Ma
     assert result["rto_seconds"]["push"] > 0  # The clients have noticed the fault.
 
 
-@pytest.mark.slow
 def test_signal_aborts_a_drill_and_runs_the_hook_that_reverts_its_fault(machine: Machine) -> None:
     file = drill_file(machine, action="hook", seconds=900, start="echo $DRILL_REGION >down", stop="mv down up")
     with start(machine, "run", file, "--target=live", "--yes") as process:
@@ -235,7 +229,6 @@ def test_signal_aborts_a_drill_and_runs_the_hook_that_reverts_its_fault(machine:
     assert ((machine.directory / "up").read_text(), canary_tags(machine)) == ("ap\n", [])
 
 
-@pytest.mark.slow
 def test_live_drill_needs_confirmation_a_permission_and_its_own_repository(machine: Machine) -> None:
     assert "is destructive" in drill(machine, 2, "run", "disk-loss", "--target=live", "--yes")
     assert "needs confirmation" in drill(machine, 2, "run", "partition", "--target=live")
@@ -250,7 +243,6 @@ def test_live_drill_needs_confirmation_a_permission_and_its_own_repository(machi
         assert client.get("/v2/team/precious/manifests/probe-1").is_success
 
 
-@pytest.mark.slow
 def test_drill_does_not_start_if_its_tags_cannot_be_moved(machine: Machine) -> None:
     rule = "{kind: ImmutabilityRule, name: fixed, spec: {repositories: [fixed], allow_delete: true}}"
     (machine.directory / "rule.yaml").write_text(rule)
@@ -258,7 +250,6 @@ def test_drill_does_not_start_if_its_tags_cannot_be_moved(machine: Machine) -> N
     assert "fixed forbids moving it" in drill(machine, 3, "run", "partition", "--repository=fixed")
 
 
-@pytest.mark.slow
 def test_live_drill_is_refused_if_its_probes_cannot_observe_the_fault(machine: Machine) -> None:
     eu = f"http://127.0.0.1:{machine.base_port + 1}"
     assert "--nameserver" in drill(machine, 2, "run", "partition", "--nameserver=[::1")
@@ -267,7 +258,6 @@ def test_live_drill_is_refused_if_its_probes_cannot_observe_the_fault(machine: M
     assert "the probes reach only eu and us" in output
 
 
-@pytest.mark.slow
 def test_drill_leaves_the_drain_and_the_image_that_an_operator_adds_meanwhile(machine: Machine) -> None:
     with start(machine, "run", drill_file(machine, action="drain", seconds=900), "--repository=shared") as process:
         wait_for_fault(process)
@@ -283,7 +273,6 @@ def test_drill_leaves_the_drain_and_the_image_that_an_operator_adds_meanwhile(ma
             machine.cli("region", "undrain", "ap")
 
 
-@pytest.mark.slow
 def test_closed_terminal_does_not_prevent_the_reversal(machine: Machine) -> None:
     file = drill_file(machine, action="kill", seconds=900)
     terminal, device = os.openpty()

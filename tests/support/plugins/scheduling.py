@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import zlib
+
 import pytest
 from xdist.scheduler import LoadFileScheduling
 
@@ -15,6 +17,7 @@ SHARED_CLUSTER_PATHS = (
     "tests/clients/test_crane.py",
     "tests/clients/test_skopeo.py",
 )
+LATEST_START_OF_LONG_GROUPS = 0.7  # As a fraction of all groups.
 
 
 def group_of(test_id: str) -> str:
@@ -27,13 +30,17 @@ class GroupScheduling(LoadFileScheduling):  # type: ignore[misc]
         return group_of(nodeid)
 
 
-def move_long_groups_first(items: list[pytest.Item]) -> None:
-    """Keep a run from ending with one busy worker. A raised timeout predicts a long test."""
-    timeouts: dict[str, float] = {}
-    for item in items:
-        group = group_of(item.nodeid)
-        marker = item.get_closest_marker("timeout")
-        seconds = marker.args[0] if marker else 0
-        timeouts[group] = max(timeouts.get(group, 0), seconds)
+def interleave_groups(items: list[pytest.Item]) -> None:
+    """Shuffle the groups, in the same way on every run.
 
-    items.sort(key=lambda item: (-timeouts[group_of(item.nodeid)], group_of(item.nodeid)))
+    In alphabetical order, all workers would run clusters at the same time, and these would starve each other. A group
+    with a `timeout` marker is expected to be long. It starts early, so that the run does not end with one busy worker.
+    """
+    long_groups = {group_of(item.nodeid) for item in items if item.get_closest_marker("timeout")}
+
+    def position(item: pytest.Item) -> float:
+        group = group_of(item.nodeid)
+        fraction = zlib.crc32(group.encode()) / 2**32
+        return fraction * LATEST_START_OF_LONG_GROUPS if group in long_groups else fraction
+
+    items.sort(key=position)

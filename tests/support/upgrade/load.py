@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 REPOSITORY = "team/app"
 BACKOFF_SECONDS = (0.2, 1, 5, 20)  # Docker also makes five attempts, but it waits 5, 10, 15 and 20 s between them.
-PAUSE_SECONDS = 0.05  # Between operations, so that the load leaves some CPU time for a node that is starting.
+PAUSE_SECONDS = 0.3  # Between operations, so that the load leaves some CPU time for a node that is starting.
 
 
 class PushedImage(NamedTuple):

@@ -50,7 +50,9 @@ $(BIN)/python:
 	@if [ -e $(VENV)/pyvenv.cfg ]; then rm -rf $(VENV)/bin $(VENV)/lib $(RUNTIME) $(TEST) $(DEV) $(DOCS); fi
 	$(PYTHON) -m venv $(VENV)
 
+# The environment lacks pip if its creation was killed.
 $(RUNTIME): requirements.lock requirements-uv.lock pyproject.toml | $(BIN)/python
+	@test -x $(BIN)/pip || $(BIN)/python -m ensurepip --default-pip
 	$(INSTALL) requirements.lock
 	$(PIP) --no-deps --no-build-isolation --editable .
 	@touch $@

@@ -330,6 +330,8 @@ class ApiClient:
             hint = ""
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
                 hint = "; give the server's CA with --ca"
+            elif isinstance(error, httpx.ConnectError) and self.config and not self.login:
+                hint = "; start the node on this machine, or choose a server with `meridian login` or --server"
             elif was_sent and method != "GET":
                 hint = "; a change may or may not have taken effect"
             if was_sent and self.server.startswith("http:") and not isinstance(error, httpx.ReadTimeout):

@@ -213,7 +213,9 @@ def test_config_show_prints_a_loadable_configuration(tmp_path: Path) -> None:
 def test_unreachable_node_is_reported(tmp_path: Path) -> None:
     unreachable = {"MERIDIAN_LISTEN_ADMIN": "127.0.0.1:9", "MERIDIAN_LISTEN_ADDRESS": "127.0.0.1:10"}
     assert "http://127.0.0.1:9: request failed" in fails(tmp_path, 1, "node", "status", **unreachable)
-    assert "http://127.0.0.1:10: request failed" in fails(tmp_path, 1, "repo", "list", **unreachable)
+    without_a_server = fails(tmp_path, 1, "repo", "list", **unreachable)
+    assert "http://127.0.0.1:10: request failed" in without_a_server
+    assert "`meridian login`" in without_a_server
     assert "https://[::1]:9: request failed" in fails(tmp_path, 1, "repo", "list", "--server", "https://[::1]:9")
     assert "Invalid port" in fails(tmp_path, 1, "repo", "list", "--server", "http://[::1")
 

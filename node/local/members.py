@@ -56,7 +56,8 @@ class LocalMembership:
         The record is written last, so a CA that exists without a recorded id is left over from an interrupted start.
 
         Raises:
-            LocalClusterError: the record is corrupt, or another command has just added a different region.
+            LocalClusterError: the record or a region's identity is unusable, or another command has just added a
+                different region.
             OSError: the record could not be read or written.
         """
         cluster.data.mkdir(parents=True, exist_ok=True)
@@ -69,6 +70,9 @@ class LocalMembership:
             needs_id = not old.id and (len(names) > 1 or cluster.etcd)
             if not (has_new_regions or needs_id):
                 return cls(cluster, old.id)
+
+            for region in cluster.regions:
+                _identity(region)  # Data in another format must be refused before the record changes.
 
             cluster_id = old.id
             if needs_id:

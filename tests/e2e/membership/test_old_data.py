@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.cli import fails
+from tests.support.cli import fails, meridian
 from tests.support.nodes import exit_reason, running_node
 
-ADVICE = "run `meridian import https://OLD_NODE`"
+ADVICE = "run `meridian import URL`"
 
 
 def write_files(directory: Path, files: dict[str, str]) -> None:
@@ -59,6 +59,16 @@ def test_offline_command_refuses_an_old_data_directory(tmp_path: Path) -> None:
 
         assert ADVICE in error
         assert directory_contents(node.data_dir) == before
+
+
+def test_doctor_reports_an_old_data_directory(tmp_path: Path) -> None:
+    with running_node(tmp_path, gateways=1, start=False) as node:
+        write_old_data(node.data_dir, data_format=1)
+
+        result = meridian("doctor", cwd=node.directory)
+
+        assert result.returncode == 1
+        assert ADVICE in result.stdout
 
 
 def test_restore_refuses_an_old_backup(tmp_path: Path) -> None:

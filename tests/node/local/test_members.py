@@ -35,6 +35,17 @@ def founders(members: LocalMembership) -> list[str]:
     return [region.name for region in members.cluster.regions if region.read_state(get_membership)]
 
 
+def test_no_region_is_added_to_a_cluster_with_an_older_data_format(tmp_path: Path) -> None:
+    local(tmp_path, "eu,us")
+    (tmp_path / "us/data").mkdir(parents=True)
+    (tmp_path / "us/data/identity").write_text('{"format": 2}')
+    before = read_files(tmp_path)
+
+    with pytest.raises(LocalClusterError, match="too old"):
+        local(tmp_path, add="sa")
+    assert read_files(tmp_path) == before
+
+
 def test_regions_keep_their_ports_whatever_is_listed_later(tmp_path: Path) -> None:
     first = local(tmp_path, "eu,us")
     local(tmp_path, add="sa")

@@ -35,7 +35,7 @@ from node.pki import credentials
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime.alarm import read_alarm
 from node.runtime.disk_space import fit_to_volume
-from node.runtime.identity import STORE_REFUSAL_FILE
+from node.runtime.identity import STORE_REFUSAL_FILE, IdentityError, check_data_format
 from node.schemas.api import ApiRequest
 
 SYNC_SAMPLES = 5
@@ -124,12 +124,20 @@ def _check_unresponsive_node(config: Config, reason: str) -> Iterator[Finding]:
         problem = f"the node does not respond, so connections to it were not checked ({reason})"
         yield Finding("warning", "node", problem, "Start it with `meridian serve`. If that fails, read its log.")
         with suppress(OSError):
+            yield from _check_data_format(config)
             free_bytes = disk.free_bytes(_existing_directory(config.data))
             yield from diagnosis.check_free_space(fit_to_volume(config), free_bytes)
     else:
         problem = f"the node's proxy and the other members were not checked ({reason})"
         yield Finding("warning", "node", problem, "Run this on another member.")
         yield from diagnosis.check_member_health(config.node.name, report.health)
+
+
+def _check_data_format(config: Config) -> Iterator[Finding]:
+    try:
+        check_data_format(config.data)
+    except IdentityError as error:
+        yield Finding("error", "node", "this build cannot use the data directory", f"{error}.")
 
 
 def _check_stopped_member(config: Config) -> Iterator[Finding]:

@@ -116,6 +116,7 @@ def fetch(partial: PartialSnapshot, *channels: grpc.Channel, after: int = 0, sec
 # Successful transfers
 
 
+@pytest.mark.slow
 def test_fetched_snapshot_becomes_the_receiver_state(tmp_path: Path, node: Sender, partial: PartialSnapshot) -> None:
     metadata = node.take(3000)
     with closing(StateMachine.open(tmp_path / "b", CLUSTER)) as state, serve(real_service(node)) as (channel, _):
@@ -129,6 +130,7 @@ def test_fetched_snapshot_becomes_the_receiver_state(tmp_path: Path, node: Sende
         assert state.hash() == states.hash_at(3010)
 
 
+@pytest.mark.slow
 def test_concurrent_receivers_fetch_the_same_snapshot(tmp_path: Path, node: Sender) -> None:
     metadata = node.take(2000)
 
@@ -296,6 +298,7 @@ def test_sender_requests_a_new_snapshot_instead_of_sending_a_stale_one(node: Sen
     assert partial.applied == 700
 
 
+@pytest.mark.slow
 def test_partial_download_of_a_stale_snapshot_is_discarded(node: Sender, partial: PartialSnapshot) -> None:
     node.take(2000)
     with serve(FlakySender(node, chunks=1)) as (channel, _):

@@ -24,6 +24,8 @@ from tests.support.distribution.servers import running_registry
 from tests.support.nodes import blobs_at, running_node
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SIGNATURE_FORMATS = {
     "bundle": ("--signing-config=config.json", "--trusted-root=root.json"),
     "tag": ("--use-signing-config=false", "--tlog-upload=false", "--new-bundle-format=false"),
@@ -99,7 +101,6 @@ def verify_signatures(workspace: Workspace, repository: str) -> None:
         assert workspace.run_unchecked(*command, f"{repository}:v2").returncode
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("product", "count"), [(servers.DOCKER_REGISTRY, 1000), (servers.ZOT, 100)], ids=["distribution", "zot"]
@@ -129,7 +130,6 @@ def test_an_import_is_killed_twice_and_resumed(
     assert "name: shop" in chart
 
 
-@pytest.mark.slow
 def test_an_export_is_killed_and_resumed(node: NodeProcess, workspace: Workspace, tmp_path: Path) -> None:
     source, layout = populate(node.address, workspace, 200), tmp_path / "layout"
     expected = tag_digests(node.address)

@@ -16,6 +16,8 @@ from tests.support.cli import MERIDIAN, clean_environment
 from tests.support.project import other_system
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PASSWORD = "the password of alice"
 
 

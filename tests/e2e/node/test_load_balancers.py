@@ -42,6 +42,8 @@ from tests.support.nodes import running_node
 from tests.support.oci_client import push_image
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LAYER = os.urandom(2 * 1024 * 1024)  # Larger than the default body limit of nginx.
 FORGED = {
     "x-forwarded-for": "6.6.6.6",
@@ -150,7 +152,6 @@ def test_default_health_check_of_haproxy_passes(site: Site) -> None:
         eventually(site.passes_haproxy_check)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SETUPS)
 def test_documented_configuration_works(site: Site, name: str, tmp_path: Path) -> None:
     settings, program, config = SETUPS[name]
@@ -175,7 +176,6 @@ def test_documented_configuration_works(site: Site, name: str, tmp_path: Path) -
     assert logged["client"] == "127.0.0.3"
 
 
-@pytest.mark.slow
 def test_external_url_is_enough_for_a_proxy_that_is_not_trusted(site: Site, tmp_path: Path) -> None:
     site.configure(UNTRUSTED_SETTINGS)
     with site.proxy("nginx", NGINX), site.client("127.0.0.2") as client:
@@ -187,7 +187,6 @@ def test_external_url_is_enough_for_a_proxy_that_is_not_trusted(site: Site, tmp_
     assert site.event_addresses("untrusted") == ["127.0.0.1"]
 
 
-@pytest.mark.slow
 def test_health_check_fails_while_the_node_drains(site: Site) -> None:
     site.configure(UNTRUSTED_SETTINGS)
     node, start = site.node, b"HEAD /healthz?scope=local HTTP/1.1\r\nHost: here\r\n"

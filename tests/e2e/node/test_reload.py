@@ -11,6 +11,8 @@ from chaos.harness.node import NodeProcess
 from tests.support.nodes import running_cluster
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def member(tmp_path: Path) -> Iterator[NodeProcess]:
@@ -26,7 +28,6 @@ def reload(node: NodeProcess) -> set[str]:
     return {event["child"] for event in node.events("process_stopped")[stops:]} & {"metadata", "replicator"}
 
 
-@pytest.mark.slow
 def test_changed_congestion_control_is_reported_as_needing_a_restart(member: NodeProcess) -> None:
     member.configure({"cluster.congestion_control": "reno"})
     assert reload(member) == set()
@@ -44,7 +45,6 @@ def test_reload_restarts_only_the_processes_that_read_a_changed_key(member: Node
         assert reload(member) == restarted, change
 
 
-@pytest.mark.slow
 def test_changed_restart_backoff_applies_to_processes_that_keep_running(member: NodeProcess) -> None:
     member.configure({"supervisor.restart_backoff_min_seconds": 0.75})
     assert reload(member) == set()

@@ -35,6 +35,8 @@ from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.security.remote import apply_resource
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 HOSTS_TOML = """
 server = "http://{upstream}"
 [host."http://{mirror}"]
@@ -81,7 +83,6 @@ def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, o
     assert origin.proxy.count("GET", "/manifests/") == 1
 
 
-@pytest.mark.slow
 def test_response_survives_a_late_reply_of_the_fetching_member(regions: IsolatedRegions, origin: Origin) -> None:
     origin.apply(regions.nodes[EU], regions=["ap"], timeout_seconds=60)
     layer = origin.publish("v1", new_image(4 * MIB)).blobs[1]
@@ -98,7 +99,6 @@ def test_response_survives_a_late_reply_of_the_fetching_member(regions: Isolated
         assert digest_of(start + b"".join(chunks)) == digest_of(layer)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("product", ["distribution", pytest.param("zot", marks=pytest.mark.slow)])
 def test_containerd_podman_and_crane_pull_through(
     regions: IsolatedRegions, workspace: Workspace, ctr: Ctr, product: str, tmp_path: Path
@@ -155,7 +155,6 @@ def injected(node: NodeProcess, fault_type: FaultType) -> Iterator[None]:
         file.write(None)
 
 
-@pytest.mark.slow
 def test_another_member_fetches_while_the_store_of_the_first_fails(regions: IsolatedRegions, origin: Origin) -> None:
     ap = regions.nodes[AP]
     origin.apply(regions.nodes[EU], regions=["ap", "us"])
@@ -166,7 +165,6 @@ def test_another_member_fetches_while_the_store_of_the_first_fails(regions: Isol
     eventually(lambda: ap.admin("/readyz").json()["store"] == "ok")
 
 
-@pytest.mark.slow
 def test_member_without_a_quorum_gives_that_as_the_reason(regions: IsolatedRegions, origin: Origin) -> None:
     eu = regions.nodes[EU]
     origin.apply(eu, regions=["eu"])
@@ -180,7 +178,6 @@ def test_member_without_a_quorum_gives_that_as_the_reason(regions: IsolatedRegio
     assert not eu.events("rpc_failed")
 
 
-@pytest.mark.slow
 def test_another_member_takes_over_from_one_that_is_killed(regions: IsolatedRegions, origin: Origin) -> None:
     origin.apply(regions.nodes[EU], regions=["ap", "us"], timeout_seconds=60)
     image, client = origin.publish("v1", new_image(12 * MIB)), regions.clients[EU]

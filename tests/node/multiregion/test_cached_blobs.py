@@ -240,6 +240,7 @@ async def reset_connection(scope: Scope, receive: Receive, send: Send) -> None:
     raise ConnectionError("injected failure")
 
 
+@pytest.mark.slow
 @on_uvloop
 @pytest.mark.parametrize(
     "lie",

@@ -99,6 +99,7 @@ async def test_children_are_checked_in_every_batch(node: InProcessNode, monkeypa
     assert len(referenced_blobs(node, index(*children))) == 5
 
 
+@pytest.mark.slow
 async def test_referrer_with_most_annotations_is_listed_with_all_of_them(node: InProcessNode) -> None:
     content, count = numbered(REFERRER + b'"annotations":{', b'"%05x":""', b"}}")
     await record_blobs(node, [CONFIG])

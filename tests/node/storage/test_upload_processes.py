@@ -61,6 +61,6 @@ def test_file_size_limit_raises_store_full(tmp_path: Path) -> None:
     run("limit", tmp_path)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_memory_use_is_independent_of_the_upload_size(tmp_path: Path) -> None:
     assert int(run("memory", tmp_path)) < MEMORY_BYTES

@@ -59,6 +59,7 @@ async def test_whole_list_is_returned_without_n(node: InProcessNode) -> None:
     assert (b"content-length" in head, body) == (False, b"")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", [b"", b"n=100000"])
 async def test_memory_does_not_grow_with_the_list(
     node: InProcessNode, monkeypatch: pytest.MonkeyPatch, query: bytes

@@ -17,6 +17,9 @@ PORTS = ("master", "volume", "filer", "s3")
 RESOURCE_LIMIT_ENV = {"GOMEMLIMIT": "1GiB", "GOGC": "50"}
 # Each bucket takes seven volumes, which start empty. The automatic limit would need 7 GiB of free space per bucket.
 MAX_VOLUMES = 1000
+# A master that has volumes delays all writes for 15 s after its start. The first write creates a volume, so a new
+# server is ready only when the second write has finished.
+WARM_UP_WRITES = 2
 
 
 @dataclass(frozen=True, slots=True)

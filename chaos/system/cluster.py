@@ -19,7 +19,7 @@ from pathlib import Path
 from chaos.harness.access import RBAC
 from chaos.harness.etcd import Engine
 from chaos.harness.node import KILL_ON_PARENT_EXIT, Settings
-from chaos.harness.seaweed import SeaweedSetup, configure_seaweed
+from chaos.harness.seaweed import WARM_UP_WRITES, SeaweedSetup, configure_seaweed
 from chaos.histories.mutations import mutation_environment
 from chaos.lab.cluster import Lab, LabSettings, create_lab
 from chaos.lab.errors import LabStateError
@@ -154,11 +154,10 @@ def _create_bucket(s3: SeaweedSetup) -> bool:
             if "BucketAlready" not in str(error):
                 return False
 
-        # The first write after a start can take longer than a node waits.
         try:
-            client.wait(client.call("delete_object", Key="first-write"))
-            client.wait(client.call("put_object", Key="first-write", Body=b"content", IfNoneMatch="*"))
-            client.wait(client.call("delete_object", Key="first-write"))
+            for _ in range(WARM_UP_WRITES):
+                client.wait(client.call("put_object", Key="warm-up", Body=b"content"))
+            client.wait(client.call("delete_object", Key="warm-up"))
         except StoreError:
             return False
     return True

@@ -11,6 +11,7 @@ import msgspec
 
 from bench.harness.s3_server import SeaweedServer, seaweed_server
 from chaos.harness.node import Settings
+from chaos.harness.seaweed import WARM_UP_WRITES
 from consensus.system import entropy
 from node.config.buckets import BucketConfig, S3Config
 from node.storage.bucket.s3 import S3Client
@@ -56,10 +57,11 @@ def with_bucket(directory: Path) -> Iterator[SeaweedServer]:
 
 
 def wait_until_writable(server: SeaweedServer) -> None:
-    """Make the first write after a start, which can take longer than a node waits."""
+    """Wait out the delay of writes after a start, which is longer than a node waits."""
     with connected(settings(server)) as s3:
-        s3.wait(s3.call("put_object", seconds=TIMEOUT_SECONDS, Key="first-write", Body=b"content", IfNoneMatch="*"))
-        s3.wait(s3.call("delete_object", Key="first-write"))
+        for _ in range(WARM_UP_WRITES):
+            s3.wait(s3.call("put_object", seconds=TIMEOUT_SECONDS, Key="warm-up", Body=b"content"))
+        s3.wait(s3.call("delete_object", Key="warm-up"))
 
 
 @contextmanager

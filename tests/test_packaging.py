@@ -21,7 +21,7 @@ PACKAGES = ("consensus", "replication", "node", "chaos", "bench", "deploy", "doc
 # Commands import these modules when they run. Each belongs to a command that is documented to need the extra.
 MODULES_THAT_NEED_THE_EXTRA = {
     "node.features.operations.dns.check",
-    "node.features.registries.transfer.run",
+    "node.features.external.imports.run",
     "node.supervisor.supervisor",
 }
 NEEDS_EXTRA = (

@@ -9,7 +9,7 @@ from typing import Any
 
 from chaos.harness.access import call
 from chaos.harness.node import NodeProcess
-from node.pages.console import CONSOLE
+from node.features.loaded import CONSOLE
 from node.resources.kinds import KindGroup
 
 

@@ -11,10 +11,10 @@ from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from chaos.powercut.scenario import Ack, RecordAck
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
+from node.features.external.client.client import RemoteManifest
+from node.features.external.client.layout import LayoutReader, writing_layout
 from node.features.operations.backup.destination import DirectoryDestination
 from node.features.operations.backup.streams import stream_of
-from node.features.registries.distribution.client import RemoteManifest
-from node.features.registries.distribution.layout import LayoutReader, writing_layout
 
 _CONTENT = b"content" * 500
 _MANIFEST = build_manifest(descriptor_of(_CONTENT), [])
@@ -58,7 +58,7 @@ class LayoutScenario:
     """Writes one image to a new OCI layout, as `meridian image export` does."""
 
     name: ClassVar[str] = "OCI layout"
-    covers: ClassVar[tuple[str, ...]] = ("node/features/registries/distribution/layout.py",)
+    covers: ClassVar[tuple[str, ...]] = ("node/features/external/client/layout.py",)
     dense_changes: ClassVar[int] = 999
     repeats: ClassVar[int] = 6
 

@@ -33,7 +33,7 @@ from node.api.oci.app import create_app, with_cors
 from node.api.oci.context import AccessControl
 from node.cluster.store_owner import StoreGuard
 from node.config.schema import Config, LimitsConfig
-from node.features.loaded import OPERATIONS
+from node.features.loaded import CONSOLE, OPERATIONS
 from node.gateway.assembly import Gateway, GatewayInputs, assemble_gateway
 from node.gateway.initial_metrics import initialize_metrics
 from node.health.checks import Check
@@ -46,7 +46,6 @@ from node.metadata.rpc import MetadataClient
 from node.metadata.state_health import probe_state
 from node.metadata.stored_state import DataDirectoryState
 from node.metadata.watch import REQUEST_INTERVAL_SECONDS, StateWatch
-from node.pages.console import CONSOLE
 from node.pki.reloading import Reloading
 from node.pki.tls import TlsConfigError, load_tls_context
 from node.runtime import event_loop, malloc

@@ -1,4 +1,4 @@
-"""The interface through which pulls use the pull-through cache (`node.features.registries.upstreams`)."""
+"""The interface through which pulls use the pull-through cache (`node.features.external.upstreams`)."""
 
 from __future__ import annotations
 

@@ -16,11 +16,11 @@ from yarl import URL
 from consensus.errors import DECODE_ERRORS
 from consensus.model.members import Member, Membership
 from node.errors import Conflict, InvalidRequest
+from node.features.external.client.listing import next_link_in
+from node.features.external.client.session import _challenges
+from node.features.external.client.spec import RemoteRegistry
 from node.features.operations.enrollment import tokens
 from node.features.operations.enrollment.join import signing_request
-from node.features.registries.distribution.listing import next_link_in
-from node.features.registries.distribution.session import _challenges
-from node.features.registries.distribution.spec import RemoteRegistry
 
 _REGISTRY = RemoteRegistry(url="https://own.test")
 _KEY = ec.derive_private_key(1234, ec.SECP256R1())

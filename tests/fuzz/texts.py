@@ -16,10 +16,10 @@ from consensus.model.platforms import parse_platform, runnable_platforms
 from consensus.state.commands import MAX_TIME_MS
 from node.api.oci.ranges import parse_content_range, parse_ranges
 from node.errors import InvalidRequest
+from node.features.external.harbor.patterns import InexactPattern, repository_globs
 from node.features.identity.audit import query as audit
 from node.features.lifecycle.repositories.readme import render_readme
 from node.features.lifecycle.usage.periods import parse_month
-from node.features.registries.harbor.patterns import InexactPattern, repository_globs
 from node.features.security.scanning.search.packages import PackageFilter
 from node.features.security.scanning.suppression.products import parse_package
 from node.http.errors import MalformedRequest, RangeUnsatisfiable

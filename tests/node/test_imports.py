@@ -15,8 +15,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_every_feature_is_registered_once() -> None:
-    directories = [file.parent for file in ROOT.glob("node/features/*/*/feature.py")]
-    assert sorted(PACKAGES) == sorted(f"{directory.parent.name}.{directory.name}" for directory in directories)
+    features = ROOT / "node/features"
+    directories = [file.parent.relative_to(features) for file in features.rglob("feature.py")]
+    assert sorted(PACKAGES) == sorted(".".join(directory.parts) for directory in directories)
 
 
 def test_packages_of_features_contain_only_a_docstring() -> None:

@@ -80,7 +80,7 @@ def test_every_fsync_call_has_a_power_cut_scenario() -> None:
         ("node/registry/intents/", 1),
         ("node/storage/", 9),
         ("node/features/operations/backup/", 1),
-        ("node/features/registries/distribution/layout.py", 1),
+        ("node/features/external/client/layout.py", 1),
     ],
 )
 def test_files_recover_from_power_cuts_between_changes(tmp_path: Path, path: str, stride: int) -> None:

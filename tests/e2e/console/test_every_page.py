@@ -13,8 +13,8 @@ from playwright.sync_api import Locator, Page, expect
 from starlette.routing import compile_path
 
 from chaos.harness.access import binding, call
+from node.features.loaded import CONSOLE
 from node.local.samples import sample_resources
-from node.pages.console import CONSOLE
 from tests.e2e.console.conftest import (
     NARROW,
     WIDE,

@@ -32,8 +32,8 @@ class Removable(NamedTuple):
 WEBHOOKS = Removable("lifecycle.webhooks", "Webhook", {"url": URL, "secret": "change-me"}, "", "webhook")
 OTHERS = [
     Removable("identity.anomalies", "AnomalyPolicy", {}, "audit", "anomalies"),
-    Removable("registries.mirrors", "Mirror", {"url": URL, "repositories": ["team/**"]}, "repo", "mirrors"),
-    Removable("registries.upstreams", "Upstream", {"url": URL, "prefix": "cache"}, "repo", "upstreams"),
+    Removable("external.mirrors", "Mirror", {"url": URL, "repositories": ["team/**"]}, "repo", "mirrors"),
+    Removable("external.upstreams", "Upstream", {"url": URL, "prefix": "cache"}, "repo", "upstreams"),
 ]
 
 

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from chaos.harness.images import IMAGE_INDEX, build_index, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
-from node.features.registries.upstreams.jobs import call_jobs
-from node.features.registries.upstreams.messages import JobRequest
+from node.features.external.upstreams.jobs import call_jobs
+from node.features.external.upstreams.messages import JobRequest
 from node.runtime.ipc import IpcClient
 from node.runtime.launch import UPSTREAM_SOCKET
 from tests.support.cli import succeeds

@@ -19,7 +19,7 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.system import clock
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS
-from node.features.registries.upstreams.messages import POLL_SECONDS
+from node.features.external.upstreams.messages import POLL_SECONDS
 from node.runtime.faults import Fault, FaultFile, FaultType
 from tests.clients.containerd import Ctr
 from tests.clients.containerd import ctr as ctr

@@ -52,7 +52,7 @@ async def test_findings_verdicts_and_policies_are_shown(
     for path, phrases in pages.items():
         text = await text_of(admin, path)
         assert not [each for each in phrases if each not in text], text
-    monkeypatch.setattr("node.pages.security.PAGE_SIZE", 1)
+    monkeypatch.setattr("node.features.reports.pages.security.PAGE_SIZE", 1)
     first, second = [await text_of(admin, f"{REPORT}:bad{query}") for query in ("", "?after=1")]
     assert [("CVE-2024-1" in each, "Next page" in each) for each in (first, second)] == [(False, True), (True, False)]
     await secured.admin.apply(document("ScanPolicy", "default", {"max_advisory_age_seconds": 60}))

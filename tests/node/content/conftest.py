@@ -12,6 +12,6 @@ from tests.support.security.node import speed_up
 @pytest.fixture
 async def site(data_dir: Path, cheap_passwords: None, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
     speed_up(monkeypatch)
-    monkeypatch.setattr("node.features.registries.mirrors.controller.REPORT_SECONDS", 0.01)
+    monkeypatch.setattr("node.features.external.mirrors.controller.REPORT_SECONDS", 0.01)
     async with open_site(data_dir) as running:
         yield running

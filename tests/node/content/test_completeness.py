@@ -79,10 +79,10 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/placement/copies/copier.py": (1, "records locations, and adds nothing to a repository"),
     "features/content/catalog/images.py": (1, "Purpose.DESCRIPTION"),
     "features/content/catalog/queries.py": (1, "Purpose.DESCRIPTION"),
-    "features/operations/images/diff.py": (1, "Purpose.DESCRIPTION"),
+    "features/reports/diff.py": (1, "Purpose.DESCRIPTION"),
     "features/operations/divergence/salvage.py": (2, "pushes to the OCI API of the cluster"),
     "features/content/history/rollback.py": (1, "Purpose.ROLLBACK"),
-    "features/registries/mirrors/transfer.py": (2, "Purpose.MIRROR"),
+    "features/external/mirrors/transfer.py": (2, "Purpose.MIRROR"),
     "features/lifecycle/promotion/plan.py": (1, "Purpose.PROMOTION"),
     "features/lifecycle/repositories/deletion.py": (1, "Purpose.ROLLBACK"),
     "features/lifecycle/repositories/rename.py": (1, "Purpose.RENAME"),
@@ -91,8 +91,8 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "features/security/scanning/jobs.py": (6, "Purpose.SCAN and OWN_ARTIFACT"),
     "features/security/scanning/search/ids.py": (1, "Purpose.SCAN"),
     "registry/images/queries.py": (2, "reads manifests for verdicts and reports"),
-    "features/registries/upstreams/cache.py": (3, "continues a pull"),
-    "features/registries/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
+    "features/external/upstreams/cache.py": (3, "continues a pull"),
+    "features/external/upstreams/transfer.py": (4, "Purpose.CACHE_IMAGE, CACHE_BLOB and MOUNT"),
     "features/lifecycle/webhooks/payload.py": (1, "Purpose.WEBHOOK"),
     "features/lifecycle/webhooks/queries.py": (1, "Purpose.WEBHOOK"),
     "gateway/cluster_wiring.py": (1, "opens the stores at start-up"),
@@ -113,7 +113,7 @@ CONTENT_USES: dict[str, tuple[int, str]] = {
     "registry/uploads.py": (1, "continues a push"),
 }
 # These packages implement the stores, or move blobs between members, or are clients of the OCI API.
-BELOW_THE_CHECKS = ("storage/", "replicator/", "features/registries/distribution/")
+BELOW_THE_CHECKS = ("storage/", "replicator/", "features/external/client/")
 
 _ADDING_COMMANDS = (
     "RecordBlobs|PutManifest|RecordPendingBlob|MountBlob\\w*|PromoteImages|MoveTags|RestoreImages"

@@ -14,8 +14,8 @@ from aiohttp import test_utils, web
 
 from node import network, outbound
 from node.config.schema import Config, OutboundConfig
-from node.features.registries.distribution.session import RegistrySession, RemoteError, guarded_client
-from node.features.registries.distribution.spec import RemoteRegistry
+from node.features.external.client.session import RegistrySession, RemoteError, guarded_client
+from node.features.external.client.spec import RemoteRegistry
 from node.outbound import Outbound, OutboundError, OutboundResponse
 from tests.support.identity.issuer import FakeIssuer
 from tests.support.outbound.proxy import PASSWORD, ForwardProxy, serving, use_tls

@@ -20,6 +20,7 @@ from node.api.management.app import with_management
 from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl
 from node.config.schema import Config, NodeConfig, StorageConfig
+from node.features.external.mirrors.controller import run_mirrors
 from node.features.lifecycle.webhooks.controller import deliver_webhooks
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.archive import BackupArchive, open_archive
@@ -27,7 +28,6 @@ from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.restore import restore_backup
 from node.features.operations.backup.source import BackupSource
 from node.features.operations.divergence.salvage import Salvage
-from node.features.registries.mirrors.controller import run_mirrors
 from node.features.security.scanning.jobs import JobRun
 from tests.support.console.client import Browser
 from tests.support.content_paths.site import Site

@@ -14,11 +14,11 @@ from chaos.harness import images
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.system.tasks import run_all
-from node.features.registries.distribution.client import RemoteManifest
-from node.features.registries.distribution.copy import ImageCopier
-from node.features.registries.distribution.push import RegistryWriter
-from node.features.registries.distribution.session import RegistrySession, RemoteError
-from node.features.registries.distribution.spec import RemoteRegistry
+from node.features.external.client.client import RemoteManifest
+from node.features.external.client.copy import ImageCopier
+from node.features.external.client.push import RegistryWriter
+from node.features.external.client.session import RegistrySession, RemoteError
+from node.features.external.client.spec import RemoteRegistry
 from tests.support.content import typed_digest
 
 CHUNK_BYTES = 64 * 1024

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from node.features.registries.distribution import copy
+from node.features.external.client import copy
 from tests.support.harbor.server import PASSWORD, USERNAME, FakeHarbor, fake_harbor
 from tests.support.management import Json
 from tests.support.terminal import Terminal

@@ -26,7 +26,7 @@ from aiohttp.test_utils import RawTestServer
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.system import clock
-from node.features.registries.distribution.client import RemoteManifest
+from node.features.external.client.client import RemoteManifest
 from node.telemetry.logs import timestamp
 from tests.support.distribution.memory import MemorySource
 

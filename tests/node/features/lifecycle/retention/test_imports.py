@@ -16,11 +16,11 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.proposer import current_actor
 from consensus.state.commands import Actor, MoveTags, TagMove
 from consensus.system import clock
-from node.features.registries.distribution.bulk import BulkCopy, CopyReport
-from node.features.registries.distribution.client import RemoteManifest
-from node.features.registries.distribution.copy import ImageCopier, ImageSource, ImageTarget
-from node.features.registries.distribution.layout import LayoutReader, writing_layout
-from node.features.registries.distribution.push import RegistryWriter
+from node.features.external.client.bulk import BulkCopy, CopyReport
+from node.features.external.client.client import RemoteManifest
+from node.features.external.client.copy import ImageCopier, ImageSource, ImageTarget
+from node.features.external.client.layout import LayoutReader, writing_layout
+from node.features.external.client.push import RegistryWriter
 from node.telemetry.logs import timestamp
 from tests.support.access import SecuredNode, secured_node
 from tests.support.content import typed_digest

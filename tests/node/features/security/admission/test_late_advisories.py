@@ -15,10 +15,10 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.state.commands import Command, CommandResult, PromoteImages, Promotion, ResultStatus
 from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.errors import ImageRefused
+from node.features.external.mirrors.kinds import Mirror
+from node.features.external.mirrors.plan import MirroredTag
+from node.features.external.mirrors.transfer import MirrorTarget
 from node.features.lifecycle.promotion.plan import preview_promotion
-from node.features.registries.mirrors.kinds import Mirror
-from node.features.registries.mirrors.plan import MirroredTag
-from node.features.registries.mirrors.transfer import MirrorTarget
 from node.features.security.inspection.model import Evidence
 from tests.support.distribution.memory import registry_writer
 from tests.support.gateway.controllers import controller_context

@@ -1,0 +1,229 @@
+"""The resources that a conversion has produced so far, and the settings that it has left out or changed."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import count
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+import msgspec
+
+from consensus.model.projects import qualified_name
+from consensus.version import MAX_CLUSTER_VERSION
+from node.auth.kinds import PROJECT, ROBOT, USER
+from node.errors import InvalidRequest
+from node.features.external.harbor.schemas import KINDS
+from node.resources.kinds import ORIGIN_FIELD
+from node.resources.validation import validate
+from node.schemas.resources import ResourceDocument
+
+MAX_OWNER_LENGTH = 63
+MAX_NAME_LENGTH = 63
+HASH_LENGTH = 12
+ORIGIN_HASH_LENGTH = 8
+MAX_STEM_LENGTH = MAX_NAME_LENGTH - HASH_LENGTH - 1
+MAX_DESCRIPTION_LENGTH = 1000
+
+_ACCOUNT_RESTRICTIONS = ("disabled", "repositories", "allowed_networks")
+_HASH_SUFFIX = re.compile(rf"-[0-9a-f]{{{HASH_LENGTH}}}$")
+
+
+class Omission(msgspec.Struct, frozen=True, order=True):
+    """A setting that was not converted, or not exactly. `project` is "" for a setting of the installation."""
+
+    project: str
+    setting: str
+    reason: str
+
+    def __str__(self) -> str:
+        subject = f"{self.project}: {self.setting}" if self.project else self.setting
+        return "".join(character if character.isprintable() else "?" for character in f"{subject}: {self.reason}")
+
+
+class Unconvertible(Exception):
+    """A setting cannot be converted. The message is the reason."""
+
+
+class _Key(NamedTuple):
+    kind: str
+    project: str
+    name: str
+
+
+def owner_for(url: str) -> str:
+    """Return the owner of the resources from one Harbor, by which a later import recognizes them."""
+    owner = re.sub("[^a-z0-9.-]", "-", f"harbor-{urlsplit(url).netloc.lower()}")
+    if len(owner) <= MAX_OWNER_LENGTH:
+        return owner
+    suffix = hashlib.sha256(owner.encode()).hexdigest()[:12]
+    return owner[: MAX_OWNER_LENGTH - len(suffix)] + suffix
+
+
+class Draft:
+    """The result of a conversion. It never replaces a resource that does not have its `owner`.
+
+    `existing` has all of Meridian's resources. Harbor can give the name of a deleted project, user or robot to a new
+    one, so the `origin` of such a resource has its `harbor_id`. `apply` checks the origins, which protects the names
+    that come into use after the conversion.
+    """
+
+    def __init__(self, existing: Sequence[ResourceDocument], owner: str) -> None:
+        self._owner = owner
+        self.documents: list[ResourceDocument] = []
+        self.omissions: list[Omission] = []
+        self.foreign = [document for document in existing if document.owner != owner]
+        self._imported = {_key_of(document): document.spec for document in existing if document.owner == owner}
+        self._suffixes: dict[str, str] = {}  # Of the names of rules, by merged project.
+        self._taken = set(map(_key_of, self.foreign))
+        self._counts = Counter((document.kind, document.project) for document in self.foreign)
+
+        self._foreign_subjects = set[str]()
+        for document in self.foreign:
+            if document.kind in ("RoleBinding", "Group"):
+                self._foreign_subjects.update(document.spec.get("subjects") or document.spec.get("members") or ())
+
+    def omit(self, project: str, setting: str, reason: object) -> None:
+        """Record a setting that was left out or changed."""
+        self.omissions.append(Omission(project, setting, str(reason)))
+
+    def was_imported(self, kind: str, name: str, project: str = "") -> bool:
+        """Return whether Meridian has the resource from an earlier import."""
+        return _Key(kind, project, name) in self._imported
+
+    def imported_spec(self, kind: str, name: str, project: str = "") -> dict[str, Any]:
+        """Return the current spec of a resource from an earlier import, or {}."""
+        return self._imported.get(_Key(kind, project, name), {})
+
+    def merge_into(self, project: str, harbor_id: int) -> None:
+        """Give the rules of a merged project names of their own, so that they do not replace those of another one."""
+        origin_hash = hashlib.sha256(self.origin(harbor_id).encode()).hexdigest()
+        self._suffixes[project] = f".{origin_hash[:ORIGIN_HASH_LENGTH]}"
+
+    def require_unchanged(self, kind: str, name: str) -> None:
+        """Repeat another owner's resource with its version, so that the file is refused if the resource changes."""
+        for document in self.foreign:
+            if _key_of(document) == _Key(kind, "", name):
+                repeated = msgspec.structs.replace(document, updated="", updated_by="", imported_from=self._owner)
+                self.documents.append(repeated)
+
+    def origin(self, harbor_id: int) -> str:
+        """Return the text that identifies one of Harbor's projects, users or robots."""
+        return f"{self._owner}/{harbor_id}"
+
+    def belongs_to_another(self, kind: str, name: str, harbor_id: int, project: str = "") -> bool:
+        """Return whether an earlier import has used the name for an object with another id, or with an unknown one."""
+        spec = self._imported.get(_Key(kind, project, name))
+        return spec is not None and spec.get(ORIGIN_FIELD) != self.origin(harbor_id)
+
+    def is_taken(self, kind: str, name: str, project: str = "") -> bool:
+        """Return whether a name is in use. That of a missing account is, if a role binding or a group has it."""
+        if _Key(kind, project, name) in self._taken:
+            return True
+        is_named = f"{kind.lower()}:{qualified_name(project, name)}" in self._foreign_subjects
+        return is_named and not self.was_imported(kind, name, project)
+
+    def free_name(self, kind: str, wanted: str, project: str = "", harbor_id: int | None = None) -> str:
+        """Return a valid and unused name that resembles `wanted`, and that no other `wanted` can get in any run.
+
+        Keys and passwords belong to a name, so a name must never pass from one of Harbor's objects to another.
+        """
+
+        def is_free(name: str) -> bool:
+            is_inherited = harbor_id is not None and self.belongs_to_another(kind, name, harbor_id, project)
+            return not is_inherited and not self.is_taken(kind, name, project)
+
+        if harbor_id is None:
+            wanted += self._suffixes.get(project, "")
+        else:
+            for key in self._imported:
+                if (key.kind, key.project) == (kind, project) and is_free(key.name):  # It has the same id.
+                    return key.name
+
+        stem = re.sub("[^A-Za-z0-9._-]+", "-", wanted).strip("._-")[:MAX_NAME_LENGTH] or "harbor"
+        hashed_names = (_hashed_name(stem, wanted, number) for number in count(1))
+        hashed = next(name for name in hashed_names if is_free(name))
+
+        is_usable = stem == wanted and not _HASH_SUFFIX.search(wanted) and is_free(wanted)
+        was_renamed = self.was_imported(kind, hashed, project) and not self.was_imported(kind, wanted, project)
+        return wanted if is_usable and not was_renamed else hashed
+
+    def add(
+        self,
+        kind: str,
+        name: str,
+        spec: dict[str, Any],
+        project: str = "",
+        owner: str = "",
+        *,
+        harbor_id: int | None = None,
+        expected_repositories: tuple[str, ...] | None = None,
+    ) -> str:
+        """Add a resource under a free name, and return that. Raises Unconvertible if Meridian would refuse it."""
+        is_identity = kind in (PROJECT.name, USER.name)  # Another name would mean something else.
+        name = name if is_identity else self.free_name(kind, name, project, harbor_id)
+        limit = KINDS[kind].max_per_project if project else KINDS[kind].max_count
+        if self._counts[kind, project] >= limit:
+            raise Unconvertible(f"this would exceed the limit of {limit} resources of the kind {kind}")
+
+        if harbor_id is not None:
+            description = spec.get("description", "")[:MAX_DESCRIPTION_LENGTH]
+            spec = spec | {"description": description, ORIGIN_FIELD: self.origin(harbor_id)}
+        if kind in (USER.name, ROBOT.name):
+            spec = self._with_restrictions(_Key(kind, project, name), spec)
+
+        owner = owner or self._owner
+        fields = {"kind": kind, "name": name, "project": project, "owner": owner, "imported_from": self._owner}
+        try:
+            document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
+            valid_spec = validate(document, KINDS, MAX_CLUSTER_VERSION)
+        except msgspec.ValidationError:
+            raise Unconvertible(f"the name is not valid for a {kind} in Meridian") from None
+        except InvalidRequest as error:
+            problem = error.problems[0]
+            raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
+
+        self.documents.append(
+            msgspec.structs.replace(document, spec=valid_spec, expected_repositories=expected_repositories)
+        )
+        self._taken.add(_key_of(document))
+        self._counts[kind, project] += 1
+        return name
+
+    def _with_restrictions(self, key: _Key, spec: dict[str, Any]) -> dict[str, Any]:
+        """Keep an account's current restrictions. It has its own credentials here, which may have been stolen."""
+        current = self._imported.get(key, {})
+        if current.get("disabled") and not spec.get("disabled"):
+            account = f"{key.kind.lower()} {qualified_name(key.project, key.name)}"
+            self.omit("", account, "it is disabled in Meridian, and stays so until you enable it there")
+        return spec | {name: current[name] for name in _ACCOUNT_RESTRICTIONS if name in current}
+
+    def add_all(self, kind: str, specs: Sequence[tuple[str, dict[str, Any]]], project: str) -> None:
+        """Add named resources that are correct only together. If one raises Unconvertible, none is added."""
+        start = len(self.documents)
+        try:
+            for name, spec in specs:
+                self.add(kind, name, spec, project)
+        except Unconvertible:
+            self._taken -= set(map(_key_of, self.documents[start:]))
+            self._counts[kind, project] -= len(self.documents) - start
+            del self.documents[start:]
+            raise
+
+    def outdated(self, project: str) -> list[str]:
+        """Return the resources, as KIND/NAME, that an earlier import has put into a project and this one has not."""
+        left_over = [key for key in self._imported.keys() - self._taken if key.project == project]
+        suffix = self._suffixes.get(project, "")
+        return sorted(f"{key.kind}/{key.name}" for key in left_over if suffix in key.name or key.kind == ROBOT.name)
+
+
+def _hashed_name(stem: str, wanted: str, number: int) -> str:
+    suffix = hashlib.sha256(f"{number}:{wanted}".encode()).hexdigest()[:HASH_LENGTH]
+    return f"{stem[:MAX_STEM_LENGTH]}-{suffix}"
+
+
+def _key_of(document: ResourceDocument) -> _Key:
+    return _Key(document.kind, document.project, document.name)

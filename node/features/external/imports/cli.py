@@ -1,0 +1,216 @@
+"""The commands `import` and `image export`, which copy images into and out of the cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+import msgspec
+
+from consensus.model.globs import Glob, RepositoryGlob
+from consensus.model.projects import PROJECT_PATTERN
+from node.client.api import ApiClient
+from node.client.connection import pass_client
+from node.client.options import Command
+from node.client.output import json_option
+from node.client.references import parse_repositories
+
+if TYPE_CHECKING:
+    from node.features.external.harbor.migration import HarborImport
+
+
+def _checked_globs(patterns: Sequence[str], kind: object) -> tuple[str, ...]:
+    for pattern in patterns:
+        try:
+            msgspec.convert(pattern, kind)
+        except msgspec.ValidationError:
+            raise click.BadParameter(f"{pattern!r} is not a valid name or glob") from None
+    return tuple(patterns)
+
+
+def _globs(kind: object) -> Any:
+    def check(_: click.Context, __: click.Parameter, patterns: tuple[str, ...]) -> tuple[str, ...]:
+        return _checked_globs(patterns, kind)
+
+    return {"metavar": "GLOB", "multiple": True, "callback": check}
+
+
+def _copy_options(command: Command) -> Command:
+    """Add the options that are fields of `CopyOptions` and that both commands have."""
+    options = (
+        click.option("--tag", "tags", help="Copy only these tags, with their signatures. Repeatable.", **_globs(Glob)),
+        click.option(
+            "--concurrency",
+            metavar="N",
+            type=click.IntRange(1, 64),
+            default=16,
+            show_default=True,
+            help="The number of transfers and other requests in progress at a time.",
+        ),
+        click.option("--dry-run", is_flag=True, help="Report what would be copied, and change nothing."),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _project_names(_: click.Context, __: click.Parameter, pairs: tuple[str, ...]) -> dict[str, str]:
+    names = {}
+    for pair in pairs:
+        old, _separator, new = pair.partition("=")
+        if not (re.fullmatch(PROJECT_PATTERN, old) and re.fullmatch(PROJECT_PATTERN, new)):
+            raise click.BadParameter("expected the names of two projects, such as library=harbor-library")
+        names[old] = new
+    return names
+
+
+def _harbor_options(command: Command) -> Command:
+    """Add --from, and the options that need it."""
+    options = (
+        click.option(
+            "--from", "product", type=click.Choice(["harbor"]), help="Use this product's API, and convert its settings."
+        ),
+        click.option(
+            "--resources-file",
+            type=click.Path(dir_okay=False, path_type=Path),
+            help="The YAML file to write with --from, also in a dry run. The default is harbor.yaml.",
+        ),
+        click.option(
+            "--map-project",
+            "renamed",
+            metavar="OLD=NEW",
+            multiple=True,
+            callback=_project_names,
+            help="With --from, rename a project, or merge it into an existing one. Repeatable.",
+        ),
+        click.option(
+            "--identity-provider",
+            "provider",
+            metavar="NAME",
+            default="",
+            help="With --from, the LdapProvider or OidcProvider that has the source's users and groups.",
+        ),
+    )
+    for option in reversed(options):
+        command = option(command)
+    return command
+
+
+def _harbor_import(
+    client: ApiClient, repositories: tuple[str, ...], resources_file: Path | None, **fields: Any
+) -> HarborImport:
+    from node.features.external.harbor.migration import HarborImport, existing_resources
+
+    path = resources_file or Path("harbor.yaml")
+    existing = existing_resources(client)
+    return HarborImport(repositories=repositories, resources_file=path, existing=existing, client=client, **fields)
+
+
+@click.command("import")
+@click.argument("url")
+@click.option("--repository", "repositories", help="Copy only these. Repeatable.", **_globs(RepositoryGlob))
+@_harbor_options
+@click.option("--prefix", metavar="PREFIX", default="", help="Import each REPOSITORY as PREFIX/REPOSITORY.")
+@_copy_options
+@click.option("--keep-existing-tags", is_flag=True, help="Do not move a tag that points to another image in Meridian.")
+@click.option("--reset-times", is_flag=True, help="Also give the source's times to the tags that Meridian already has.")
+@click.option("--trust-lists", is_flag=True, help="Accept lists that look cut short, or that are missing.")
+@click.option("--source-username", "username", metavar="NAME", default="", help="The user name for the source.")
+@click.option("--source-password-stdin", "has_stdin", is_flag=True, help="Read its password from standard input.")
+@click.option(
+    "--source-ca",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="PEM file of the CA that signed the source's TLS certificate.",
+)
+@click.option(
+    "--source-token-host",
+    "token_hosts",
+    metavar="HOST",
+    multiple=True,
+    help="Another host whose token service may receive the source's credentials. Repeatable.",
+)
+@pass_client
+@json_option
+def import_images(
+    client: ApiClient,
+    /,
+    *,
+    url: str,
+    username: str,
+    has_stdin: bool,
+    source_ca: Path | None,
+    token_hosts: tuple[str, ...],
+    product: str | None,
+    **options: Any,
+) -> None:
+    """Copy images from another registry or an OCI layout.
+
+    URL is the address of a registry, or oci:DIRECTORY. Every tag is copied with its platforms, signatures and other
+    referrers, and no digest changes. Run the command again to resume it or to catch up: it copies only what Meridian
+    lacks. It ends by verifying the digests, and exits with code 1 if any image failed.
+
+    `meridian import` is short for `meridian image import`. Its counterpart is `meridian image export`.
+
+    The source's password comes from standard input or $MERIDIAN_SOURCE_PASSWORD. Without --source-username, the login
+    of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each
+    repository with --repository.
+
+    With --from harbor, the command also copies push times and untagged images, writes Harbor's projects, members,
+    robots and rules to a file for `meridian apply`, and lists what it could not convert.
+
+    \b
+    Examples:
+      meridian import https://old.example.com --dry-run
+      meridian import https://old.example.com --repository 'team/**' --tag 'v*'
+      meridian import docker.io --repository library/alpine --tag '3.*' --prefix hub
+      meridian import https://harbor.example.com --from harbor --dry-run
+      meridian import oci:/media/usb/images
+    """
+    from node.features.external.imports.run import CopyOptions, run_import
+    from node.features.external.imports.source import source_registry
+
+    if not re.fullmatch(r"([a-z0-9]+((\.|__?|-+|/)[a-z0-9]+)*/?)?", options["prefix"]):
+        raise click.BadParameter("expected the start of a repository name, such as team/old", param_hint="'--prefix'")
+    options["prefix"] = options["prefix"].rstrip("/")
+    conversion = {name: options.pop(name) for name in ("resources_file", "renamed", "provider")}
+    if not product and any(conversion.values()):
+        raise click.UsageError("--resources-file, --map-project and --identity-provider need --from harbor")
+    if product and (options["prefix"] or url.startswith("oci:")):
+        raise click.UsageError("--from harbor takes neither a layout nor --prefix; rename projects with --map-project")
+
+    if url.startswith("oci:"):
+        run_import(client, Path(url.removeprefix("oci:")), CopyOptions(**options))
+        return
+
+    source = source_registry(url, username, source_ca, token_hosts, has_stdin=has_stdin)
+    harbor = (
+        _harbor_import(client, options["repositories"], dry_run=options["dry_run"], **conversion) if product else None
+    )
+    run_import(client, source, CopyOptions(**options), harbor)
+
+
+@click.command("export")
+@click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
+@click.option("--repository", "repositories", metavar="GLOB", multiple=True, help="Copy only these. Repeatable.")
+@_copy_options
+@pass_client
+@json_option
+def export_layout(client: ApiClient, /, *, directory: Path, **options: Any) -> None:
+    """Copy images to an OCI layout, for a closed network.
+
+    DIRECTORY must be new, empty or an OCI layout. Each image gets the name REPOSITORY:TAG, and keeps its platforms,
+    signatures and other referrers. Run the command again to resume it or to add newer images. Load the layout with
+    `meridian import oci:DIRECTORY`, skopeo or oras.
+
+    \b
+    Example:
+      meridian image export /media/usb/images --repository 'prod/**' --tag 'v2.*'
+    """
+    from node.features.external.imports.run import CopyOptions, run_export
+
+    repositories = [parse_repositories(client, text) for text in options["repositories"]]
+    options["repositories"] = _checked_globs(repositories, RepositoryGlob)
+    run_export(client, directory, CopyOptions(**options))

@@ -1,0 +1,372 @@
+"""Runs an import or export, and shows its progress and its report."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import aiohttp
+import click
+import msgspec
+
+from consensus.model import globs
+from consensus.model.names import RepositoryName
+from consensus.system.tasks import task_group
+from node.client.api import NOT_READY, ApiClient, ApiUnavailable, RequestFailed
+from node.client.connection import open_registry_client
+from node.client.output import row_of, short_digest, show_json, show_table, warn
+from node.features.external.client.bulk import BulkCopy, CopyFailure, CopyReport
+from node.features.external.client.client import RegistryClient
+from node.features.external.client.copy import CopyError, ImageCopier, ImageTarget
+from node.features.external.client.layout import (
+    UNNAMED,
+    LayoutReader,
+    LayoutWriter,
+    check_export_directory,
+    writing_layout,
+)
+from node.features.external.client.push import RegistryWriter
+from node.features.external.client.session import REPLICATION_HEADERS, RegistrySession, RemoteError
+from node.features.external.client.spec import RemoteRegistry
+from node.features.external.harbor.client import API_PATH, HarborApi, HarborImages
+from node.features.external.harbor.migration import HarborImport, HarborReport
+from node.outbound import client_context, unguarded_client
+from node.units import format_count, format_size
+
+ATTEMPTS = 6  # With the copier's backoff, these span 8 to 16 s unless the registry asks for more.
+TIMEOUT_SECONDS = 120  # A durable push waits for other regions.
+BAR_SECONDS = 0.2
+LINE_SECONDS = 10.0
+MAX_ROWS = 50
+MAX_NAMES = 5
+
+
+class CopyOptions(NamedTuple):
+    """The options of the commands."""
+
+    repositories: tuple[str, ...]
+    tags: tuple[str, ...]
+    concurrency: int
+    dry_run: bool
+    as_json: bool
+    prefix: str = ""
+    keep_existing_tags: bool = False
+    reset_times: bool = False
+    trust_lists: bool = False
+
+
+class HarborCopyReport(CopyReport, frozen=True, kw_only=True):
+    """The result of an import from Harbor."""
+
+    harbor: HarborReport
+
+
+class _TryAgain(click.ClickException):
+    exit_code = NOT_READY
+
+
+class _MeridianSession(RegistrySession):
+    """A session with the CLI's login. A pull-through cache answers it only from stored content."""
+
+    def __init__(self, http: aiohttp.ClientSession, client: ApiClient) -> None:
+        username = "cli" if client.password or client.login else ""  # With a name, `ping` requires a valid login.
+        spec = RemoteRegistry(url=client.server, username=username, timeout_seconds=TIMEOUT_SECONDS)
+        super().__init__(http, spec, {"Cache-Control": "only-if-cached"}, client.tls)
+        self._client = client
+
+    async def _authorize(self, scope: str, rejected: str | None) -> str:
+        login = self._client.login
+        if login and rejected == f"Bearer {login.access_token}":
+            login.refresh_ms = 0
+        try:
+            return self._client.credentials().get("authorization") or await super()._authorize(scope, rejected)
+        except (RequestFailed, ApiUnavailable) as error:
+            raise RemoteError(f"did not renew the login: {error.message}", is_transient=True) from None
+
+
+def run_import(
+    client: ApiClient, source: RemoteRegistry | Path, options: CopyOptions, harbor: HarborImport | None = None
+) -> None:
+    """Copy from a registry or a layout to Meridian. Raises ClickException if anything failed."""
+    if isinstance(source, RemoteRegistry):
+        options = options._replace(repositories=full_names(source, options.repositories))
+
+    async def run() -> CopyReport:
+        invalid_names: set[str] = set()
+        unconfirmed: dict[str, int] = {}
+        async with AsyncExitStack() as stack:
+            reader: LayoutReader | RegistryClient
+            with _naming(str(source) if isinstance(source, Path) else source.url):
+                if isinstance(source, Path):
+                    reader = LayoutReader(source, trust_lists=options.trust_lists)
+                else:
+                    http = await stack.enter_async_context(unguarded_client(client_context(source.ca_certificate)))
+                    session = RegistrySession(http, source, REPLICATION_HEADERS)
+                    open_reader = partial(HarborImages, HarborApi(http, source)) if harbor else RegistryClient
+                    reader = open_reader(
+                        session,
+                        trust_lists=options.trust_lists,
+                        on_invalid_name=invalid_names.add,
+                        on_unconfirmed_list=unconfirmed.__setitem__,
+                    )
+                    await _check_login(reader)
+            target = await stack.enter_async_context(_meridian(client))
+            if harbor and isinstance(reader, HarborImages):
+                report: CopyReport = await _copy_from_harbor(reader, target, options, harbor)
+            else:
+                report = await _copy(reader, target, options)
+
+        report.unconfirmed_lists.update(sorted(unconfirmed.items()))
+        for name in sorted(invalid_names):
+            if _is_selected(name, options):
+                report.failures.append(CopyFailure(ascii(name[:400]), "listing", "the source lists an invalid name", 0))
+        return report
+
+    _finish(run(), options)
+
+
+def run_export(client: ApiClient, directory: Path, options: CopyOptions) -> None:
+    """Copy from Meridian to a layout. Raises ClickException if anything failed."""
+
+    async def run() -> CopyReport:
+        async with _meridian(client) as meridian:
+            with _naming(str(directory)):
+                check_export_directory(directory)
+                opened = nullcontext(LayoutWriter(directory)) if options.dry_run else writing_layout(directory)
+                with opened as layout:
+                    return await _copy(meridian, layout, options)
+
+    _finish(run(), options)
+
+
+def full_names(source: RemoteRegistry, repositories: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the source's names for repositories. On Docker Hub, `alpine` means `library/alpine`."""
+    if "docker.io" not in source.host_names:
+        return repositories
+    return tuple(name if "/" in name or "*" in name else f"library/{name}" for name in repositories)
+
+
+def _is_selected(name: str, options: CopyOptions) -> bool:
+    """Return whether the options select a REPOSITORY, or the tag of a REPOSITORY:TAG."""
+    repository, _, tag = name.partition(":")
+    patterns = options.tags if tag else options.repositories
+    return not patterns or globs.matches(patterns, tag or repository)
+
+
+@asynccontextmanager
+async def _meridian(management: ApiClient) -> AsyncIterator[RegistryWriter]:
+    with open_registry_client(management) as client:
+        async with unguarded_client(client.context_with_system_cas()) as http:
+            writer = RegistryWriter(_MeridianSession(http, client), single_post=True)
+            with _naming(client.server):
+                await _check_login(writer)
+            yield writer
+
+
+async def _check_login(registry: RegistryClient) -> None:
+    """Fail early if a registry is unreachable or refuses the login. A busy one is retried by the copier."""
+    try:
+        await registry.ping()
+    except RemoteError as error:
+        is_busy = error.status and error.is_transient
+        may_allow_repositories = error.status == 403  # A login can be limited to some repositories.
+        if error.status == 404:
+            raise RemoteError(f"{error} for /v2/. Leave repositories out of the URL, and use --repository") from None
+        if not (is_busy or may_allow_repositories):
+            raise
+
+
+@contextmanager
+def _naming(subject: str) -> Iterator[None]:
+    try:
+        yield
+    except RemoteError as error:
+        raise _failure(f"{subject} {error}", [error.status]) from None
+
+
+def _failure(message: str, statuses: list[int]) -> click.ClickException:
+    is_temporary = all(status in (429, 503) for status in statuses)
+    return _TryAgain(message) if is_temporary else click.ClickException(message)
+
+
+async def _copy_from_harbor(
+    source: HarborImages, target: RegistryWriter, options: CopyOptions, harbor: HarborImport
+) -> HarborCopyReport:
+    copier = ImageCopier(source, target, concurrency=options.concurrency, attempts=ATTEMPTS)
+    try:
+        converted, failures = await harbor.prepare(source, copier)
+    except CopyError as error:
+        if not error.is_transient and await source.api.is_missing():
+            raise click.ClickException(
+                f"{source.api.spec.url} does not seem to be Harbor 2, because it does not serve Harbor's API at "
+                f"{API_PATH}. To copy only the images, leave out --from harbor"
+            ) from None
+        raise _failure(f"cannot list the projects and repositories: {error}", [error.status]) from None
+    except OSError as error:
+        raise click.ClickException(f"cannot write {harbor.resources_file}: {error.strerror}") from None
+
+    report = await _copy(source, target, options, harbor.renamed)
+    failures += await harbor.finish(source, copier)
+    report.failures.extend(sorted(failures))
+    return HarborCopyReport(**msgspec.structs.asdict(report), harbor=converted)
+
+
+async def _copy(
+    source: LayoutReader | RegistryClient, target: ImageTarget, options: CopyOptions, renamed: Mapping[str, str] = {}
+) -> CopyReport:
+    copier = ImageCopier(
+        source,
+        target,
+        concurrency=options.concurrency,
+        attempts=ATTEMPTS,
+        keep_tags=options.keep_existing_tags,
+        dry_run=options.dry_run,
+        compare_only_tags=options.dry_run and isinstance(source, HarborImages),
+    )
+
+    patterns = options.repositories
+    named = {RepositoryName.parse(pattern) for pattern in patterns if globs.literal_prefix(pattern) == pattern}
+    selected = set(named)
+    has_globs = len(named) < len(set(patterns))
+    if has_globs or not patterns:
+        listed = await _list_repositories(copier, source)
+        selected.update(name for name in listed if not patterns or globs.matches(patterns, name.value))
+    if UNNAMED in selected and not options.prefix:
+        raise click.UsageError("the layout has images without a repository name; give them one with --prefix")
+
+    bulk = BulkCopy(
+        copier,
+        prefix=options.prefix,
+        tags=options.tags,
+        workers=options.concurrency,
+        reset_times=options.reset_times,
+        renamed=renamed,
+    )
+    async with task_group() as group:
+        display = group.create_task(_show_bars(bulk) if sys.stderr.isatty() else _show_lines(bulk))
+        report = await bulk.run(sorted(selected), named)
+        display.cancel()
+    return report
+
+
+async def _list_repositories(copier: ImageCopier, source: LayoutReader | RegistryClient) -> list[RepositoryName]:
+    try:
+        return await copier.call("source", source.repositories) or []
+    except CopyError as error:
+        advice = "If the source has no catalog, name each repository with --repository."
+        raise _failure(f"cannot list the repositories: {error}. {advice}", [error.status]) from None
+
+
+async def _show_lines(bulk: BulkCopy) -> None:
+    while True:
+        await asyncio.sleep(LINE_SECONDS)
+        phase = next(reversed(bulk.progress))
+        done, total = bulk.progress[phase]
+        click.echo(f"{phase}: {done} of {total}, {format_size(bulk.copier.totals.bytes)}", err=True)
+
+
+async def _show_bars(bulk: BulkCopy) -> None:
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
+
+    columns = ("{task.description}", BarColumn(), MofNCompleteColumn(), TimeRemainingColumn(), "{task.fields[size]}")
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bars:
+        while True:
+            for number, (phase, (done, total)) in enumerate(bulk.progress.items()):
+                task = bars.task_ids[number] if number < len(bars.tasks) else bars.add_task(phase, size="")
+                size = format_size(bulk.copier.totals.bytes) if phase == "copying" else ""
+                bars.update(task, completed=done, total=total, size=size)
+            await asyncio.sleep(BAR_SECONDS)
+
+
+def _finish(run: Coroutine[Any, Any, CopyReport], options: CopyOptions) -> None:
+    report = asyncio.run(run)
+    if options.as_json:
+        show_json(report)
+    else:
+        _show_report(report)
+
+    if report.failures:
+        stopped = ", and the run stopped early because a registry is unavailable" if report.not_attempted else ""
+        statuses = [failure.status for failure in report.failures]
+        advice = "check the logins and permissions, and " if 401 in statuses or 403 in statuses else ""
+        message = f"{format_count(len(statuses), 'failure')}{stopped}; {advice}run the command again to copy the rest"
+        raise _failure(message, statuses)
+    if not report.repositories and (options.repositories or options.tags):
+        raise click.ClickException("no image matches --repository and --tag")
+
+
+def _first_names(names: list[str]) -> str:
+    rest = f" and {len(names) - MAX_NAMES} more, which --json lists" if len(names) > MAX_NAMES else ""
+    return ", ".join(names[:MAX_NAMES]) + rest
+
+
+def _warn_of_unconfirmed_lists(lengths: dict[str, int]) -> None:
+    """Name the longest lists first, because a limit would have cut those."""
+    paths = sorted(lengths, key=lambda path: -lengths[path])
+    described = [f"{path} ({format_count(lengths[path], 'item')})" for path in paths]
+    warn(
+        f"the source cannot confirm that these lists are complete: {_first_names(described)}. Compare the numbers "
+        "with its own console. If they match, pass --trust-lists"
+    )
+
+
+def _show_first_rows(columns: Sequence[str], rows: Sequence[Mapping[str, object]]) -> None:
+    if not rows:
+        return
+    show_table(columns, rows[:MAX_ROWS])
+    if len(rows) > MAX_ROWS:
+        click.echo(f"and {len(rows) - MAX_ROWS} more, which --json lists")
+    click.echo()
+
+
+def _show_conversion(report: HarborReport) -> None:
+    click.echo("Not converted, or not exactly:")
+    for omission in report.not_converted:
+        click.echo(f"  {omission}")
+    resources = format_count(report.resources, "resource")
+    click.echo(f"\nWrote {resources} to {report.resources_file}. Review the file, and then use `meridian apply`.\n")
+
+
+def _show_report(report: CopyReport) -> None:
+    if isinstance(report, HarborCopyReport):
+        _show_conversion(report.harbor)
+
+    differences = [
+        row_of(tag, previous=short_digest(tag.previous), digest=short_digest(tag.digest)) for tag in report.differences
+    ]
+    _show_first_rows(["name", "action", "previous", "digest"], differences)
+    _show_first_rows(["name", "phase", "reason"], [row_of(failure) for failure in report.failures])
+
+    tags = format_count(report.verified_tags, "tag")
+    manifests = format_count(report.verified_manifests, "manifest")
+    if report.failures:
+        outcome = f"incomplete:   only {tags} and {manifests} are known to have the source's digests"
+    elif report.dry_run:
+        outcome = "verified:     nothing, because this dry run changed nothing"
+    elif report.unconfirmed_lists:
+        outcome = f"unconfirmed:  {tags} and {manifests} have the source's digests, but the source may have more"
+    else:
+        outcome = f"verified:     {tags} and {manifests} have the source's digests"
+
+    if report.copied_bytes is None:
+        blobs = "unknown, because this dry run read no manifests"
+    else:
+        blobs = f"{report.copied_blobs} copied ({format_size(report.copied_bytes)}), {report.mounted_blobs} mounted"
+
+    tag_actions = ", ".join(f"{count} {action}" for action, count in report.tags.items())
+    click.echo(f"repositories: {report.repositories}\ntags:         {tag_actions}\nblobs:        {blobs}\n{outcome}")
+    if report.unconfirmed_lists:
+        _warn_of_unconfirmed_lists(report.unconfirmed_lists)
+    if report.empty_repositories:
+        warn(f"the source lists no tags for these repositories: {_first_names(report.empty_repositories)}")
+    if report.undated_tags:
+        warn(
+            f"the source has no usable time for {format_count(len(report.undated_tags), 'tag')}: "
+            f"{_first_names(report.undated_tags)}. Retention keeps such tags until their policy sets undated_tags"
+        )

@@ -1,0 +1,32 @@
+"""The declaration of the `mirrors` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.external.mirrors import impact, metrics, pages
+    from node.features.external.mirrors.controller import CONTROLLER
+    from node.features.external.mirrors.kinds import MIRROR
+    from node.features.external.mirrors.status import list_mirrors, mirror_report
+
+    return ServerParts(
+        kinds=(MIRROR,),
+        impact_checks=(impact.CHECK,),
+        controllers=(CONTROLLER,),
+        operations=(list_mirrors,),
+        peer_calls=(mirror_report,),
+        metrics=metrics.METRICS,
+        pages=(pages.PAGES,),
+    )
+
+
+FEATURE = Feature(
+    commands=(
+        CliCommand(
+            "repo mirrors",
+            f"{__package__}.cli:list_mirrors",
+            "Show each mirror's state, backlog, last error and failed images.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

@@ -1,0 +1,47 @@
+"""The tags that a change would send to other registries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from consensus.model.policy import RESIDENCY_KIND
+from consensus.state.resources import list_resources
+from consensus.state.view import ReadTxn
+from node.features.external.mirrors.kinds import MIRROR, Mirror
+from node.registry.checks import is_region_allowed
+from node.resources.comparison import Comparison, Effect, ImpactCheck
+
+_EXPOSED = Effect("expose", "mirrors would copy {} to other registries, as far as admission allows")
+
+
+def _compare(comparison: Comparison) -> None:
+    old_mirrors = _running_mirrors(comparison.before)
+    new_mirrors = _running_mirrors(comparison.after)
+    for name, mirror in new_mirrors.items():
+        if mirror.delete_tags and not (name in old_mirrors and old_mirrors[name].delete_tags):
+            comparison.unchecked.add(f"Mirror {name} may delete tags in {mirror.target} that were deleted here")
+
+    for repository in comparison.repositories():
+        before = _selecting(comparison.before, old_mirrors.values(), repository.name)
+        after = _selecting(comparison.after, new_mirrors.values(), repository.name)
+        if all(mirror in before for mirror in after):
+            continue
+
+        for tag in comparison.tags(repository):
+            old_targets = {mirror.target for mirror in before if mirror.selects_tag(tag.name)}
+            new_targets = {mirror.target for mirror in after if mirror.selects_tag(tag.name)}
+            reasons = [f"copied to {target}" for target in sorted(new_targets - old_targets)]
+            comparison.add(_EXPOSED, f"{repository.name}:{tag.name}", reasons)
+
+
+def _running_mirrors(txn: ReadTxn) -> dict[str, Mirror]:
+    mirrors = {stored.name: MIRROR.get(txn, stored.name) for stored in list_resources(txn, MIRROR.name)}
+    return {name: mirror for name, mirror in mirrors.items() if mirror and not mirror.paused}
+
+
+def _selecting(txn: ReadTxn, mirrors: Iterable[Mirror], repository: str) -> list[Mirror]:
+    selecting = [mirror for mirror in mirrors if mirror.selects_repository(repository)]
+    return [mirror for mirror in selecting if is_region_allowed(txn.policy().policy, repository, mirror.region)]
+
+
+CHECK = ImpactCheck("mirrors", (MIRROR.name, RESIDENCY_KIND), _compare)

@@ -1,0 +1,30 @@
+"""The declaration of the `upstreams` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.external.upstreams import cache, impact, metrics
+    from node.features.external.upstreams.api import list_upstreams
+    from node.features.external.upstreams.kinds import UPSTREAM
+
+    return ServerParts(
+        kinds=(UPSTREAM,),
+        impact_checks=(impact.CHECK,),
+        operations=(list_upstreams,),
+        metrics=metrics.METRICS,
+        peer_calls=(cache.upstream_job,),
+        gateway_hooks=cache.gateway_hooks,
+    )
+
+
+FEATURE = Feature(
+    commands=(
+        CliCommand(
+            "repo upstreams",
+            f"{__package__}.cli:upstreams",
+            "Check the login to each registry that the pull-through cache fetches from.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

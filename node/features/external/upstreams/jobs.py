@@ -1,0 +1,345 @@
+"""The table of a node's requests to upstreams. Only its first gateway has one, so that no work is done twice.
+
+A job runs to its end even if its callers leave. A finished job stays in the table for as long as its result is fresh.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sqlite3
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from consensus.errors import ConsensusError, InvalidManifest, LogBusy
+from consensus.model.names import Digest, RepositoryName, parse_reference
+from consensus.model.projects import project_of
+from consensus.proposer import current_actor
+from consensus.state.commands import Actor
+from consensus.system import clock, entropy
+from consensus.system.turns import may_take_more
+from node.errors import (
+    ContentTooLarge,
+    RegionDenied,
+    RegistryError,
+    RuleViolated,
+    StateUnconfirmed,
+    UpstreamUnavailable,
+)
+from node.features.external.client.session import RemoteError
+from node.features.external.upstreams.kinds import ACTOR, UpstreamRoute, upstream_routes
+from node.features.external.upstreams.messages import (
+    POLL_SECONDS,
+    TAGS_PER_REPLY,
+    EarlyContent,
+    JobFailure,
+    JobReply,
+    JobRequest,
+)
+from node.features.external.upstreams.metrics import FETCHES
+from node.features.external.upstreams.transfer import UpstreamTransfers, job_share
+from node.health.checks import Check
+from node.health.effects import faults, public_reason
+from node.http.errors import RequestError
+from node.management.services import Services
+from node.runtime.ipc import IpcClient
+from node.runtime.ipc_calls import ipc_call
+from replication.stores import DigestMismatch, StoreError, StoreFull
+
+EARLY_SECONDS = 1.0  # Most small images are stored within this time, and their pulls then take the ordinary path.
+MAX_RUNNING = 768  # Per upstream. One share can have two thirds of them.
+MAX_FINISHED = 200_000  # Each tag of a list counts as one.
+MAX_LIST_SECONDS = 30.0
+
+_RESULT_LABELS = {200: "ok", 403: "refused", 404: "not_found", 429: "rate_limited"}
+_ERRORS = (RemoteError, RegistryError, RequestError, ConsensusError, StoreError, sqlite3.Error, OSError)
+
+log = logging.getLogger(__name__)
+
+
+class _Key(NamedTuple):
+    upstream: str
+    stored_spec: bytes
+    type: str
+    repository: str
+    reference: str
+
+
+@dataclass(eq=False, slots=True)
+class _Job:
+    route: UpstreamRoute
+    share: str
+    id: str = field(default_factory=entropy.new_uuid)
+    started_at: float = field(default_factory=clock.monotonic)
+    fresh_until: float = 0.0
+    early: EarlyContent | None = None
+    failure: JobFailure | None = None
+    tags: list[str] = field(default_factory=list)
+    task: asyncio.Task[None] = field(init=False)
+
+
+class UpstreamJobs:
+    """The server side of `upstream_job`. Call `close` to end all jobs."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._running: dict[_Key, _Job] = {}
+        self._finished: dict[_Key, _Job] = {}
+        self._finished_size = 0
+        # A response that has served the bytes of a download needs its result, even if the job has been repeated since.
+        self._recent_downloads = deque[_Job](maxlen=MAX_RUNNING)
+        # The jobs that failed because of a blob. A client that already has the manifest may retry only that blob.
+        self._incomplete: dict[tuple[str, str], set[JobRequest]] = {}
+        self._transfers: dict[tuple[str, bytes], UpstreamTransfers] = {}
+
+    @ipc_call()
+    async def poll(self, request: JobRequest) -> JobReply:
+        """Start or join a job, and return its state within POLL_SECONDS."""
+        this_member = self._services.this_member
+        reply = partial(JobReply, member=this_member.member, region=this_member.region)
+        try:
+            routes = await self._services.read(upstream_routes)
+            obstacle = self._obstacle_to(request)
+        except StateUnconfirmed as error:
+            obstacle = str(error)
+        if obstacle:
+            return reply(is_done=True, failure=JobFailure(status=503, message=obstacle, is_member_fault=True))
+        await self._close_unused(routes)
+
+        route = next((route for route in routes if route.name == request.upstream), None)
+        job = self._find(route, request) if route else None
+        if job is None:
+            reason = "is receiving too many requests" if route else "has just been deleted"
+            failure = JobFailure(status=503, message=f"upstream {request.upstream} {reason}. Retry shortly.")
+            return reply(is_done=True, failure=failure)
+
+        await _wait_for_result(job, accepts_early=request.accepts_early)
+
+        start = bisect_right(job.tags, request.after)
+        return reply(
+            job=job.id,
+            is_done=job.task.done(),
+            failure=job.failure,
+            fresh_seconds=max(0.0, job.fresh_until - clock.monotonic()),
+            early=job.early if request.accepts_early else None,
+            tags=tuple(job.tags[start : start + TAGS_PER_REPLY]),
+        )
+
+    async def close(self) -> None:
+        """Cancel all jobs, and close the connections."""
+        tasks = [job.task for job in self._running.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        await self._close_unused([])
+
+    def _obstacle_to(self, request: JobRequest) -> str:
+        """Return the reason why this member cannot store the content of a new job, or ""."""
+        if request.job or request.type in ("tags", "ping"):
+            return ""
+        store_faults = faults(self._services.reported_checks(), [Check.STORE, Check.DISK])
+        return public_reason(store_faults[0]) if store_faults else ""
+
+    def _find(self, route: UpstreamRoute, request: JobRequest) -> _Job | None:
+        """Return the job that answers a request, and start one if necessary. Return None if too many are running."""
+        for download in self._recent_downloads:
+            if download.id == request.job:
+                return download
+
+        key = _key(route, request)
+        finished = self._finished.get(key)
+        if finished and (finished.id == request.job or self._is_fresh(finished, request)):
+            return finished
+
+        if key not in self._running:
+            shares = [job.share for job in self._running.values() if job.route.name == route.name]
+            if not may_take_more(shares.count(request.share), len(shares), MAX_RUNNING):
+                return None
+        return self._start(route, msgspec.structs.replace(request, job="", accepts_early=False))
+
+    def _is_fresh(self, job: _Job, request: JobRequest) -> bool:
+        if clock.monotonic() >= job.fresh_until:
+            return False
+        if request.type != "manifest":
+            return True
+
+        repository = RepositoryName(request.repository)
+        reference = parse_reference(request.reference)
+        return self._services.state.read(lambda txn: txn.resolve(repository, reference)) is not None
+
+    def _start(self, route: UpstreamRoute, request: JobRequest) -> _Job:
+        key = _key(route, request)
+        if key in self._running:
+            return self._running[key]
+
+        job = _Job(route, request.share or job_share.get())  # The blobs of an image use the share of its job.
+        self._running[key] = job
+        job.task = asyncio.create_task(self._run(job, route, request))
+        job.task.add_done_callback(lambda _: self._retire(key, job))
+        return job
+
+    async def _run(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> None:
+        job_share.set(job.share)
+        current_actor.set(Actor(ACTOR, share=f"cache:{project_of(request.repository)}"))
+        try:
+            job.fresh_until = job.started_at + await self._perform(job, route, request)
+        except _BlobFailed as error:
+            job.failure = error.failure
+            if len(self._incomplete) >= MAX_RUNNING:
+                self._incomplete.clear()
+            self._incomplete.setdefault((request.repository, error.digest), set()).add(request)
+        except _ERRORS as error:
+            job.failure = _describe(route, request, error)
+            if job.failure.status != 404:
+                log.warning("upstream_fetch_failed", extra={"upstream": route.name, "reason": job.failure.message})
+        except BaseException:
+            job.failure = JobFailure(status=503, message=f"the fetch from {route.name} was interrupted. Retry shortly.")
+            raise
+        finally:
+            job.early = None
+            status = job.failure.status if job.failure else 200
+            FETCHES.labels(route.name, request.type, _RESULT_LABELS.get(status, "failed")).inc()
+
+    async def _perform(self, job: _Job, route: UpstreamRoute, request: JobRequest) -> float:
+        """Do the work, and return the number of seconds for which the result is fresh."""
+
+        def publish(early: EarlyContent) -> None:
+            job.early = early
+
+        transfers = self._transfers_of(route)
+        repository = RepositoryName(request.repository)
+        ttl_seconds = route.spec.tag_ttl_seconds
+        match request.type:
+            case "manifest":
+                if unchanged := await transfers.manifest(repository, parse_reference(request.reference), publish):
+                    self._find(route, msgspec.structs.replace(request, type="attachments", reference=str(unchanged)))
+            case "attachments":
+                await transfers.complete(repository, Digest.parse(request.reference))
+            case "tags":
+                job.tags = await transfers.tags(repository)
+                return min(ttl_seconds, MAX_LIST_SECONDS)
+            case "blob":
+                await transfers.blob(repository, Digest.parse(request.reference), publish)
+                for waiting in self._incomplete.pop((request.repository, request.reference), ()):
+                    self._find(route, waiting)
+                return 0.0
+            case "ping":
+                client = await transfers.client()
+                await client.ping()
+                return 0.0
+        return ttl_seconds
+
+    def _transfers_of(self, route: UpstreamRoute) -> UpstreamTransfers:
+        key = (route.name, route.stored)
+        if key not in self._transfers:
+            self._transfers[key] = UpstreamTransfers(self._services, route, self._blob_fetcher(route))
+        return self._transfers[key]
+
+    def _blob_fetcher(self, route: UpstreamRoute) -> Callable[[RepositoryName, Digest], Awaitable[None]]:
+        async def fetch(repository: RepositoryName, digest: Digest) -> None:
+            request = JobRequest(type="blob", upstream=route.name, repository=repository.value, reference=str(digest))
+            job = self._start(route, request)
+            await asyncio.wait([job.task])
+            if job.failure:  # The manifest exists, so a missing blob is a fault of the upstream.
+                status = 503 if job.failure.status == 404 else job.failure.status
+                raise _BlobFailed(str(digest), msgspec.structs.replace(job.failure, status=status))
+
+        return fetch
+
+    def _retire(self, key: _Key, job: _Job) -> None:
+        del self._running[key]
+        if key.type == "blob":
+            self._recent_downloads.append(job)
+        self._forget(key)
+        self._finished[key] = job
+        self._finished_size += _size(job)
+        while self._finished_size > MAX_FINISHED and len(self._finished) > 1:
+            oldest = next(iter(self._finished))
+            self._forget(oldest)
+
+    def _forget(self, key: _Key) -> None:
+        with suppress(KeyError):
+            self._finished_size -= _size(self._finished.pop(key))
+
+    async def _close_unused(self, routes: list[UpstreamRoute]) -> None:
+        running_routes = [job.route for job in self._running.values()]
+        used = {(route.name, route.stored) for route in (*routes, *running_routes)}
+        unused = [self._transfers.pop(key) for key in self._transfers.keys() - used]
+        for transfers in unused:
+            await transfers.close()
+
+
+async def call_jobs(jobs: IpcClient, request: JobRequest) -> JobReply:
+    """Pass a request to the gateway that runs this member's jobs.
+
+    Raises:
+        UpstreamUnavailable: that gateway does not respond.
+    """
+    try:
+        return await UpstreamJobs.poll.request(request).send(jobs, 3 * POLL_SECONDS)
+    except OSError as error:
+        raise UpstreamUnavailable("the process that fetches from upstreams does not respond. Retry shortly.") from error
+
+
+class _BlobFailed(RemoteError):
+    def __init__(self, digest: str, failure: JobFailure) -> None:
+        super().__init__(failure.message)
+        self.digest = digest
+        self.failure = failure
+
+
+async def _wait_for_result(job: _Job, *, accepts_early: bool) -> None:
+    """Wait for up to POLL_SECONDS until a job is done, or has early content that the caller may use."""
+    deadline = clock.monotonic() + POLL_SECONDS
+    while not job.task.done():
+        now = clock.monotonic()
+        has_early_result = accepts_early and job.early and now > job.started_at + EARLY_SECONDS
+        if has_early_result or now >= deadline:
+            return
+        await asyncio.wait([job.task], timeout=0.05 if accepts_early else deadline - now)
+
+
+def _key(route: UpstreamRoute, request: JobRequest) -> _Key:
+    """Return the identity of a job. An edit of the upstream outdates all results, but does not interrupt a download."""
+    stored_spec = b"" if request.type == "blob" else route.stored
+    return _Key(route.name, stored_spec, request.type, request.repository, request.reference)
+
+
+def _size(job: _Job) -> int:
+    return 10 + len(job.tags)
+
+
+def _describe(route: UpstreamRoute, request: JobRequest, error: Exception) -> JobFailure:
+    status = 503
+    reason = str(error)
+    retry_seconds = 0
+    match error:
+        case RemoteError():
+            status = {401: 403, 403: 403, 404: 404, 429: 429}.get(error.status, 503)
+            reason = f"upstream {route.name} {error}"
+            retry_seconds = error.retry_seconds
+        case LogBusy():
+            status = 429
+            retry_seconds = error.retry_seconds
+        case DigestMismatch():
+            reason = f"upstream {route.name} sent wrong bytes, which have the digest {error.actual}"
+        case InvalidManifest():
+            reason = f"upstream {route.name} sent an invalid manifest: {error}"
+        case RuleViolated() | RegionDenied() | ContentTooLarge():
+            status = 403
+        case StoreError() | sqlite3.Error() | OSError():
+            reason = "the registry is out of storage space" if isinstance(error, StoreFull) else "its store has failed"
+
+    name = request.repository
+    if request.reference:
+        separator = "@" if ":" in request.reference else ":"
+        name += separator + request.reference
+    message = f"cannot fetch {name}: {reason}" if name else reason
+    return JobFailure(status=status, message=message, retry_seconds=retry_seconds)

@@ -1,0 +1,178 @@
+"""The resource kind Upstream, and the mapping between repositories and upstreams."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from hashlib import sha256
+from typing import Annotated, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from consensus.errors import InvalidName
+from consensus.model import globs
+from consensus.model.globs import END, RepositoryGlob
+from consensus.model.members import Member
+from consensus.model.names import RepositoryName, Tag
+from consensus.state.cluster import get_membership
+from consensus.state.view import ReadTxn, ResourceRows
+from node.features.external.client.spec import (
+    SECRET_SCOPE,
+    UPSTREAM_ACTOR,
+    Host,
+    NamePrefix,
+    RemoteRegistry,
+)
+from node.features.external.upstreams import queries
+from node.resources.kinds import KindGroup, ResourceKind, Review
+from replication.placement.rules import denied_regions
+
+UPSTREAM_KIND = "Upstream"
+ACTOR = UPSTREAM_ACTOR
+
+_INTERNAL_PREFIX = "meridian/"
+
+
+class Upstream(RemoteRegistry, frozen=True, kw_only=True):
+    """Another registry whose images are fetched and stored when a client first pulls them."""
+
+    prefix: Annotated[
+        NamePrefix,
+        Meta(description="The image `app` is stored as `<prefix>/app`. With an empty prefix, it keeps its name."),
+    ]
+    repositories: Annotated[
+        tuple[RepositoryGlob, ...],
+        Meta(max_length=64, description="If set, only these repositories are fetched. The names are the upstream's."),
+    ] = ()
+    tag_ttl_seconds: Annotated[
+        float,
+        Meta(ge=0, le=1e9, description="How long a tag is served without asking the upstream about it."),
+        Meta(title="Check tags again after"),
+    ] = 300
+    default: Annotated[
+        bool,
+        Meta(description="Whether pulls of unknown repositories go to this upstream, as Docker's mirrors need."),
+        Meta(title="Use for unknown repositories"),
+    ] = False
+    hosts: Annotated[
+        tuple[Host, ...],
+        Meta(max_length=8, description="Names besides the URL's host by which containerd asks for this registry."),
+    ] = ()
+    regions: Annotated[
+        tuple[Annotated[str, Meta(pattern=f"^[a-z][a-z0-9-]{{0,31}}{END}", examples=["eu"])], ...],
+        Meta(max_length=32, description="If set, only these regions connect to the upstream, in order of preference."),
+    ] = ()
+    overwrite_tags: Annotated[
+        bool, Meta(description="Whether tags that were pushed or imported also follow the upstream.")
+    ] = False
+
+
+class UpstreamRoute(NamedTuple):
+    """An upstream. `spec` has no secrets, and `stored` is the stored spec, which changes with every edit."""
+
+    name: str
+    spec: Upstream
+    stored: bytes
+
+    def remote_name(self, repository: RepositoryName) -> RepositoryName | None:
+        """Return the upstream's name for a repository, or None if the repository does not cache this upstream."""
+        prefix = f"{self.spec.prefix}/" if self.spec.prefix else ""
+        name = repository.value
+        if not name.startswith(prefix) or name.startswith(_INTERNAL_PREFIX):
+            return None
+        name = name.removeprefix(prefix)
+        return RepositoryName(name) if globs.matches(self.spec.repositories or ("**",), name) else None
+
+    def cached_name(self, remote: RepositoryName) -> RepositoryName | None:
+        """Return the repository that caches one of the upstream's, or None if that is excluded or too long."""
+        with suppress(InvalidName):
+            cached = RepositoryName.parse(f"{self.spec.prefix}/{remote}".lstrip("/"))
+            return cached if self.remote_name(cached) else None
+        return None
+
+    def official_image(self, repository: RepositoryName) -> RepositoryName | None:
+        """Return `<prefix>/library/alpine` for `<prefix>/alpine` if the upstream is Docker Hub, and otherwise None."""
+        prefix, _, name = repository.value.rpartition("/")
+        is_short_name = bool(prefix) and prefix == self.spec.prefix
+        if is_short_name and self.is_docker_hub:
+            return self.cached_name(RepositoryName(f"library/{name}"))
+        return None
+
+    @property
+    def is_docker_hub(self) -> bool:
+        """Whether the upstream is Docker Hub, or stands in for it."""
+        return "docker.io" in (*self.spec.host_names, *self.spec.hosts)
+
+    def follows(self, txn: ReadTxn, repository: RepositoryName, tag: Tag) -> bool:
+        """Return whether the upstream may set a tag. It must not undo a push, a promotion or a rollback."""
+        return self.spec.overwrite_tags or queries.tag_actor(txn, repository, tag) in (None, ACTOR)
+
+    def members(self, txn: ReadTxn, repository: str) -> list[str] | None:
+        """Return the members that may fetch a repository, most preferred first, or None on a standalone node."""
+        membership = get_membership(txn)
+        if membership is None:
+            return None
+
+        denied = denied_regions(txn.policy().policy, repository)
+        members = [member for member in membership.members if not member.leaving and member.region not in denied]
+        if self.spec.regions:
+            members = [member for member in members if member.region in self.spec.regions]
+        return [member.name for member in sorted(members, key=self._rank)]
+
+    def _rank(self, member: Member) -> tuple[int, bytes]:
+        """Order by the preferred regions, and then by a hash that spreads the upstreams over the members."""
+        preference = self.spec.regions.index(member.region) if self.spec.regions else 0
+        return preference, sha256(f"{member.name} {self.name}".encode()).digest()
+
+
+def upstream_routes(txn: ReadTxn) -> list[UpstreamRoute]:
+    """Return all upstreams in order of precedence: by the length of their prefixes, and then by name."""
+    return txn.compiled((UPSTREAM_KIND,), _compile)
+
+
+def route_of(txn: ReadTxn, repository: RepositoryName) -> UpstreamRoute | None:
+    """Return the upstream that a repository caches, if any."""
+    return next((route for route in upstream_routes(txn) if route.remote_name(repository)), None)
+
+
+def _compile(rows: ResourceRows) -> list[UpstreamRoute]:
+    routes = [
+        UpstreamRoute(name, msgspec.convert(UPSTREAM.without_secrets(spec), Upstream), spec) for _, name, spec in rows
+    ]
+    return sorted(routes, key=lambda route: (-len(route.spec.prefix), route.name))
+
+
+async def _review(review: Review) -> None:
+    routes = _compile(review.after)
+    defaults = [route.name for route in routes if route.spec.default]
+    if len(defaults) > 1:
+        raise ValueError(f"only one Upstream can be the default, but {' and '.join(defaults)} would be")
+
+    changed = {name for _, name, _ in set(review.after) - set(review.before)}
+    for position, (name, spec, _) in enumerate(routes):
+        for other in routes[:position]:
+            if other.spec.prefix == spec.prefix and not other.spec.repositories:
+                raise ValueError(f"Upstream/{name} would never be used, because {other.name} has the same prefix")
+        if f"{spec.prefix}/".startswith(_INTERNAL_PREFIX):
+            raise ValueError(f"Upstream/{name}: the prefix {_INTERNAL_PREFIX} is reserved for the registry's own data")
+
+        receives_all_names = (spec.default or not spec.prefix) and not spec.repositories
+        if name in changed and receives_all_names:
+            review.warnings.append(
+                f"Upstream/{name} receives the name of every unknown repository that a client pulls, and can serve an "
+                "image for it. Set repositories to limit that"
+            )
+        if name in changed and spec.url.startswith("http:") and spec.username:
+            review.warnings.append(f"Upstream/{name} sends its credentials without TLS")
+
+
+UPSTREAM: ResourceKind[Upstream] = ResourceKind(
+    UPSTREAM_KIND,
+    Upstream,
+    title="Pull-through cache",
+    group=KindGroup.INTEGRATIONS,
+    max_count=100,
+    secret_scope=SECRET_SCOPE,
+    review=_review,
+    related=(UPSTREAM_KIND,),
+)

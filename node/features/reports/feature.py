@@ -1,0 +1,45 @@
+"""The declaration of the `reports` feature."""
+
+from node.features.declaration import CliCommand, Feature, ServerParts
+
+
+def _server_parts() -> ServerParts:
+    from node.features.reports import diff, packages, pulls, tags, verdicts
+    from node.features.reports.check import api, region
+    from node.features.reports.pages import image_reports, images, operations, overview, repositories, security
+
+    return ServerParts(
+        operations=(
+            tags.list_tag_details,
+            verdicts.list_verdicts,
+            pulls.count_pulls,
+            packages.list_packages,
+            diff.compare_images,
+            api.check_pull,
+        ),
+        peer_calls=(pulls.recent_pulls, region.check_member),
+        pages=(overview.PAGES, repositories.PAGES, images.PAGES, security.PAGES, operations.PAGES, image_reports.PAGES),
+    )
+
+
+FEATURE = Feature(
+    commands=(
+        CliCommand(
+            "tag list",
+            f"{__package__}.cli.lists:list_tags",
+            "List the tags of a repository, with their verdicts, findings and pulls.",
+        ),
+        CliCommand("image packages", f"{__package__}.cli.lists:list_packages", "List the packages of an image."),
+        CliCommand(
+            "image diff",
+            f"{__package__}.cli.diff:diff",
+            "Compare two images by layers, size, configuration, packages and findings.",
+        ),
+        CliCommand(
+            "image check",
+            f"{__package__}.cli.check:check",
+            "Explain whether an account can pull an image in a region, and what would slow the pull.",
+        ),
+    ),
+    server_parts=_server_parts,
+)

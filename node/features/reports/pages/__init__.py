@@ -1,0 +1,1 @@
+"""The console pages that span several features."""

@@ -508,7 +508,7 @@ def _read_file(directory: Path) -> _EtcdFile | None:
     except FileNotFoundError:
         return None
     except DECODE_ERRORS as error:
-        raise LogCorrupt(f"{directory / ETCD_FILE} is corrupt. Run `meridian cluster rejoin` on this node.") from error
+        raise LogCorrupt(f"{directory / ETCD_FILE} is corrupt. Run `meridian admin rejoin` on this node.") from error
 
 
 def _write_file(directory: Path, content: _EtcdFile) -> None:

@@ -426,12 +426,12 @@ def _check_log_matches_state(status: LogStatus, applied: int) -> None:
         raise StateRejected(
             f"the state has applied entry {applied}, but the log ends at entry {status.commit}: the log was truncated, "
             "lost or restored from an older copy, and continuing would reuse log indexes. On a standalone node, "
-            "restore the log and the state from the same backup. On a cluster member, run `meridian cluster rejoin`. "
+            "restore the log and the state from the same backup. On a cluster member, run `meridian admin rejoin`. "
             "See docs/how-to/recover-a-node.md."
         )
     if applied + 1 < status.first_index:
         raise LogCompacted(
             f"the state has applied entry {applied}, but the log begins at entry {status.first_index}: the state was "
             f"lost or restored from an older copy. Restore a state at entry {status.first_index - 1} or later from a "
-            "backup or, on a cluster member, run `meridian cluster rejoin`. See docs/how-to/recover-a-node.md."
+            "backup or, on a cluster member, run `meridian admin rejoin`. See docs/how-to/recover-a-node.md."
         )

@@ -12,5 +12,5 @@ FIRST_RELEASES = {12: "1.0.0.dev0"}  # The release that introduced each cluster 
 
 IMPORT_ADVICE = (  # The remedy for data that is older than the initial cluster version.
     "To keep its images, serve them with the build that wrote the data, start a new cluster in an empty data "
-    "directory, and run `meridian import URL` with the http:// or https:// URL of the old node"
+    "directory, and run `meridian image import URL` with the http:// or https:// URL of the old node"
 )

@@ -291,7 +291,7 @@ class TooManyDeletedBlobs(RuleViolated):
             "The space of an image returns when garbage collection erases it, which is the rollback window "
             f"({format_duration(self.rollback_window_seconds)}) plus gc_grace_seconds after its deletion. Deleting "
             "more images does not help. An administrator can raise max_bytes, shorten rollback_window_seconds in the "
-            "HistoryPolicy, or erase deleted images with `meridian purge`."
+            "HistoryPolicy, or erase deleted images with `meridian image purge`."
         )
 
 

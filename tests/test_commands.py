@@ -80,7 +80,7 @@ def test_help_shows_whole_summaries(tree: Tree) -> None:
         summary = summary_of(command)
         parent_help = _run(f"{path.rpartition(' ')[0]} --help")
         is_listed = "".join(summary.split()) in "".join(parent_help.split())
-        assert is_listed == (path not in TEST_TOOLS), path
+        assert is_listed == (not command.hidden), path
 
 
 def test_each_flag_has_one_name_and_one_kind_of_value(tree: Tree) -> None:
@@ -103,11 +103,6 @@ def test_durations_and_sizes_use_the_shared_types(tree: Tree) -> None:
             assert isinstance(option.type, Duration), (path, flag)
         if words & {"size", "bytes"}:
             assert isinstance(option.type, Size), (path, flag)
-
-
-@pytest.mark.parametrize("guess", ["health", "status"])
-def test_guessed_command_names_the_health_checks(guess: str) -> None:
-    assert "`meridian cluster status` or `meridian doctor`" in _run(guess, code=2)
 
 
 def test_help_loads_only_declarations() -> None:

@@ -263,7 +263,7 @@ def test_example_commands_exist() -> None:
     ("markdown", "errors"),
     [
         ("```sh\nmeridian replication why x\n```", ["unknown command why"]),
-        ("```\nA=1 .venv/bin/meridian node status \\\n  --all\n```", ["unknown option --all"]),
+        ("```\nA=1 .venv/bin/meridian admin node-status \\\n  --all\n```", ["unknown option --all"]),
         ("1. Run:\n\n    ```sh\n    cat f | meridian policy set -\n    ```", ["unknown command policy"]),
         ("```console\n$ meridian version --json | jq -r .\nmeridian 0.1.0\n```", [None]),
         ("```sh\nmeridian lab run eu -- curl -s x\n```", [None]),

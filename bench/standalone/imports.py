@@ -1,7 +1,7 @@
-"""Compare `meridian import` with `skopeo sync` and `crane copy`, from distribution into an empty Meridian node.
+"""Compare `meridian image import` with `skopeo sync` and `crane copy`, from distribution into an empty Meridian node.
 
 Each tool is timed end to end, including its start. skopeo copies all repositories in one process. crane needs one
-process for each repository, and gets as many jobs as `meridian import` has by default.
+process for each repository, and gets as many jobs as `meridian image import` has by default.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from consensus.system import clock
 
 REPOSITORIES = [f"team/app{number}" for number in range(4)]
 CASES = {"small": (50, 100 * KB), "large": (3, 50 * MB)}  # The tags per repository, and the size of an image's layer.
-TOOLS = ("meridian import", "skopeo sync", "crane copy")
+TOOLS = ("meridian image import", "skopeo sync", "crane copy")
 
 
 def populate(source: servers.RunningServer, tags: int, layer_bytes: int) -> None:
@@ -51,7 +51,7 @@ def measure(tool: str, source: str, directory: Path) -> float:
     )
     with servers.meridian(directory) as target:
         commands = {
-            "meridian import": [f"meridian import {source} --server {target.address}"],
+            "meridian image import": [f"meridian image import {source} --server {target.address}"],
             "skopeo sync": [
                 "skopeo --insecure-policy sync --all --preserve-digests --dest-tls-verify=false --src yaml "
                 f"--dest docker sync.yaml {target.address}/team"
@@ -84,7 +84,7 @@ def main(run: BenchmarkRun) -> None:
                 os.sync()
                 durations[tool].append(measure(tool, source.address, run.directory / f"{tool.split()[0]}-{number}"))
 
-    own_median = statistics.median(durations["meridian import"])
+    own_median = statistics.median(durations["meridian image import"])
     rows = []
     for tool, values in durations.items():
         median = statistics.median(values)
@@ -92,5 +92,7 @@ def main(run: BenchmarkRun) -> None:
         rows.append([f"`{tool}`", listed, f"{median:.1f}", f"{median / own_median:.2f}x"])
 
     setup = f"There are {tags * len(REPOSITORIES)} images, each with {layer_bytes / MB:g} MB of its own."
-    results = table(["tool", "seconds in each round", "median", "speed of `meridian import`"], rows, text_columns=2)
+    results = table(
+        ["tool", "seconds in each round", "median", "speed of `meridian image import`"], rows, text_columns=2
+    )
     run.report(f"{run.options.case.capitalize()} images", f"{setup}\n\n{results}")

@@ -282,10 +282,13 @@ def run(
     sys.exit(0 if report.passed else 1)
 
 
-@drill.command()
+@click.command("clean-drill")
 @_target_options
 def clean(repository: str, **options: Any) -> None:
-    """Delete the canary images of a drill whose runner was killed. The next drill also does this."""
+    """Delete the canary images of a drill whose runner was killed.
+
+    The next drill also does this.
+    """
     from chaos.drills import session
     from chaos.drills.runner import FAILURES
 

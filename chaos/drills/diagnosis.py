@@ -1,4 +1,4 @@
-"""Watches what the other members report about a partial failure, as an operator would with `cluster status`."""
+"""Watches what the other members report about a partial failure, as an operator would with `meridian status`."""
 
 from __future__ import annotations
 

@@ -119,7 +119,7 @@ async def _require_reachable_regions(target: Target) -> None:
     try:
         require_healthy(status, regions)
     except ClusterNotReady as error:
-        raise ClusterNotReady(f"{error}. Retry when `meridian cluster status` shows no problem.") from error
+        raise ClusterNotReady(f"{error}. Retry when `meridian status` shows no problem.") from error
 
     sites = []
     for site in target.locate_clients(regions):

@@ -308,7 +308,7 @@ class DrillRunner:
 
     async def _clean_up(self) -> None:
         self._announce("deleting the canary images")
-        with self._recording_errors("canary images remain, so run `meridian drill clean`: "):
+        with self._recording_errors("canary images remain, so run `meridian admin clean-drill`: "):
             await _retry(lambda: remove_canaries(self._target, self._prober), CLEANUP_SECONDS)
 
     @contextlib.contextmanager

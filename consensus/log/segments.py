@@ -179,7 +179,7 @@ def corruption_message(path: Path, offset: int, problem: str) -> str:
     return (
         f"the log is corrupt in {path}, offset {offset}: {problem}. Nothing was changed; do not edit or delete the "
         f"log's files. Check the disk's health and inspect the bytes (xxd -s {offset} -l 256 {path}). Then stop the "
-        "node. On a cluster member, run `meridian cluster rejoin`. On a standalone node, use `meridian backup "
+        "node. On a cluster member, run `meridian admin rejoin`. On a standalone node, use `meridian backup "
         "restore`. See docs/how-to/recover-a-node.md."
     )
 

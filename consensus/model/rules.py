@@ -164,7 +164,7 @@ class ProjectSettings(ResourceSpec, frozen=True, forbid_unknown_fields=False):
 
 
 class Pin(ResourceSpec, frozen=True):
-    """A protection of one image and its tags from retention policies. See `meridian retention pin`."""
+    """A protection of one image and its tags from retention policies. See `meridian image pin`."""
 
     repository: Annotated[
         globs.RepositoryGlob, Meta(description="The repository's name, without wildcards.", examples=["team/app"])

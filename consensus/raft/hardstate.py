@@ -97,5 +97,5 @@ def _decode(path: Path, content: bytes) -> HardStateData:
 
     raise LogCorrupt(
         f"{path} is corrupt. It records this member's Raft vote, which cannot be reconstructed safely. Run "
-        "`meridian cluster rejoin` on this node. See docs/how-to/recover-a-node.md."
+        "`meridian admin rejoin` on this node. See docs/how-to/recover-a-node.md."
     )

@@ -62,7 +62,7 @@ def load_identity(directory: Path) -> StoredIdentity:
     except FileNotFoundError:
         identity = StoredIdentity(entropy.token_bytes(8).hex())
     except DECODE_ERRORS as error:
-        raise LogCorrupt(f"{path} is corrupt. Run `meridian cluster rejoin` on this node.") from error
+        raise LogCorrupt(f"{path} is corrupt. Run `meridian admin rejoin` on this node.") from error
     atomic_file.put(path, msgspec.json.encode(identity))
     return identity
 

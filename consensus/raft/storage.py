@@ -391,5 +391,5 @@ def _check_log_covers_state(directory: Path, last_index: int, applied: int) -> N
         raise StateRejected(
             f"the state has applied entry {applied}, but the log in {directory} ends at entry {last_index}. The log "
             "was lost or restored from an older copy, so this node may have acknowledged entries that it no longer "
-            "has. Run `meridian cluster rejoin` on this node. See docs/how-to/recover-a-node.md."
+            "has. Run `meridian admin rejoin` on this node. See docs/how-to/recover-a-node.md."
         )

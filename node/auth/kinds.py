@@ -75,7 +75,7 @@ class Project(ResourceSpec, frozen=True):
 
 
 class User(ResourceSpec, frozen=True):
-    """A local user. Set the password with `meridian user set-password`. Deleting the user revokes its tokens."""
+    """A local user. Set the password with `meridian user update`. Deleting the user revokes its tokens."""
 
     description: Description = ""
     disabled: Disabled = False

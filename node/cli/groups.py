@@ -7,12 +7,9 @@ import click
 
 @click.group("cluster")
 def cluster() -> None:
-    """Check the cluster with `cluster status`, or set it up and manage its members.
+    """Create, join, upgrade and recover a cluster.
 
     \b
-    Check its health. Both commands name the next step for each problem:
-      meridian cluster status
-      meridian doctor
     Create a cluster of three machines:
       meridian cluster create --region eu --address 10.0.0.1
       meridian cluster token --count 2
@@ -20,4 +17,12 @@ def cluster() -> None:
 
     The members are recorded in the log. Voters elect the leader and commit writes, and a cluster should have three or
     five of them. Learners serve clients without voting.
+    """
+
+
+@click.group("admin")
+def admin() -> None:
+    """Run the tools for rare maintenance and repairs.
+
+    These commands are outside the compatibility promise, so a minor release may change them.
     """

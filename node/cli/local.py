@@ -46,7 +46,7 @@ def local() -> None:
                      [default: optional]
       ETCD           Comma-separated URLs of a running etcd, such as
                      http://127.0.0.1:2379. A new cluster then uses it in place of the
-                     embedded Raft. For an existing one, see `meridian cluster migrate`.
+                     embedded Raft. For an existing one, see `meridian admin migrate`.
 
     The password of the user admin is in MERIDIAN_DATA/admin-password. Other commands find the running cluster and act
     as that user. To get a new password, delete the file and run `meridian local up`.
@@ -173,7 +173,7 @@ def status(as_json: bool) -> None:
       starting  The region is running, but is not ready yet.
       waiting   The region is waiting for a majority of the regions.
       stopped   The region is not running.
-      halted    The region has an alarm; see `meridian cluster status`.
+      halted    The region has an alarm; see `meridian status`.
       removed   The region was removed from the cluster.
     """
     with _local_cluster() as cluster:

@@ -63,7 +63,7 @@ def cli() -> None:
       meridian local status
     Log in to a cluster, and check its health:
       meridian login registry.example.com --docker
-      meridian cluster status
+      meridian status
       meridian doctor
 
     Commands that manage a cluster connect to --server or $MERIDIAN_SERVER. Without either, they connect to the

@@ -17,7 +17,7 @@ from node.features.declaration import CliCommand
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-_HEALTH_HINT = "To check the cluster, run `meridian cluster status` or `meridian doctor`."
+_HEALTH_HINT = "To check the cluster, run `meridian status` or `meridian doctor`."
 
 # The order of the headings in the help of any group. Other headings follow these.
 SECTIONS = (
@@ -27,13 +27,10 @@ SECTIONS = (
     "Resources",
     "Access",
     "Security",
-    "Setup",
     "Certificates",
-    "Members",
     "Operations",
     "Recovery",
 )
-HIDDEN_SECTION = "Test tools"
 
 COMMANDS = (
     CliCommand("serve", "node.cli.program:serve", "Run a node in the foreground.", "Run"),
@@ -41,20 +38,20 @@ COMMANDS = (
     CliCommand("completion", "node.cli.program:completion", "Generate a shell completion script.", "Other"),
     CliCommand("config", "node.cli.config:config", "Create, validate and print the node configuration.", "Run"),
     CliCommand("local", "node.cli.local:local", "Run a local cluster for evaluation and testing.", "Run"),
-    CliCommand(
-        "cluster",
-        "node.cli.groups:cluster",
-        "Check the cluster with `cluster status`, or set it up and manage its members.",
-        "Health",
-    ),
+    CliCommand("cluster", "node.cli.groups:cluster", "Create, join, upgrade and recover a cluster.", "Operations"),
     CliCommand(
         "drill",
         "chaos.drills.cli:drill",
         "Run failover drills, and measure how fast the cluster recovers.",
         "Operations",
     ),
+    CliCommand("lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", "Run"),
+    CliCommand("admin", "node.cli.groups:admin", "Run the tools for rare maintenance and repairs.", "Operations"),
     CliCommand(
-        "lab", "chaos.lab.cli:lab", "Run a multi-region cluster over an emulated WAN on this machine.", HIDDEN_SECTION
+        "admin clean-drill",
+        "chaos.drills.cli:clean",
+        "Delete the canary images of a drill whose runner was killed.",
+        "Operations",
     ),
     *enabled.COMMANDS,
 )
@@ -138,10 +135,11 @@ class CommandGroup(click.Group):
     def _sections(self) -> dict[str, dict[str, str]]:
         """Return the summaries of the visible subcommands, by heading and by name."""
         sections: dict[str, dict[str, str]] = {heading: {} for heading in SECTIONS}
-        sections["Commands"] = {name: summary_of(command) for name, command in self.commands.items()}
+        sections["Commands"] = {
+            name: summary_of(command) for name, command in self.commands.items() if not command.hidden
+        }
         for name, declaration in self._declared.items():
             summaries = sections.setdefault(declaration.section or "Commands", {})
             summaries[name] = declaration.summary
 
-        sections.pop(HIDDEN_SECTION, None)
         return {heading: summaries for heading, summaries in sections.items() if summaries}

@@ -385,7 +385,7 @@ class ApiClient:
         lacks_permission = response.status_code == 403 and " is blocked by AdmissionPolicy " not in message
         is_permission_check = response.url.path == "/api/v1/auth/permission"
         if lacks_permission and not is_permission_check and (self.login or self.password):
-            return "See `meridian auth whoami` and `meridian auth can-i`"
+            return "See `meridian whoami` and `meridian auth can-i`"
         return ""
 
 

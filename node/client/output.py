@@ -6,11 +6,16 @@ import contextlib
 import json
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 
 import click
 import msgspec
 
+from consensus.system import clock
+
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+_AGE_UNITS = (("d", 86_400), ("h", 3600), ("min", 60))
 
 
 def show_json(value: object) -> None:
@@ -31,6 +36,24 @@ def printable(text: str) -> str:
 def short_digest(digest: str) -> str:
     """Abbreviate a digest to its algorithm and twelve hex digits."""
     return digest[: len("sha256:") + 12]
+
+
+def format_age(time: int | str | None) -> str:
+    """Format a time relative to now, such as "3 min ago" or "in 29 d".
+
+    `time` is in Unix milliseconds or in RFC 3339. A missing time gives an empty cell.
+    """
+    if not time:
+        return ""
+
+    unix_seconds = datetime.fromisoformat(time.upper()).timestamp() if isinstance(time, str) else time / 1000
+    age_seconds = int(clock.wall_ms() / 1000 - unix_seconds)
+    amount = f"{abs(age_seconds)} s"
+    for unit, unit_seconds in _AGE_UNITS:
+        if abs(age_seconds) >= unit_seconds:
+            amount = f"{abs(age_seconds) // unit_seconds} {unit}"
+            break
+    return f"{amount} ago" if age_seconds >= 0 else f"in {amount}"
 
 
 def format_subject(*, resource: str, repository: str, tag: str, digest: str, detail: str) -> str:

@@ -102,7 +102,7 @@ class StoreGuard:
         return (
             f"{location} belongs to another cluster{owner}, so this node does not use it. If the nodes started with "
             "empty or wrong volumes, stop them and mount the original volumes. If those are lost, use `meridian backup "
-            f"restore`. Give a new cluster an empty store, such as another {prefix_key}, or run `meridian cluster "
+            f"restore`. Give a new cluster an empty store, such as another {prefix_key}, or run `meridian admin "
             "adopt-store` on this node. See docs/how-to/repair-blobs.md."
         )
 

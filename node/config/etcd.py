@@ -13,7 +13,7 @@ from node.config.section import ConfigSection
 class EtcdConfig(ConfigSection, frozen=True):
     """The etcd that orders the cluster's log in place of the embedded Raft.
 
-    A new cluster uses it from the start. An existing one uses it after `meridian cluster migrate`.
+    A new cluster uses it from the start. An existing one uses it after `meridian admin migrate`.
     """
 
     endpoints: Annotated[

@@ -128,9 +128,9 @@ class LocalRegion:
             config = f"--config {shlex.quote(str(self.directory.config_file))}"
             steps = [f"meridian local stop {self.name}"]
             if alarm.kind in ("diverged", "state_mismatch"):
-                steps.append(f"meridian cluster salvage {config} --replay")
+                steps.append(f"meridian admin salvage {config} --replay")
             if alarm.kind != "removed":
-                steps.append(f"meridian cluster rejoin {config}")
+                steps.append(f"meridian admin rejoin {config}")
             steps.append(f"meridian local start {self.name}")
             raise LocalClusterError(
                 f"region {self.name}: {alarm.message} To let it join again, run:\n  {' && '.join(steps)}"

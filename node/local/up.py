@@ -136,7 +136,7 @@ class _Foreground:
         wait_ready(log_starts, started_at + READY_SECONDS, pause=self._pause)
         self._echo(access.set_up(self._cluster, self._regions, login_required=login_required, pause=self._pause))
         if self._cluster.etcd and (membership := latest_membership(self._cluster)):
-            advice = "this existing cluster runs on the embedded Raft; move it with `meridian cluster migrate`"
+            advice = "this existing cluster runs on the embedded Raft; move it with `meridian admin migrate`"
             self._echo(f"etcd: keys under {membership.etcd.root}" if membership.etcd else f"etcd: not used: {advice}")
         self._echo(f"console: {self._regions[0].console_url}")
         self._echo(f"ready after {clock.monotonic() - started_at:.1f} s; stop with Ctrl-C or `meridian local down`")

@@ -138,7 +138,7 @@ class StateRepair:
         data_dir = self._config.data
         if self._damaged_downloads >= MAX_DAMAGED_DOWNLOADS:
             reason = f"{MAX_DAMAGED_DOWNLOADS} downloaded snapshots were damaged too"
-            raise _RepairDelayed(reason, "Check this disk, and run `meridian cluster check`. Then restart the node.")
+            raise _RepairDelayed(reason, "Check this disk, and run `meridian admin check`. Then restart the node.")
 
         try:
             copies = await asyncio.to_thread(recent_copies, data_dir)

@@ -111,7 +111,7 @@ class CertificateAuthority:
             return cls.parse((directory / CA_CERTIFICATE).read_bytes(), (directory / CA_KEY).read_bytes(), directory)
         except OSError as error:
             raise CertificateAuthorityError(
-                f"no CA in {directory}: {error}; create one with `meridian cluster ca`"
+                f"no CA in {directory}: {error}; create one with `meridian admin ca`"
             ) from error
 
     @classmethod

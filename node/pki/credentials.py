@@ -59,7 +59,7 @@ def read_files(config: Config) -> list[bytes]:
         raise TlsConfigError(
             f"member {config.node.name} has no usable certificate: {error.filename}: {error.strerror}. Get one with "
             "`meridian cluster join TOKEN`, or set cluster.ca, cluster.certificate and cluster.key to pre-issued "
-            f"files. If the node has lost its disk, `meridian cluster replace {config.node.name}` prints a token"
+            f"files. If the node has lost its disk, `meridian node replace {config.node.name}` prints a token"
         ) from error
 
 
@@ -84,7 +84,7 @@ def require_valid(config: Config, contents: Sequence[bytes] = ()) -> None:
     if problem := read_certificate(config, contents).problem(config.node.name, config.cluster.id):
         raise TlsConfigError(
             f"{credential_paths(config).certificate}: {problem}. If the cluster keeps its CA, the node renews an "
-            f"expired certificate when it runs. Otherwise issue one with `meridian cluster cert`. {_RUNBOOK}"
+            f"expired certificate when it runs. Otherwise issue one with `meridian admin cert`. {_RUNBOOK}"
         )
 
 

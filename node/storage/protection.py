@@ -55,7 +55,7 @@ async def log_replaced_ms(blobs: NodeStore) -> int:
 async def protected_before_ms(blobs: NodeStore, data_dir: Path) -> int:
     """Return the Unix time before which a blob must have been stored to be protected, or 0. Raises StoreError.
 
-    This includes the blobs that `meridian cluster salvage` may need, while the node keeps a halted member's history.
+    This includes the blobs that `meridian admin salvage` may need, while the node keeps a halted member's history.
     """
     return max(await log_replaced_ms(blobs), await asyncio.to_thread(_rejoined_ms, data_dir))
 

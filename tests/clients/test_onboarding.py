@@ -60,7 +60,7 @@ def set_up_access(shell: Shell, company: Company) -> Credentials:
 
     company.build(shell.new_key("robot create ci")[1])
     robot = shell.new_key("robot rotate")
-    assert len(shell.run("robot keys").splitlines()) == 3
+    assert len(shell.run("robot show").splitlines()) == 3
     assert [company.can_pull(client) for client in (company.users["bob"], robot, None)] == [True, True, False]
 
     Path("identity.yaml").write_text(company.blocks("yaml")[0])

@@ -225,7 +225,7 @@ def test_region_stores_one_platform_and_serves_the_other_on_demand(
 
     def wait_for_ap(*options: str) -> str:
         result = meridian(
-            "replication", "wait", f"{FILTERED_REPOSITORY}:v1", "--region", "ap", *options, cwd=eu.directory
+            "image", "replicate", f"{FILTERED_REPOSITORY}:v1", "--region", "ap", *options, cwd=eu.directory
         )
         assert result.returncode == 0, result.stderr
         return result.stdout

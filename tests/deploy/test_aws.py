@@ -70,7 +70,7 @@ class Cluster:
 
         def healthy_status() -> Any:
             time.sleep(1)  # Each attempt starts a program.
-            status = self.nodes[node].meridian("cluster", "status") or {}
+            status = self.nodes[node].meridian("status") or {}
             members = [(each["member"], each["voter"], each["up"]) for each in status.get("members", ())]
             return sorted(members) == [(name, True, True) for name in sorted(self.nodes)] and status
 
@@ -227,7 +227,7 @@ class TestSmallExample:
         deadline = time.monotonic() + 20  # Many election timeouts. A bootstrap would take under a second.
         while time.monotonic() < deadline:
             assert not node.events("cluster_created")
-            assert not node.succeeds("meridian", "node", "status", CONFIG)
+            assert not node.succeeds("meridian", "admin", "node-status", CONFIG)
             assert not node.succeeds("systemctl", "is-active", "meridian")
         for peer in peers:
             peer.isolate(False)

@@ -51,7 +51,7 @@ def test_image_serves_a_push_without_privileges_and_keeps_it_in_its_volume(
         assert f"Uid:\t{user}\t{user}" in status
         assert "1000680000" not in podman("exec", container, "cat", "/etc/passwd")
         assert "CapBnd:\t0000000000000000" in status
-        podman("exec", container, "meridian", "node", "status")
+        podman("exec", container, "meridian", "admin", "node-status")
         podman("stop", "--time=35", container)
         assert podman("wait", container) == "0"
 
@@ -83,7 +83,7 @@ def test_push_of_a_spring_boot_application_finds_spring4shell(podman: Podman, tm
         push(client, "team/shop", application, "v1")
         eventually(lambda: client.get("/api/v1/scans/team/shop?reference=v1").json()["status"] != "pending", 180)
 
-    report = json.loads(podman("exec", container, "meridian", "scan", "team/shop:v1", "--json"))
+    report = json.loads(podman("exec", container, "meridian", "image", "scan", "team/shop:v1", "--json"))
     (finding,) = report["findings"]
     assert (finding["id"], finding["version"], finding["fixed_in"]) == ("CVE-2022-22965", "5.3.13", "5.3.18")
     assert report["catalogers"][0].endswith(f"syft {SYFT_VERSION}")

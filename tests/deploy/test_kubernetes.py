@@ -339,7 +339,7 @@ def test_region_is_added_and_removed_without_changing_the_other_releases(cluster
     install(cluster, "sa", VALUES | {"regions": VALUES["regions"] | {"sa": members("sa", "learner", "learner")}})
     wait_for_members(cluster, "sa", "sa-1", "sa-2")
     for member in ("sa-2", "sa-1"):
-        meridian(cluster, "cluster", "remove", member)
+        meridian(cluster, "node", "remove", member)
     cluster.helm("sa", "uninstall", "meridian")
     wait_for_members(cluster, "eu")
 

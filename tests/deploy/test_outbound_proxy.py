@@ -178,7 +178,9 @@ def test_cache(site: Site, node: NodeProcess, client: httpx.Client) -> None:
 def test_import(site: Site, node: NodeProcess, client: httpx.Client, variables: dict[str, str]) -> None:
     digest = _publish(site, "old/app")
     login = {"MERIDIAN_USERNAME": "workload+ci", "MERIDIAN_PASSWORD": site.issuer.token()}
-    result = meridian("import", site.registry_url, "--repository", "old/*", cwd=node.directory, **variables, **login)
+    result = meridian(
+        "image", "import", site.registry_url, "--repository", "old/*", cwd=node.directory, **variables, **login
+    )
     assert result.returncode == 0, result
     assert pull(client, "old/app", "v1") == digest
 

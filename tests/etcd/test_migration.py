@@ -45,7 +45,7 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
 
 
 def migrate(node: NodeProcess, *arguments: str) -> Any:
-    return json.loads(succeeds(node.directory, "cluster", "migrate", "--json", *arguments))
+    return json.loads(succeeds(node.directory, "admin", "migrate", "--json", *arguments))
 
 
 def request(node: NodeProcess, etcd: EtcdCluster, *, hold: bool = False) -> None:
@@ -101,8 +101,8 @@ def test_pulls_are_served_throughout_and_all_counters_keep_increasing(
     assert all(key.startswith(status["keys"]) for key in etcd.etcdctl("get", "", "--prefix", "--keys-only").split())
 
     assert migrate(eu)["cut_over_index"] == status["cut_over_index"]
-    assert "can no longer be abandoned" in fails(eu.directory, 1, "cluster", "migrate", "--abort")
-    assert "already runs on" in fails(eu.directory, 1, "cluster", "migrate", "--etcd", "http://127.0.0.1:1")
+    assert "can no longer be abandoned" in fails(eu.directory, 1, "admin", "migrate", "--abort")
+    assert "already runs on" in fails(eu.directory, 1, "admin", "migrate", "--etcd", "http://127.0.0.1:1")
     etcd.close()  # Raft still has all of its voters, but accepts nothing.
     eventually(lambda: put_tag(eu, "refused").status_code == 503)
 
@@ -111,11 +111,11 @@ def test_migration_waits_for_every_member_and_can_be_abandoned(
     cluster: ProcessCluster, etcd: EtcdCluster, tmp_path: Path
 ) -> None:
     eu, us, ap = cluster.nodes.values()
-    assert "expected http://HOST:PORT" in fails(eu.directory, 2, "cluster", "migrate", "--etcd", "etcd:2379")
-    assert "no etcd is given" in fails(eu.directory, 1, "cluster", "migrate")
-    result = meridian("cluster", "migrate", f"--etcd=http://{free_addresses(1)[0]}", "--timeout=1", cwd=eu.directory)
+    assert "expected http://HOST:PORT" in fails(eu.directory, 2, "admin", "migrate", "--etcd", "etcd:2379")
+    assert "no etcd is given" in fails(eu.directory, 1, "admin", "migrate")
+    result = meridian("admin", "migrate", f"--etcd=http://{free_addresses(1)[0]}", "--timeout=1", cwd=eu.directory)
     assert (result.returncode, "is unavailable" in result.stdout) == (3, True), result
-    assert "abort that migration first" in fails(us.directory, 1, "cluster", "migrate", "--etcd", etcd.endpoints[0])
+    assert "abort that migration first" in fails(us.directory, 1, "admin", "migrate", "--etcd", etcd.endpoints[0])
     assert migrate(us, "--abort")["phase"] == "none"
 
     assert migrate(eu, "--etcd", etcd.endpoints[0], "--hold")["phase"] == "held"
@@ -128,7 +128,7 @@ def test_migration_waits_for_every_member_and_can_be_abandoned(
         cluster.use_etcd(other.endpoints, "ap")
         ap.start()
         wait_until_ready(ap)
-        result = meridian("cluster", "migrate", f"--etcd={etcd.endpoints[0]}", "--timeout=3", cwd=eu.directory)
+        result = meridian("admin", "migrate", f"--etcd={etcd.endpoints[0]}", "--timeout=3", cwd=eu.directory)
         assert (result.returncode, "different etcd" in result.stdout) == (3, True), result
         push_tag(ap, "v2")
     assert ap.stop() == 0

@@ -63,7 +63,7 @@ def test_frozen_etcd_leaves_lease_reads_then_stale_reads_and_nodes_recover(
         assert serves(node, "stale")
         eventually(lambda node=node: put_tag(node, "refused").status_code == 503)  # type: ignore[misc]
     assert "etcd at" in meridian("doctor", cwd=nodes[0].directory).stdout
-    assert "eu cannot use the log in etcd" in meridian("cluster", "status", cwd=nodes[0].directory).stdout
+    assert "eu cannot use the log in etcd" in meridian("status", cwd=nodes[0].directory).stdout
 
     for index in range(3):
         etcd.resume(index)
@@ -83,7 +83,7 @@ def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(
     us.start()
     wait_until_ready(us)
     behind, _ = cluster.state_hash("ap")
-    floor = json.loads(succeeds(eu.directory, "cluster", "migrate", "--status", "--json"))["keys"] + "floor"
+    floor = json.loads(succeeds(eu.directory, "admin", "migrate", "--status", "--json"))["keys"] + "floor"
     numbers = iter(range(100_000))
 
     def is_trimmed() -> bool:
@@ -102,7 +102,7 @@ def test_one_member_is_enough_to_write_and_others_catch_up_from_a_snapshot(
     sa.start()
     wait_until_ready(ap, sa)
     assert (read_tag(ap, "v1"), read_tag(sa, "v1")) == (b"content", b"content")
-    meridian("cluster", "remove", "us", "--force", cwd=eu.directory).check_returncode()
+    meridian("node", "remove", "us", "--force", cwd=eu.directory).check_returncode()
     assert wait_for_voters(cluster, "eu", "ap", "sa").is_removed(old_id)
     us.start()
     eventually(partial(_refuses_writes, us))
@@ -120,15 +120,15 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
 ) -> None:
     eu, us, ap = cluster.nodes.values()
     push_tag(us, "v1")
-    old = json.loads(succeeds(eu.directory, "cluster", "migrate", "--status", "--json"))["keys"]
+    old = json.loads(succeeds(eu.directory, "admin", "migrate", "--status", "--json"))["keys"]
     etcd.close()
     for index, member in enumerate(etcd.members):
         shutil.rmtree(member.directory / "data")
         etcd.start(index)
     eventually(lambda: "does not have this cluster's log" in meridian("doctor", cwd=eu.directory).stdout)
     eventually(lambda: serves(eu, "stale"))
-    assert "quorum" in fails(eu.directory, 3, "cluster", "update", "ap", "--role=learner")
-    status = meridian("cluster", "status", cwd=eu.directory)
+    assert "quorum" in fails(eu.directory, 3, "node", "update", "ap", "--role=learner")
+    status = meridian("status", cwd=eu.directory)
     assert "etcd at" in status.stdout + status.stderr
 
     assert [node.stop() for node in (eu, us, ap)] == [0, 0, 0]
@@ -142,6 +142,6 @@ def test_cluster_is_recovered_from_a_member_after_etcd_has_lost_its_data(
     wait_until_ready(sa)
     assert (read_tag(eu, "v1"), read_tag(sa, "v1")) == (b"content", b"content")
     push_tag(sa, "v2")
-    status = json.loads(succeeds(eu.directory, "cluster", "migrate", "--status", "--json"))
+    status = json.loads(succeeds(eu.directory, "admin", "migrate", "--status", "--json"))
     assert status["phase"] == "done"
     assert status["keys"] != old

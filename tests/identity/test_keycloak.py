@@ -80,7 +80,7 @@ def test_code_flow_follows_changes_to_the_user(
 def test_device_flow(node: NodeProcess, keycloak: Keycloak, tmp_path: Path) -> None:
     keycloak.add_user("bob", "devs")
     _log_in(node, tmp_path, "bob", "--device")
-    identity = json.loads(succeeds(tmp_path, "auth", "whoami", "--json", XDG_CONFIG_HOME=str(tmp_path)))
+    identity = json.loads(succeeds(tmp_path, "whoami", "--json", XDG_CONFIG_HOME=str(tmp_path)))
     assert (identity["principal"], identity["groups"]) == ("user:corp/bob", ["group:corp/devs"])
 
 

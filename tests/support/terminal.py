@@ -44,7 +44,7 @@ class Terminal:
         return result
 
     async def principal(self, options: str = "", **variables: str) -> str:
-        return str((await self.json(f"auth whoami {options}", **variables))["principal"])
+        return str((await self.json(f"whoami {options}", **variables))["principal"])
 
     async def log_in(self, credentials: Credentials, options: str = "") -> str:
         return await self.run(f"login {self.url} -u {credentials[0]} --password-stdin {options}", credentials[1])

@@ -16,7 +16,7 @@ cluster:
   caKeySecret: meridian-ca  # An existing Secret whose key ca.key is the same EC private key in all regions.
 
 # Your own etcd cluster, which a new cluster then uses instead of the embedded Raft. The chart does not create one.
-# An existing cluster stays on Raft until you run `meridian cluster migrate`.
+# An existing cluster stays on Raft until you run `meridian admin migrate`.
 etcd:
   endpoints: []  # Such as https://etcd-1:2379, nearest first. regions.NAME.config.etcd.endpoints overrides the list.
   prefix: /meridian  # The prefix of all keys. Clusters that share an etcd need different prefixes.

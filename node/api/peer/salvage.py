@@ -1,4 +1,4 @@
-"""Access to the clients' APIs through the peer listener, for `meridian cluster salvage` on another member's machine.
+"""Access to the clients' APIs through the peer listener, for `meridian admin salvage` on another member's machine.
 
 That listener is the only one that every member is known to reach. It has authenticated the caller as a member, which
 can already make any of these changes through the log.

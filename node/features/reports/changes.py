@@ -236,7 +236,7 @@ def _why_not_scanned(old: ImageScan, new: ImageScan) -> tuple[str, ...]:
         if report.status == "failed":
             reasons.append(f"the scan of the {side} image failed: {report.reason}")
         elif report.status == "pending":
-            reasons.append(f"the {side} image has not been scanned yet; `meridian scan` requests a scan")
+            reasons.append(f"the {side} image has not been scanned yet; `meridian image scan` requests a scan")
         elif report.scanned is None:
             reasons.append(f"the {side} manifest is not a container image, so it is not scanned")
     return tuple(reasons)

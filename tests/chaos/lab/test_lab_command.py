@@ -166,9 +166,7 @@ def test_node_commands_stop_start_and_replace_nodes(cli: LabCli) -> None:
         for _ in range(2):
             cli.succeed("start", region)
         # A wiped node that has not rejoined yet reports "voters running: 3 of 3".
-        eventually(
-            lambda: "voters up: 3 of 3" in meridian("cluster", "status", f"--config={config}", cwd=cli.work).stdout
-        )
+        eventually(lambda: "voters up: 3 of 3" in meridian("status", f"--config={config}", cwd=cli.work).stdout)
     assert "member.removed" in meridian("events", f"--config={config}", cwd=cli.work).stdout
 
 

@@ -83,7 +83,7 @@ def test_list_of_a_replacement_that_never_joined_can_be_cleared() -> None:
 def test_unsafe_removal_of_a_lost_bootstrap_node_needs_a_confirmation(replaced: bool) -> None:
     old = cluster("abcd", listed="ab")
     unconfirmed = old.without("a", replaced=replaced, revoke_ms=1)
-    assert "`meridian cluster remove a --force --forget-bootstrap`" in bootstrap_refusal(old, unconfirmed)
+    assert "`meridian node remove a --force --forget-bootstrap`" in bootstrap_refusal(old, unconfirmed)
 
     new = old.without("a", replaced=replaced, revoke_ms=1, forget_bootstrap=True)
     assert not bootstrap_refusal(old, new)

@@ -33,7 +33,7 @@ def test_id_lasts_as_long_as_the_log(log: Path) -> None:
 def test_corrupt_files_are_not_replaced(log: Path) -> None:
     for name in (MEMBER_FILE, FINGERPRINT_FILE):
         (log / name).write_bytes(b"{")
-    with pytest.raises(LogCorrupt, match="cluster rejoin"):
+    with pytest.raises(LogCorrupt, match="admin rejoin"):
         load_identity(log)
     with pytest.raises(MemberHalted):
         Fingerprint(log).check()

@@ -53,11 +53,11 @@ def test_client_is_small_and_manages_images(client: Path, tmp_path: Path) -> Non
     with running_node(tmp_path / "node", gateways=1, settings={"auth.mode": "rbac"}) as node:
         run(MERIDIAN, f"user create alice --role admin --password-stdin --config {node.config_file}", PASSWORD)
         run(meridian, f"login {node.address} --username alice --password-stdin --docker", PASSWORD)
-        run(MERIDIAN, "import oci:images --prefix team/app")
+        run(MERIDIAN, "image import oci:images --prefix team/app")
 
         assert json.loads(run(helper, "get", node.address))["Username"] == "alice"
         assert "team/app" in run(meridian, "repo list")
         assert "Quota/team created" in run(meridian, "apply -f quota.yaml")
-        assert "promoted 1 image" in run(meridian, "promote team/app:v1 --to team/released")
+        assert "promoted 1 image" in run(meridian, "image promote team/app:v1 --to team/released")
         assert digest[:19] in run(meridian, "tag list team/released")
         assert digest in run(meridian, "image check team/released:v1 --json")

@@ -28,12 +28,12 @@ def file_paths(directory: Path) -> set[str]:
 
 
 def test_ca_then_cert_issues_member_certificates(tmp_path: Path) -> None:
-    output = succeeds(tmp_path, "cluster", "ca", "authority")
+    output = succeeds(tmp_path, "admin", "ca", "authority")
     assert "do not copy authority/ca.key to the nodes" in output
-    assert "next: meridian cluster cert --ca-dir authority MEMBER..." in output
+    assert "next: meridian admin cert --ca-dir authority MEMBER..." in output
     assert file_paths(tmp_path) == {"authority/ca.crt", "authority/ca.key"}
     assert (tmp_path / "authority/ca.key").stat().st_mode & 0o777 == 0o600
-    head, row, *rest = succeeds(tmp_path, "cluster", "cert", "--output-dir", "out", "--ttl", "30d", "eu-1").splitlines()
+    head, row, *rest = succeeds(tmp_path, "admin", "cert", "--output-dir", "out", "--ttl", "30d", "eu-1").splitlines()
     assert head.split() == ["MEMBER", "EXPIRES", "COPY", "TO"]
     member, expires, copy, *to = row.split()
     assert (member, copy, " ".join(to)) == ("eu-1", "out/eu-1/*", "/etc/meridian on eu-1")
@@ -46,29 +46,27 @@ def test_ca_then_cert_issues_member_certificates(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_existing_ca_is_never_overwritten(tmp_path: Path) -> None:
-    first = json.loads(succeeds(tmp_path, "cluster", "ca", "authority", "--json"))
+    first = json.loads(succeeds(tmp_path, "admin", "ca", "authority", "--json"))
     assert len(first["cluster_id"]) == 32
     before = (tmp_path / "authority/ca.key").read_bytes()
-    assert fails(tmp_path, 1, "cluster", "ca", "authority") == "authority already exists and will not be overwritten"
-    assert fails(tmp_path, 1, "cluster", "ca", ".") == ". already exists and will not be overwritten"
+    assert fails(tmp_path, 1, "admin", "ca", "authority") == "authority already exists and will not be overwritten"
+    assert fails(tmp_path, 1, "admin", "ca", ".") == ". already exists and will not be overwritten"
     assert (tmp_path / "authority/ca.key").read_bytes() == before
 
 
 @pytest.mark.slow
 def test_cert_issues_nothing_if_any_member_is_rejected(tmp_path: Path) -> None:
-    succeeds(tmp_path, "cluster", "ca", "authority")
+    succeeds(tmp_path, "admin", "ca", "authority")
     (tmp_path / "us-1").mkdir()
-    assert "us-1 already exists, so no certificates were issued" in fails(
-        tmp_path, 1, "cluster", "cert", "eu-1", "us-1"
-    )
-    assert "'../x' is not a valid member name" in fails(tmp_path, 1, "cluster", "cert", "eu-1", "../x")
-    assert "no CA in elsewhere" in fails(tmp_path, 1, "cluster", "cert", "--ca-dir", "elsewhere", "eu-1")
-    assert "Missing argument 'MEMBER...'" in fails(tmp_path, 2, "cluster", "cert")
+    assert "us-1 already exists, so no certificates were issued" in fails(tmp_path, 1, "admin", "cert", "eu-1", "us-1")
+    assert "'../x' is not a valid member name" in fails(tmp_path, 1, "admin", "cert", "eu-1", "../x")
+    assert "no CA in elsewhere" in fails(tmp_path, 1, "admin", "cert", "--ca-dir", "elsewhere", "eu-1")
+    assert "Missing argument 'MEMBER...'" in fails(tmp_path, 2, "admin", "cert")
     assert not (tmp_path / "eu-1").exists()
 
 
 def test_init_writes_certificates_and_configuration_for_all_members(tmp_path: Path) -> None:
-    output = json.loads(succeeds(tmp_path, "cluster", "init", "new", *MEMBERS, "--json"))
+    output = json.loads(succeeds(tmp_path, "admin", "init", "new", *MEMBERS, "--json"))
     assert [row["member"] for row in output["members"]] == ["eu-1", "us-1", "ap-1"]
     names = ("ca.crt", "node.crt", "node.key", "meridian.toml")
     nodes = {f"nodes/{member}/{name}" for member in ("eu-1", "us-1", "ap-1") for name in names}
@@ -83,21 +81,19 @@ def test_init_writes_certificates_and_configuration_for_all_members(tmp_path: Pa
         for key in ("ca", "certificate", "key"):
             assert (tmp_path / "new/nodes" / member / snippet["cluster"][key]).is_file()
     assert validity_days(tmp_path / "new/nodes/eu-1/node.crt") == MEMBER_VALIDITY_DAYS
-    added_later = succeeds(
-        tmp_path, "cluster", "cert", "--ca-dir", "new/authority", "--output-dir", "new/nodes", "eu-2"
-    )
+    added_later = succeeds(tmp_path, "admin", "cert", "--ca-dir", "new/authority", "--output-dir", "new/nodes", "eu-2")
     assert output["authority"]["cluster_id"] in added_later
 
 
 def test_generated_node_and_listen_sections_are_valid_configuration(tmp_path: Path) -> None:
-    succeeds(tmp_path, "cluster", "init", "new", "eu-1=127.0.0.1:5200")
+    succeeds(tmp_path, "admin", "init", "new", "eu-1=127.0.0.1:5200")
     before, _, _ = (tmp_path / "new/nodes/eu-1/meridian.toml").read_text().partition("\n[cluster]\n")
     (tmp_path / "meridian.toml").write_text(before)
     assert load(tmp_path / "meridian.toml", {}).node.name == "eu-1"
 
 
 def test_config_check_reports_loopback_listeners_and_a_missing_certificate(tmp_path: Path) -> None:
-    succeeds(tmp_path, "cluster", "init", "new", *MEMBERS)
+    succeeds(tmp_path, "admin", "init", "new", *MEMBERS)
     directory = tmp_path / "new/nodes/eu-1"
     assert succeeds(directory, "config", "check").endswith("the configuration is valid\n")
     (directory / "node.crt").unlink()
@@ -149,13 +145,25 @@ def test_create_turns_on_authentication_beyond_loopback(tmp_path: Path) -> None:
     ],
 )
 def test_init_rejects_invalid_members(members: tuple[str, ...], message: str, tmp_path: Path) -> None:
-    assert message in fails(tmp_path, 2, "cluster", "init", "new", *members)
+    assert message in fails(tmp_path, 2, "admin", "init", "new", *members)
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["ca", "cert", "init", "create", "token", "join", "replace", "rotate-ca"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "admin ca",
+        "admin cert",
+        "admin init",
+        "cluster create",
+        "cluster token",
+        "cluster join",
+        "node replace",
+        "cluster rotate-ca",
+    ],
+)
 def test_help_includes_an_example(command: str, tmp_path: Path) -> None:
-    result = meridian("cluster", command, "--help", cwd=tmp_path)
+    result = meridian(*command.split(), "--help", cwd=tmp_path)
     assert "Example" in result.stdout
-    assert f"meridian cluster {command}" in result.stdout
+    assert f"meridian {command}" in result.stdout

@@ -1,4 +1,4 @@
-"""Tests for `meridian cluster status` and `meridian doctor` on real nodes, following their runbook."""
+"""Tests for `meridian status` and `meridian doctor` on real nodes, following their runbook."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster
     eventually(lambda: any("\nmeridian_tolerated_failures 1.0" in node.admin("/metrics").text for node in (eu, us, ap)))
     eventually(lambda: "\nmeridian_voters 3.0" in ap.admin("/metrics").text)
     with runbook("troubleshoot.md", "Check the cluster") as book:
-        assert "\neu      eu" in run(eu, *book.arguments("cluster status"))
+        assert "\neu      eu" in run(eu, *book.arguments("status"))
         assert "errors: 0" in run(eu, *book.arguments("doctor", {"/etc/meridian/meridian.toml": eu.config_file}))
 
     *others, entry = load(us.config_file, {}).cluster.members
@@ -75,7 +75,7 @@ def test_status_and_doctor_follow_a_cluster_as_it_breaks(cluster: ProcessCluster
     us.wait_for("member_halted")
     eventually(lambda: status_with(us, 0))
     ap.freeze()  # It now accepts connections, but never responds.
-    output = run(us, "cluster", "status", code=3)
+    output = run(us, "status", code=3)
     assert "us: this member has halted: its log is different" in output
     assert "There is no quorum" in output
 

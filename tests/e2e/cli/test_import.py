@@ -110,9 +110,9 @@ def test_an_import_is_killed_twice_and_resumed(
 ) -> None:
     with running_registry(product, tmp_path / "source") as address:
         source = populate(address, workspace, count)
-        kill_when(node, lambda: len(blobs_at(node)) > len(source.blobs) // 4, "import", address)
-        kill_when(node, lambda: len(blobs_at(node)) > len(source.blobs) // 2, "import", address)
-        report, expected = report_of(node, "import", address), tag_digests(address)
+        kill_when(node, lambda: len(blobs_at(node)) > len(source.blobs) // 4, "image", "import", address)
+        kill_when(node, lambda: len(blobs_at(node)) > len(source.blobs) // 2, "image", "import", address)
+        report, expected = report_of(node, "image", "import", address), tag_digests(address)
     assert len(expected) >= count + 4
     assert tag_digests(node.address) == expected
     assert report["verified_tags"] == len(expected)
@@ -136,7 +136,7 @@ def test_an_export_is_killed_and_resumed(node: NodeProcess, workspace: Workspace
     kill_when(node, lambda: len([*layout.glob("blobs/sha256/*")]) > 200, "image", "export", str(layout))
     assert 0 < report_of(node, "image", "export", str(layout))["copied_blobs"] < len(source.blobs) - 100
     with running_node(tmp_path / "closed", gateways=1) as closed:
-        report_of(closed, "import", f"oci:{layout}")
+        report_of(closed, "image", "import", f"oci:{layout}")
         assert tag_digests(closed.address) == expected
         verify_signatures(workspace, f"{closed.address}/team/app0")
 
@@ -151,9 +151,9 @@ def test_layouts_are_exchanged_with_other_tools(node: NodeProcess, workspace: Wo
     workspace.run(*skopeo, "oci:ours:team/app:v1", "oci:skopeo:v1")
     workspace.run("oras", "cp", "-r", "--from-oci-layout-path=ours", "team/app:v1", "--to-oci-layout", "oras:v1")
     workspace.run("crane", "pull", "--format=oci", "--annotate-ref", image, "crane")
-    assert meridian("import", f"oci:{home / 'skopeo'}", cwd=node.directory).returncode == 2
+    assert meridian("image", "import", f"oci:{home / 'skopeo'}", cwd=node.directory).returncode == 2
     for tool in ("skopeo", "oras", "crane"):
-        report_of(node, "import", f"oci:{home / tool}", "--prefix", tool)
+        report_of(node, "image", "import", f"oci:{home / tool}", "--prefix", tool)
     names = ("team/app:v1", "skopeo:v1", "oras:v1", "crane/team/app:v1")
     assert tag_digests(node.address) == dict.fromkeys(names, str(index.digest))
     with node.client() as client:

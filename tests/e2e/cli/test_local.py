@@ -163,7 +163,7 @@ def test_access_is_set_up_once_and_follows_auth(machine: Machine) -> None:
         read_until(machine.up(), "ready")
         assert client.get("/token", auth=("admin", "changed by the user")).is_success
         assert client.get("/v2/team/app/manifests/v1", auth=httpx.Auth()).status_code == 401
-    assert "system:socket" in machine.cli("auth", "whoami", "--server", f"localhost:{machine.base_port + 1}")
+    assert "system:socket" in machine.cli("whoami", "--server", f"localhost:{machine.base_port + 1}")
 
 
 @pytest.mark.slow
@@ -172,9 +172,9 @@ def test_commands_use_the_socket_without_a_quorum(three_regions: Machine) -> Non
     (three_regions.directory / "all.yaml").write_text(three_regions.cli("export"))
     assert {line.split()[1] for line in three_regions.cli("apply", "-f", "all.yaml").splitlines()} == {"unchanged"}
     stop([region.directory for region in three_regions.cluster.regions[1:]])
-    assert "There is no quorum" in three_regions.cli("cluster", "status", code=3)
+    assert "There is no quorum" in three_regions.cli("status", code=3)
     # The login works until the read lease ends.
-    eventually(lambda: "system:socket" in three_regions.cli("auth", "whoami"))
+    eventually(lambda: "system:socket" in three_regions.cli("whoami"))
 
 
 @pytest.mark.slow
@@ -280,7 +280,7 @@ def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> 
 
     shutil.rmtree(eu.data)
     assert machine.local("start", "eu").startswith("region eu: running, but waiting for a majority")
-    assert "eu-1: this node has no log" in machine.cli("cluster", "status", code=3)
+    assert "eu-1: this node has no log" in machine.cli("status", code=3)
     read_until(machine.up(), "ready")
     assert machine.voters() == {"eu": True, "us": True, "ap": True}
 
@@ -298,7 +298,7 @@ def test_wiped_copied_and_removed_regions_join_again(three_regions: Machine) -> 
     shutil.rmtree(us.data)
     assert machine.local("start", "us").startswith("region us: ready, pid ")
 
-    machine.cli("cluster", "remove", ap.member)
+    machine.cli("node", "remove", ap.member)
     machine.local("down")
     assert read_until(machine.up(), "ready")[2].startswith("region ap: removed from the cluster")
     assert machine.status()["ap"]["state"] == "removed"

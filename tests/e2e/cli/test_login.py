@@ -54,12 +54,12 @@ def test_real_clients_use_the_login_of_the_first_administrator(node: NodeProcess
     digest = images.tag("v1", images.add_image(seed="login"))
 
     warning, config = "no account is an administrator", f"--config={node.config_file}"
-    assert warning in home.run("meridian", "cluster", "status", config)
+    assert warning in home.run("meridian", "status", config)
     home.run("meridian", "user", "create", "alice", "--role=admin", "--password-stdin", config, stdin=PASSWORD)
     login = ("login", host, "--username=alice", "--password-stdin", "--docker", f"--ca={certificate.path}")
     home.run("meridian", *login, stdin=PASSWORD)
     # Without SSL_CERT_FILE, the command has only the CA that the login has saved.
-    assert warning not in succeeds(tmp_path, "cluster", "status", XDG_CONFIG_HOME=home.environment["XDG_CONFIG_HOME"])
+    assert warning not in succeeds(tmp_path, "status", XDG_CONFIG_HOME=home.environment["XDG_CONFIG_HOME"])
 
     home.run("skopeo", "copy", f"oci:{tmp_path / 'images'}:v1", f"docker://{host}/team/app:v1")
     assert home.run("crane", "digest", f"{host}/team/app:v1") == digest

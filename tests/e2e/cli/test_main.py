@@ -64,7 +64,7 @@ def test_configuration_error_is_reported_in_one_line(tmp_path: Path) -> None:
     file = tmp_path / "broken.toml"
     file.write_text("[node]\nregion = 7\n")
     expected = f"{file}: [node] region: expected a string matching [a-z][a-z0-9-]{{0,31}}, got 7"
-    for command in (["serve"], ["config", "check"], ["node", "status"]):
+    for command in (["serve"], ["config", "check"], ["admin", "node-status"]):
         assert fails(tmp_path, 2, *command, "--config", str(file)) == expected
     assert fails(tmp_path, 2, "config", "show", MERIDIAN_CONFIG=str(file)) == expected
 
@@ -212,7 +212,7 @@ def test_config_show_prints_a_loadable_configuration(tmp_path: Path) -> None:
 
 def test_unreachable_node_is_reported(tmp_path: Path) -> None:
     unreachable = {"MERIDIAN_LISTEN_ADMIN": "127.0.0.1:9", "MERIDIAN_LISTEN_ADDRESS": "127.0.0.1:10"}
-    assert "http://127.0.0.1:9: request failed" in fails(tmp_path, 1, "node", "status", **unreachable)
+    assert "http://127.0.0.1:9: request failed" in fails(tmp_path, 1, "admin", "node-status", **unreachable)
     without_a_server = fails(tmp_path, 1, "repo", "list", **unreachable)
     assert "http://127.0.0.1:10: request failed" in without_a_server
     assert "`meridian login`" in without_a_server
@@ -221,7 +221,7 @@ def test_unreachable_node_is_reported(tmp_path: Path) -> None:
 
 
 def test_state_hash_fails_without_a_state(tmp_path: Path) -> None:
-    assert "there is no state in" in fails(tmp_path, 1, "node", "hash")
+    assert "there is no state in" in fails(tmp_path, 1, "admin", "hash")
 
 
 def test_tag_list_rejects_invalid_repository_name(tmp_path: Path) -> None:

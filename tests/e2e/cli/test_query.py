@@ -101,14 +101,14 @@ def test_cluster_version_lists_the_members(region: LocalRegion) -> None:
 
 def test_gc_and_lease_status_accept_a_server(region: LocalRegion) -> None:
     directory = region.directory.path.parent.parent  # From here, the CLI finds the password of the local cluster.
-    assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "cluster", "gc", "status", "--server", region.address)
+    assert "unreferenced blobs: 0, 0 B" in succeeds(directory, "admin", "gc", "status", "--server", region.address)
     assert "standalone" in succeeds(directory, "cluster", "leases", "--server", region.address)
 
 
 def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
     def compare_at_one_index() -> bool:
-        applied, digest = run_command(region, "node", "hash").split()
-        document = json.loads(run_command(region, "node", "hash", "--json"))
+        applied, digest = run_command(region, "admin", "hash").split()
+        document = json.loads(run_command(region, "admin", "hash", "--json"))
         if document["applied"] > int(applied):  # One of the node's controllers has added an entry.
             return False
         assert int(applied) > 0
@@ -121,32 +121,32 @@ def test_state_hash_prints_applied_index_and_hash(region: LocalRegion) -> None:
 
 def test_status_defaults_to_the_first_running_local_region(region: LocalRegion, tmp_path: Path) -> None:
     data = str(region.directory.path.parent)
-    result = meridian("node", "status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="us,eu")
+    result = meridian("admin", "node-status", "--json", cwd=tmp_path, MERIDIAN_DATA=data, REGIONS="us,eu")
     assert json.loads(result.stdout)["address"] == region.address
 
 
 def test_status_reports_a_ready_node(region: LocalRegion) -> None:
-    table = {line.split("  ")[0]: line.split()[-1] for line in run_command(region, "node", "status").splitlines()}
+    table = {line.split("  ")[0]: line.split()[-1] for line in run_command(region, "admin", "node-status").splitlines()}
     assert (table["region"], table["node"], table["ready"], table["check: metadata"]) == ("eu", "eu-1", "yes", "ok")
 
     # The node's controllers may add entries between any two of these commands.
-    before = json.loads(run_command(region, "node", "hash", "--json"))
-    status = json.loads(run_command(region, "node", "status", "--json"))
-    after = json.loads(run_command(region, "node", "hash", "--json"))
+    before = json.loads(run_command(region, "admin", "hash", "--json"))
+    status = json.loads(run_command(region, "admin", "node-status", "--json"))
+    after = json.loads(run_command(region, "admin", "hash", "--json"))
     assert status["ready"] is True
     assert status["checks"]["state"] == "ok"
     assert 0 < before["applied"] <= status["applied"] <= after["applied"]
 
 
 def test_status_exits_with_3_when_node_is_not_ready(region: LocalRegion) -> None:
-    metadata = json.loads(run_command(region, "node", "status", "--json"))["metadata_pid"]
+    metadata = json.loads(run_command(region, "admin", "node-status", "--json"))["metadata_pid"]
     with frozen_child(metadata):
         config = str(region.directory.config_file)
         eventually(
-            lambda: meridian("node", "status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3
+            lambda: meridian("admin", "node-status", cwd=region.directory.path, MERIDIAN_CONFIG=config).returncode == 3
         )
         for arguments in ((), ("--server", region.address)):
-            result = meridian("node", "status", "--json", *arguments, cwd=region.directory.path.parent.parent)
+            result = meridian("admin", "node-status", "--json", *arguments, cwd=region.directory.path.parent.parent)
             assert result.returncode == 3, result
             status = json.loads(result.stdout)
             assert (status["ready"], status["checks"]["metadata"]) == (False, "not responding")

@@ -40,12 +40,12 @@ STORE_CHECKED_LINE = r"eu-1 \[eu\]: store checked against the log at \S+: 0 blob
 
 
 class ReplicationCommand:
-    """Runs one `meridian replication` command against a region and holds its result."""
+    """Runs one command against a region and holds its result."""
 
     def __init__(self, regions: IsolatedRegions, region: int, *arguments: str) -> None:
         directory = regions.nodes[region].directory
         started_at = clock.monotonic()
-        result = meridian("replication", *arguments, cwd=directory)
+        result = meridian(*arguments, cwd=directory)
         self.seconds = clock.monotonic() - started_at
         self.code, self.out, self.error = result.returncode, result.stdout, result.stderr
         assert "Traceback" not in result.stderr
@@ -66,16 +66,16 @@ def metric(regions: IsolatedRegions, region: int, name: str) -> float:
 
 
 def test_status_shows_local_selected_or_all_members(regions: IsolatedRegions) -> None:
-    local = ReplicationCommand(regions, EU, "status")
+    local = ReplicationCommand(regions, EU, "region", "transfers")
     assert (local.code, local.out.split()[:3]) == (0, ["MEMBER", "REGION", "STATE"])
     (_, row, *more) = local.out.splitlines()
     assert row.split()[:3] == ["eu-1", "eu", "ok"]
     assert all(re.fullmatch(STORE_CHECKED_LINE, line) for line in more)
-    all_members = ReplicationCommand(regions, EU, "status", "--all", "--json").json["members"]
+    all_members = ReplicationCommand(regions, EU, "region", "transfers", "--all", "--json").json["members"]
     assert [each["member"] for each in all_members] == ["eu-1", "ap-1", "us-1"]
-    (one,) = ReplicationCommand(regions, EU, "status", "--region", "us", "--json").json["members"]
+    (one,) = ReplicationCommand(regions, EU, "region", "transfers", "--region", "us", "--json").json["members"]
     assert (one["region"], one["state"], one["replication"]["totals"]["failed"]) == ("us", "ok", {})
-    unknown = ReplicationCommand(regions, EU, "status", "--region", "zz")
+    unknown = ReplicationCommand(regions, EU, "region", "transfers", "--region", "zz")
     assert (unknown.code, unknown.out) == (2, "")
     assert "unknown region or member zz; choose from ap, eu, us" in unknown.error
 
@@ -83,20 +83,23 @@ def test_status_shows_local_selected_or_all_members(regions: IsolatedRegions) ->
 def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "fetch")
     digest = layer_of("fetch")
-    before = ReplicationCommand(regions, EU, "explain", digest)
+    before = ReplicationCommand(regions, EU, "replication", "explain", digest)
     assert before.code == 0
     assert f"{digest}: 500 B, pushed 20" in before.out
     assert "referenced by: team/app@sha256:" in before.out
     rows = {line.split()[0]: line for line in before.out.splitlines() if line[:5] in {"eu-1 ", "us-1 ", "ap-1 "}}
     assert rows["eu-1"].split() == ["eu-1", "eu", "present", "yes", "present"]
     assert "not requested at this member recently; present on eu-1" in rows["us-1"]
-    only = ReplicationCommand(regions, EU, "wait", "team/app:fetch", "--region", "us,eu", "--timeout", "30s")
+    only = ReplicationCommand(
+        regions, EU, "image", "replicate", "team/app:fetch", "--region", "us,eu", "--timeout", "30s"
+    )
     assert only.code == 0, only.error
     assert sorted(only.out.splitlines()) == [
         f"{name}: team/app:fetch is complete: 2 blobs, 516 B" for name in ("eu-1 [eu]", "us-1 [us]")
     ]
     after = {
-        each["member"]: each for each in ReplicationCommand(regions, AP, "explain", digest, "--json").json["members"]
+        each["member"]: each
+        for each in ReplicationCommand(regions, AP, "replication", "explain", digest, "--json").json["members"]
     }
     assert {name: each["state"] for name, each in after.items()} == {
         "eu-1": "present",
@@ -105,17 +108,19 @@ def test_wait_fetches_the_image_and_lag_is_recorded(regions: IsolatedRegions) ->
     }
     assert metric(regions, US, "meridian_replication_lag_seconds_count") == 2
     assert 0 < metric(regions, US, "meridian_replication_lag_seconds_sum") < 120
-    (us,) = ReplicationCommand(regions, EU, "status", "--region", "us-1", "--json").json["members"]
+    (us,) = ReplicationCommand(regions, EU, "region", "transfers", "--region", "us-1", "--json").json["members"]
     assert (us["replication"]["totals"]["stored"], us["replication"]["lag"]["count"]) == (2, 2)
     assert us["replication"]["lag"]["p50_seconds"] <= us["replication"]["lag"]["p99_seconds"]
-    everywhere = ReplicationCommand(regions, US, "wait", "team/app:fetch", "--json")
+    everywhere = ReplicationCommand(regions, US, "image", "replicate", "team/app:fetch", "--json")
     assert everywhere.code == 0, everywhere.error
     assert {each["state"] for each in everywhere.json["members"]} == {"complete"}
 
 
 def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "look")
-    result = ReplicationCommand(regions, EU, "wait", "team/app:look", "--region", "ap", "--timeout", "5s", "--no-fetch")
+    result = ReplicationCommand(
+        regions, EU, "image", "replicate", "team/app:look", "--region", "ap", "--timeout", "5s", "--no-fetch"
+    )
     assert (result.code, result.out) == (3, "")
     assert result.seconds >= 5
     lines = result.error.splitlines()
@@ -123,22 +128,30 @@ def test_wait_without_fetch_times_out_and_lists_missing_blobs(regions: IsolatedR
     assert "  ap-1 [ap]: missing 2 blobs" in lines
     assert f"    {layer_of('look')} (400 B): not requested at this member recently; present on eu-1" in lines
     assert "us-1" not in result.error
-    (ap,) = ReplicationCommand(regions, EU, "status", "--region", "ap", "--json").json["members"]
+    (ap,) = ReplicationCommand(regions, EU, "region", "transfers", "--region", "ap", "--json").json["members"]
     assert ap["replication"]["transfers"] == []
 
 
 def test_invalid_arguments_are_reported_in_one_line(regions: IsolatedRegions) -> None:
     push_image(regions.clients[EU], "v1")
     for arguments, code, text in (
-        (("explain", "sha256:zz"), 2, "invalid digest"),
-        (("explain", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
-        (("wait", "team/app:none"), 1, "none not found in repository team/app"),
-        (("wait", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),
-        (("wait", "No Such:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
-        (("wait", "team/app@sha256:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
-        (("wait", "team/app:v1", "--region", "zz"), 2, "unknown region or member zz; the regions are ap, eu, us"),
-        (("wait", "team/app:v1", "--region", ","), 2, "specify at least one region"),
-        (("wait", "team/app:v1", "--timeout", "soon"), 2, "is not a duration such as 250ms, 90s, 1h30m or 7d"),
+        (("replication", "explain", "sha256:zz"), 2, "invalid digest"),
+        (("replication", "explain", f"sha256:{'0' * 64}"), 1, "not found: it was never pushed"),
+        (("image", "replicate", "team/app:none"), 1, "none not found in repository team/app"),
+        (("image", "replicate", "no/such@sha256:" + "0" * 64), 1, "not found in repository no/such"),
+        (("image", "replicate", "No Such:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
+        (("image", "replicate", "team/app@sha256:1"), 2, "expected REPOSITORY:TAG or REPOSITORY@DIGEST"),
+        (
+            ("image", "replicate", "team/app:v1", "--region", "zz"),
+            2,
+            "unknown region or member zz; the regions are ap, eu, us",
+        ),
+        (("image", "replicate", "team/app:v1", "--region", ","), 2, "specify at least one region"),
+        (
+            ("image", "replicate", "team/app:v1", "--timeout", "soon"),
+            2,
+            "is not a duration such as 250ms, 90s, 1h30m or 7d",
+        ),
     ):
         result = ReplicationCommand(regions, EU, *arguments)
         assert (result.code, result.out) == (code, ""), result.error
@@ -158,20 +171,22 @@ def test_shell_completion_offers_regions_and_members(regions: IsolatedRegions) -
 
     assert complete("meridian", "replication", "w") == ["wait", "watch"]
     # Completion offers nothing if the node does not respond within a second.
-    eventually(lambda: complete("meridian", "replication", "wait", "--region", "eu,a") == ["eu,ap", "eu,ap-1"])
-    eventually(lambda: complete("meridian", "replication", "status", "--region", "us") == ["us", "us-1"])
+    eventually(lambda: complete("meridian", "image", "replicate", "--region", "eu,a") == ["eu,ap", "eu,ap-1"])
+    eventually(lambda: complete("meridian", "region", "transfers", "--region", "us") == ["us", "us-1"])
 
 
 def known_members(regions: IsolatedRegions, region: int) -> set[str]:
     """Return the members that the region's replicator knows."""
-    (local,) = ReplicationCommand(regions, region, "status", "--json").json["members"]
+    (local,) = ReplicationCommand(regions, region, "region", "transfers", "--json").json["members"]
     return {each["member"] for each in local["replication"]["members"]}
 
 
 def start_watch(regions: IsolatedRegions, output: int, **variables: str) -> subprocess.Popen[bytes]:
     directory = regions.nodes[EU].directory
     environment = clean_environment({"MERIDIAN_CONFIG": str(directory / "meridian.toml"), **variables})
-    return subprocess.Popen([*MERIDIAN, "replication", "watch"], env=environment, cwd=directory, stdout=output)
+    return subprocess.Popen(
+        [*MERIDIAN, "region", "transfers", "--watch"], env=environment, cwd=directory, stdout=output
+    )
 
 
 def lines_of_us(path: Path) -> list[bytes]:
@@ -209,23 +224,27 @@ def test_watch_redraws_on_a_terminal(regions: IsolatedRegions) -> None:
 def test_status_and_wait_report_an_unreachable_region(regions: IsolatedRegions) -> None:
     push_image(regions.clients[US], "gone")
     digest = layer_of("gone")
-    assert ReplicationCommand(regions, EU, "status", "--all").code == 0
+    assert ReplicationCommand(regions, EU, "region", "transfers", "--all").code == 0
     eventually(lambda: known_members(regions, EU) == {"us-1", "ap-1"})
     regions.nodes[US].kill()
     eventually(lambda: regions.clients[EU].get("/v2/team/app/manifests/gone").status_code == 200)
-    status = ReplicationCommand(regions, EU, "status", "--all")
+    status = ReplicationCommand(regions, EU, "region", "transfers", "--all")
     assert status.code == 3
     assert "us-1 [us]: cannot connect to" in status.out
-    unreachable = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--region", "us", "--timeout", "3")
+    unreachable = ReplicationCommand(
+        regions, EU, "image", "replicate", "team/app:gone", "--region", "us", "--timeout", "3"
+    )
     assert (unreachable.code, unreachable.out) == (3, "")
     assert "  us-1 [us]: unreachable: cannot connect to" in unreachable.error
-    incomplete = ReplicationCommand(regions, EU, "wait", "team/app:gone", "--region", "ap", "--timeout", "12")
+    incomplete = ReplicationCommand(
+        regions, EU, "image", "replicate", "team/app:gone", "--region", "ap", "--timeout", "12"
+    )
     assert incomplete.code == 3
     assert f"{digest} (400 B): fetch failed " in incomplete.error
     assert "SourcesUnreachable: " in incomplete.error
     assert "of the locations in the log, us-1 is unreachable" in incomplete.error
     regions.start(US)
-    assert ReplicationCommand(regions, EU, "wait", "team/app:gone", "--timeout", "60").code == 0
+    assert ReplicationCommand(regions, EU, "image", "replicate", "team/app:gone", "--timeout", "60").code == 0
 
 
 @pytest.fixture
@@ -239,7 +258,7 @@ def test_slow_transfer_reports_progress_until_wait_returns(relayed_pair: Process
     with eu.client() as client:
         (digest,) = push_layers(client, "slow", os.urandom(32 * 1024 * 1024))
     relayed_pair.throttle(1024 * 1024)  # Leaves half a minute to observe the progress.
-    command = [*MERIDIAN, "replication", "wait", "team/app:slow", "--region", "us"]
+    command = [*MERIDIAN, "image", "replicate", "team/app:slow", "--region", "us"]
     environment = clean_environment({"MERIDIAN_CONFIG": str(eu.config_file)})
     with subprocess.Popen(command, env=environment, cwd=eu.directory, stdout=subprocess.PIPE) as waiting:
         try:
@@ -274,8 +293,8 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
     eventually(lambda: is_responding(eu))
 
     def wait(reference: str, regions: str, timeout: str = "2") -> subprocess.CompletedProcess[str]:
-        arguments = ("wait", f"team/app{reference}", "--region", regions, "--timeout", timeout)
-        result = meridian("replication", *arguments, cwd=eu.directory)
+        arguments = ("image", "replicate", f"team/app{reference}", "--region", regions, "--timeout", timeout)
+        result = meridian(*arguments, cwd=eu.directory)
         assert "Traceback" not in result.stderr
         return result
 
@@ -283,7 +302,7 @@ def test_wait_without_quorum_resolves_digests_but_not_tags(pair: ProcessCluster)
     nowhere = wait(f"@{manifest}", "ap")
     assert nowhere.returncode == 3
     assert "  ap: no reachable member is in this region" in nowhere.stderr
-    not_reached = meridian("replication", "status", "--region", "ap", cwd=eu.directory)
+    not_reached = meridian("region", "transfers", "--region", "ap", cwd=eu.directory)
     assert (not_reached.returncode, not_reached.stdout) == (3, "")
     assert not_reached.stderr == "meridian: no known member is in region ap; members not reached yet: us\n"
     by_tag = wait(":v1", "eu")
@@ -306,15 +325,15 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
         push_image(client, "v1")
 
         def run_json(*arguments: str) -> Any:
-            result = meridian("replication", *arguments, cwd=tmp_path)
+            result = meridian(*arguments, cwd=tmp_path)
             assert result.returncode == 0, result
             return json.loads(result.stdout)
 
-        (local,) = run_json("status", "--all", "--json")["members"]
+        (local,) = run_json("region", "transfers", "--all", "--json")["members"]
         assert (local["state"], local["reason"]) == ("standalone", "this node is not a member of a cluster")
-        assert run_json("wait", "team/app:v1", "--json")["members"][0]["state"] == "complete"
-        assert run_json("explain", layer_of("v1"), "--json")["members"][0]["state"] == "present"
-        move_leader = meridian("cluster", "move-leader", local["member"], cwd=tmp_path)
+        assert run_json("image", "replicate", "team/app:v1", "--json")["members"][0]["state"] == "complete"
+        assert run_json("replication", "explain", layer_of("v1"), "--json")["members"][0]["state"] == "present"
+        move_leader = meridian("admin", "move-leader", local["member"], cwd=tmp_path)
         assert (move_leader.returncode, move_leader.stderr) == (
             1,
             "meridian: cannot transfer leadership: this node is not a member of a cluster\n",
@@ -323,8 +342,13 @@ def test_commands_work_on_a_standalone_node(tmp_path: Path) -> None:
 
 def test_commands_report_an_unreachable_node(tmp_path: Path) -> None:
     (port,) = free_ports(1)
-    for arguments in (("status",), ("watch",), ("explain", f"sha256:{'0' * 64}"), ("wait", "team/app:v1")):
-        result = meridian("replication", *arguments, cwd=tmp_path, MERIDIAN_LISTEN_ADDRESS=f"127.0.0.1:{port}")
+    for arguments in (
+        ("region", "transfers"),
+        ("region", "transfers", "--watch"),
+        ("replication", "explain", f"sha256:{'0' * 64}"),
+        ("image", "replicate", "team/app:v1"),
+    ):
+        result = meridian(*arguments, cwd=tmp_path, MERIDIAN_LISTEN_ADDRESS=f"127.0.0.1:{port}")
         assert result.returncode == 1, result
         assert f"http://127.0.0.1:{port}: request failed" in result.stderr
         assert len(result.stderr.splitlines()) == 1

@@ -21,7 +21,7 @@ SHELL_BLOCK = re.compile(r"^```(sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTA
 # A digest, or a number with its unit. These differ between runs.
 VARYING = re.compile(r"[0-9a-f]{8,}|\d+(?:[.,]\d+)*(?: (?:[KM]i)?B\b| blobs?)?")
 # The environment is already on the PATH, and the live view needs a terminal.
-NOT_RUN = {". .venv/bin/activate", ".venv/bin/meridian replication watch"}
+NOT_RUN = {". .venv/bin/activate", ".venv/bin/meridian region transfers --watch"}
 
 
 def steps(markdown: str) -> Iterator[tuple[str, str]]:

@@ -344,6 +344,6 @@ def test_salvage_replays_a_lost_push_and_a_lost_revocation(tmp_path: Path) -> No
         wait_until_ready(us, ap)
         assert (status_at(ap, writer, "manifests/lost"), status_at(ap, revoked)) == (404, 200)
 
-        succeeds(eu.directory, "cluster", "salvage", f"--config={eu.config_file}", "--replay")
+        succeeds(eu.directory, "admin", "salvage", f"--config={eu.config_file}", "--replay")
         assert (status_at(ap, writer, "manifests/lost"), status_at(ap, revoked)) == (200, 401)
         assert status_at(ap, writer, f"blobs/{digest_of(b'lost' * 100)}") == 200

@@ -117,7 +117,7 @@ def test_lost_region_keeps_copied_images_and_others_are_repaired_by_a_push(tmp_p
             assert client.head("/v2/scratch/crane/manifests/v1").status_code == 200
         push(tmp_path / "crane", us)
 
-        forced = meridian(*book.arguments("cluster remove"), "--json", cwd=us.directory)
+        forced = meridian(*book.arguments("node remove"), "--json", cwd=us.directory)
         assert affected(json.loads(forced.stdout)) == {"scratch/skopeo:v1": ("lost", ["eu-1"])}
         push(tmp_path / "skopeo", ap)
         for node in (us, ap):
@@ -151,12 +151,12 @@ def test_removal_of_the_leader_moves_its_blobs_first(tmp_path: Path) -> None:
 
         us.set_policy(policy | {"limits": [{"bytes_per_second": 256 * 1024, "classes": ["policy"]}]})
         assert us.api(removal, {}).json()["remaining_blobs"] == 2
-        remove = book.arguments("cluster remove ap-1")
+        remove = book.arguments("node remove ap-1")
         with ap.client() as client:
             eventually(lambda: client.get("/healthz").status_code == 503)
             assert client.get("/healthz?scope=local").status_code == 200
             assert "is being removed" in client.post("/v2/team/app/blobs/uploads/").text
-            assert "stays" in meridian(*book.arguments("cluster remove ap-1 --cancel"), cwd=us.directory).stdout
+            assert "stays" in meridian(*book.arguments("node remove ap-1 --cancel"), cwd=us.directory).stdout
             eventually(lambda: client.get("/healthz").status_code == 200)
         us.set_policy(policy)
 

@@ -82,7 +82,7 @@ def push(node: NodeProcess, tag: str) -> bytes:
 def salvage(book: Runbook, node: NodeProcess, **replacements: object) -> tuple[int, dict[str, str]]:
     """Run the runbook's next salvage command, and return its exit code and the status of each write."""
     result = meridian(
-        *book.arguments("cluster salvage", {CONFIG: node.config_file, **replacements}), "--json", cwd=node.directory
+        *book.arguments("admin salvage", {CONFIG: node.config_file, **replacements}), "--json", cwd=node.directory
     )
     assert result.stderr == ""
     return result.returncode, {each["name"]: each["status"] for each in json.loads(result.stdout)["writes"]}
@@ -90,9 +90,7 @@ def salvage(book: Runbook, node: NodeProcess, **replacements: object) -> tuple[i
 
 def check(node: NodeProcess) -> tuple[int, dict[str, str]]:
     with runbook(PAGE, "Check that the members agree") as book:
-        result = meridian(
-            *book.arguments("cluster check"), "--json", f"--config={node.config_file}", cwd=node.directory
-        )
+        result = meridian(*book.arguments("admin check"), "--json", f"--config={node.config_file}", cwd=node.directory)
     assert result.stderr == ""
     return result.returncode, {each["member"]: each["status"] for each in json.loads(result.stdout)["members"]}
 
@@ -146,15 +144,15 @@ def test_writes_lost_by_a_block_level_rollback_are_detected_and_salvaged(cluster
     assert us.api("/resources/UpgradePolicy/default").json()["spec"] == {"hold": True}
 
     with runbook(PAGE, "Rejoin the cluster") as book:
-        output = succeeds(eu.directory, *book.arguments("cluster rejoin", {CONFIG: eu.config_file}))
+        output = succeeds(eu.directory, *book.arguments("admin rejoin", {CONFIG: eu.config_file}))
         (previous,) = (eu.data_dir / "previous").iterdir()
-        assert f"cluster salvage --config {eu.config_file} --from-dir {previous}" in output
+        assert f"admin salvage --config {eu.config_file} --from-dir {previous}" in output
         eu.start()
         repeated = salvage(book, eu, **{"/var/lib/meridian/previous/TIME": previous})
     assert repeated == (1, dict.fromkeys(names, "present") | conflict)
     wait_until_ready(eu)
     assert pull(eu, "manifests/lost") == lost
-    assert f"add --from-dir {previous}" in succeeds(eu.directory, "cluster", "salvage", f"--config={eu.config_file}")
+    assert f"add --from-dir {previous}" in succeeds(eu.directory, "admin", "salvage", f"--config={eu.config_file}")
     assert check(eu) == (0, dict.fromkeys(cluster.nodes, "ok"))
 
 
@@ -191,7 +189,7 @@ def test_member_with_the_lost_tag_halts_whichever_member_led(cluster: ProcessClu
     shutil.copytree(us.directory / "copy" / "state", eu.data_dir / "state")
     layer = blob_file(eu, digest_of(b"lost" * 100))
     layer.rename(eu.directory / "layer")
-    replay = ("cluster", "salvage", f"--config={eu.config_file}", "--replay")
+    replay = ("admin", "salvage", f"--config={eu.config_file}", "--replay")
     failed = meridian(*replay, "--server=us", cwd=eu.directory)
     assert (failed.returncode, "push the image again" in failed.stdout) == (1, True), failed
     (eu.directory / "layer").rename(layer)
@@ -225,7 +223,7 @@ def test_copied_directory_cannot_lose_a_tag(cluster: ProcessCluster) -> None:
     eu.data_dir.rename(eu.directory / "old-disk")
     shutil.copytree(eu.directory / "old-disk", eu.data_dir, ignore=shutil.ignore_patterns("*.sock"))
     with runbook(PAGE, "Clear an alarm") as book:
-        succeeds(eu.directory, *book.arguments("cluster clear-alarm", {CONFIG: eu.config_file}))
+        succeeds(eu.directory, *book.arguments("admin clear-alarm", {CONFIG: eu.config_file}))
     start(eu)
     assert pull(ap, "manifests/lost") == manifest
 

@@ -179,7 +179,7 @@ def test_standalone_node_grows_into_a_cluster_that_rotates_its_ca_and_replaces_a
         wait_ready(sa)
         assert roles(eu)["sa-1"] == "learner"
         for change in ("--role voter", "--role learner", "--no-lease"):
-            assert meridian(*book.arguments(f"cluster update sa-1 {change}"), cwd=eu.directory).returncode == 0
+            assert meridian(*book.arguments(f"node update sa-1 {change}"), cwd=eu.directory).returncode == 0
     assert_pulls("standalone", sa)
 
 
@@ -225,7 +225,7 @@ def test_replacement_reports_a_secret_key_that_it_kept_and_replaces_it_when_repe
     ap.stop()
     old_keys = set(eu.data_dir.glob("keys/*"))
 
-    assert "the secret key was not replaced" in meridian("cluster", "replace", "us-1", cwd=eu.directory).stderr
+    assert "the secret key was not replaced" in meridian("node", "replace", "us-1", cwd=eu.directory).stderr
     assert set(eu.data_dir.glob("keys/*")) == old_keys
 
     ap.start()
@@ -252,7 +252,7 @@ def test_running_member_with_an_unreachable_peer_api_is_replaced_only_after_its_
     us.start()
     wait_ready(us)
 
-    assert "us-1 is responding" in fails(eu.directory, 1, "cluster", "replace", "us-1")
+    assert "us-1 is responding" in fails(eu.directory, 1, "node", "replace", "us-1")
     assert "us-1" in roles(eu)
 
     eu.api("/cluster/members/us-1", {"lease": False}).raise_for_status()
@@ -289,12 +289,12 @@ def _rotate(eu: NodeProcess, us: NodeProcess, ap: NodeProcess) -> None:
 
 
 def _replace(eu: NodeProcess, us: NodeProcess, new: NodeProcess) -> None:
-    assert "us-1 is responding" in fails(eu.directory, 1, "cluster", "replace", "us-1")
+    assert "us-1 is responding" in fails(eu.directory, 1, "node", "replace", "us-1")
     us.kill()
     old_tls = client_context(config_of(us))()
     with runbook("manage-members.md", "Replace a member") as book, connect(old_tls, eu) as connection:
         assert status_line(connection) == b"HTTP/1.1 200"
-        (token,) = re.findall(r"cluster join (\S+)", succeeds(eu.directory, *book.arguments("cluster replace")))
+        (token,) = re.findall(r"cluster join (\S+)", succeeds(eu.directory, *book.arguments("node replace")))
         eventually(lambda: status_line(connection) == b"")
         launch(new, book, "cluster join", token)
     wait_ready(new)
@@ -311,7 +311,7 @@ def test_files_from_init_start_a_cluster_that_moves_blobs_and_renews_certificate
     eu, us, ap = nodes.values()
     with runbook("set-up-a-cluster.md", "Start a cluster unattended") as book:
         addresses = {f"{host}:5200": new_address() for host in EXAMPLE_HOSTS[:3]}
-        succeeds(tmp_path, *book.arguments("cluster init", addresses))
+        succeeds(tmp_path, *book.arguments("admin init", addresses))
         for name, node in nodes.items():
             own = config_of(node)
             shutil.copytree(tmp_path / "cluster/nodes" / name, node.directory, dirs_exist_ok=True)
@@ -327,7 +327,7 @@ def test_files_from_init_start_a_cluster_that_moves_blobs_and_renews_certificate
     assert_pulls("v1", eu, ap)
 
     with runbook("manage-certificates.md", "Renew pre-issued certificates") as book:
-        succeeds(tmp_path, *book.arguments("cluster cert"))
+        succeeds(tmp_path, *book.arguments("admin cert"))
     shutil.copytree(tmp_path / "renewed/eu-1", eu.directory, dirs_exist_ok=True)
     eventually(lambda: served_certificates(eu, us) == {serial_of(eu)})
 

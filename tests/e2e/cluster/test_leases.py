@@ -299,7 +299,7 @@ def test_lease_status_accepts_a_member_that_is_set_to_hold_no_lease(regions: Iso
         return not response.returncode and sum(each["leases"]["lease_seconds"] > 0 for each in members) == count
 
     for option, count in (("--no-lease", 2), ("--lease", 3)):
-        assert meridian("cluster", "update", MEMBERS[AP], option, cwd=directory).returncode == 0
+        assert meridian("node", "update", MEMBERS[AP], option, cwd=directory).returncode == 0
         eventually(partial(succeeds_with_leases, count))
 
 
@@ -308,7 +308,7 @@ def test_move_leader_transfers_leadership(regions: IsolatedRegions) -> None:
     local, leader = regions.nodes[EU].directory, regions.leader()
 
     def move_leader(member: str) -> tuple[int, str]:
-        response = meridian("cluster", "move-leader", member, cwd=local)
+        response = meridian("admin", "move-leader", member, cwd=local)
         return response.returncode, response.stdout + response.stderr
 
     def is_leader(region: int) -> bool:

@@ -187,10 +187,10 @@ def test_residency_rule_keeps_blobs_out_of_a_region(cluster: ProcessCluster) -> 
         assert "a residency rule" in at_ap.get("/v2/hr/payroll/manifests/v1").text
         location = upload_path(at_eu.post("/v2/hr/payroll/blobs/uploads/"))
         assert at_ap.patch(location, content=b"through ap").status_code == 403
-        waiting = meridian("replication", "wait", "hr/payroll:v1", "--region", "ap", "--timeout", "3", cwd=eu.directory)
+        waiting = meridian("image", "replicate", "hr/payroll:v1", "--region", "ap", "--timeout", "3", cwd=eu.directory)
         assert waiting.returncode == 1
         assert "a residency rule does not allow hr/payroll in ap" in waiting.stderr
-        waiting = meridian("replication", "wait", "hr/payroll:v1", "--timeout", "30", cwd=eu.directory)
+        waiting = meridian("image", "replicate", "hr/payroll:v1", "--timeout", "30", cwd=eu.directory)
         assert (waiting.returncode, "skipped, because a residency rule" in waiting.stdout) == (0, True), waiting
         explained = policy_command(ap, "explain", "hr/payroll:v1")
         assert explained.returncode == 0, explained
@@ -255,7 +255,7 @@ def test_region_outside_an_allow_list_refuses_older_and_newer_images(cluster: Pr
             refusal = at_ap.get(f"/v2/hr/payroll/manifests/{tag}")
             assert refusal.status_code == 403
             assert "does not allow hr/payroll in region ap (ResidencyRule" in refusal.text
-            waiting = meridian("replication", "wait", f"{eu.address}/hr/payroll:{tag}", "--json", cwd=eu.directory)
+            waiting = meridian("image", "replicate", f"{eu.address}/hr/payroll:{tag}", "--json", cwd=eu.directory)
             assert waiting.returncode == 0, waiting
             states = {member["region"]: member["state"] for member in json.loads(waiting.stdout)["members"]}
             assert states == {"eu": "complete", "us": "complete", "ap": "denied"}

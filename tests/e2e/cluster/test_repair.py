@@ -70,7 +70,7 @@ def test_missing_and_corrupt_blobs_are_refetched_or_reported_lost(cluster: Proce
     assert b"".join(stream_blob(eu, corrupt)) == contents[0]  # The pull does not have to wait for the next scan.
     repair = eventually(lambda: (found := replication_status(eu)["repair"])["compared_ms"] and found)
     assert (repair["lost"], repair["lost_digests"]) == (1, [lost])
-    status = partial(meridian, "replication", "status", cwd=eu.directory)
+    status = partial(meridian, "region", "transfers", cwd=eu.directory)
     output = eventually(lambda: "blobs are lost" in (stdout := status().stdout) and stdout)
     assert "1 corrupt blobs quarantined so far" in output
     assert " blobs missing, 0 unknown to the log" in output

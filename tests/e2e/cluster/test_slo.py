@@ -57,7 +57,7 @@ def test_late_image_is_counted_and_reported(cluster: ProcessCluster) -> None:
             "left to fetch for the policy",
         )
         eventually(  # The output omits a replicator that does not respond within a second.
-            lambda: all(line in meridian("replication", "status", cwd=us.directory).stdout for line in expected_lines)
+            lambda: all(line in meridian("region", "transfers", cwd=us.directory).stdout for line in expected_lines)
         )
         assert 'meridian_policy_images_total{outcome="late",rule="soon"} 1.0' in us.admin("/metrics").text
         cluster.throttle(1e9)

@@ -149,7 +149,7 @@ def test_command_line_sees_and_stops_a_drill_that_the_api_has_started(machine: M
 
 @pytest.mark.exclusive  # It compares two measurements to within a second.
 def test_reported_recovery_times_agree_with_an_independent_probe(machine: Machine) -> None:
-    machine.cli("cluster", "move-leader", "ap-1")
+    machine.cli("admin", "move-leader", "ap-1")
     with machine.client(1) as eu, machine.client(3) as ap:
         regions = [ap]
         push_image(eu, "stable")
@@ -205,7 +205,7 @@ def test_live_cluster_heals_when_the_fault_of_a_killed_runner_expires(machine: M
     with machine.client(3) as client:
         push_image(client, "healed")
     assert canary_tags(machine)
-    drill(machine, 0, "clean", "--target=live")
+    machine.cli("admin", "clean-drill", "--target=live")
     assert canary_tags(machine) == []
 
 
@@ -239,7 +239,7 @@ def test_live_drill_needs_confirmation_a_permission_and_its_own_repository(machi
     with machine.client(1) as client:
         push_image(client, "probe-1", "team/precious")
         assert "no drill has pushed" in drill(machine, 3, "run", "partition", "--repository=team/precious")
-        assert "deleted 0" in drill(machine, 0, "clean", "--repository=team/precious")
+        assert "deleted 0" in machine.cli("admin", "clean-drill", "--repository=team/precious")
         assert client.get("/v2/team/precious/manifests/probe-1").is_success
 
 

@@ -122,10 +122,10 @@ def survive_corrupt_log(monitored: MonitoredCluster, flipped: Image) -> None:
     if not (ap.data_dir / "wal" / "etcd").exists():  # On etcd, a member does not read its old Raft log.
         ap.start()
         finding = monitored.wait_for_finding("eu", "ap", "metadata", "the log is corrupt")
-        assert "meridian cluster rejoin" in finding["fix"]
+        assert "meridian admin rejoin" in finding["fix"]
         monitored.wait_for_healthz("ap", 503)
         ap.stop()
-    succeeds(ap.directory, "cluster", "rejoin", f"--config={ap.config_file}", "--yes")
+    succeeds(ap.directory, "admin", "rejoin", f"--config={ap.config_file}", "--yes")
     ap.start()
     wait_until_ready(ap)
     monitored.wait_for_recovery("ap")
@@ -213,7 +213,7 @@ def test_learner_repairs_itself_until_it_reaches_the_limit(cluster: ProcessClust
     manifest = push(learner, "v1")
     for count in range(1, MAX_COPIES + 1):
         damage.change_manifest(state_of(learner), manifest)
-        meridian("cluster", "check", f"--config={learner.config_file}", cwd=learner.directory)
+        meridian("admin", "check", f"--config={learner.config_file}", cwd=learner.directory)
         learner.wait_for("state_repaired", count)
         wait_until_ready(learner)
 
@@ -236,7 +236,7 @@ def test_same_bad_manifest_on_all_members_discards_nothing_and_keeps_the_quorum(
         damage.change_manifest(state_of(member), manifest)
     for member in members:
         assert get(member, "v1").status_code == 503
-    check = meridian("cluster", "check", "--json", f"--config={eu.config_file}", cwd=eu.directory)
+    check = meridian("admin", "check", "--json", f"--config={eu.config_file}", cwd=eu.directory)
     assert (check.returncode, {row["status"] for row in json.loads(check.stdout)["members"]}) == (1, {"damaged"})
 
     for member in members:

@@ -154,7 +154,7 @@ def test_standalone_node_frees_its_own_disk_and_restarts_on_a_full_one(
             assert client.get("/v2/team/small/manifests/v1", auth=leaked).status_code == 200
             run_command(node, "delete", "RoleBinding", "robot-leaked")
             assert client.get("/v2/team/small/manifests/v1", auth=leaked).status_code == 401
-            run_command(node, "purge", digest_of(large), "--yes")
+            run_command(node, "image", "purge", digest_of(large), "--yes")
             eventually(lambda: oci.send(client, oci.post_blob("team/small", b"new")).status_code == 201)
 
         node.kill()

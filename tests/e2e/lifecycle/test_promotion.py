@@ -181,10 +181,12 @@ def test_immutable_image_is_signed_twice_and_verifies_after_promotion(regions: I
         workspace.run(*sign, *as_tag, f"--annotations=number={number}")
 
     server = f"--server=http://{regions.nodes[US].address}"
-    (image,) = json.loads(succeeds(tmp_path, "promote", "signed/app:v1", "--to=prod/", "--json", server))["images"]
+    (image,) = json.loads(succeeds(tmp_path, "image", "promote", "signed/app:v1", "--to=prod/", "--json", server))[
+        "images"
+    ]
     assert (image["target"], image["digest"], image["attachments"]) == ("prod/app", digest, 3)
     for option in ("--trusted-root=root.json", "--new-bundle-format=false"):
         verified = json.loads(workspace.run(*verify, option))
         assert [each["critical"]["image"]["docker-manifest-digest"] for each in verified] == [digest] * 2
-    retagged = succeeds(tmp_path, "promote", f"prod/app@{digest}", "--to=prod/app:a", "--tag=b", server)
+    retagged = succeeds(tmp_path, "image", "promote", f"prod/app@{digest}", "--to=prod/app:a", "--tag=b", server)
     assert [line.split()[2] for line in retagged.splitlines()] == ["TAG", "a", "b", "image"]

@@ -102,8 +102,10 @@ def test_purge_deletes_a_layer_from_every_disk_at_once(cluster: ProcessCluster, 
         with node.client() as client:
             assert client.get(f"/v2/leak/app/blobs/{digest_of(secret)}").content == secret
     eventually(lambda: all(digest_of(secret) in blobs_at(node) for node in nodes))
-    assert meridian("purge", digest_of(secret), cwd=tmp_path, **environment(nodes[1])).returncode == 2
-    assert "deleted permanently" in succeeds(tmp_path, "purge", digest_of(secret), "--yes", **environment(nodes[1]))
+    assert meridian("image", "purge", digest_of(secret), cwd=tmp_path, **environment(nodes[1])).returncode == 2
+    assert "deleted permanently" in succeeds(
+        tmp_path, "image", "purge", digest_of(secret), "--yes", **environment(nodes[1])
+    )
     eventually(lambda: not any(digest_of(secret) in blobs_at(node) for node in nodes))
 
 
@@ -113,13 +115,13 @@ def test_pin_and_preview_commands(tmp_path: Path) -> None:
         for tag in ("ci-1", "ci-2", "ci-3"):
             push_image(client, tag)
         node.apply(policy(keep_last=1))
-        (pin,) = json.loads(run("retention", "pin", "create", "team/app:ci-1", "--ttl", "2d", "--json"))["items"]
+        (pin,) = json.loads(run("image", "pin", "create", "team/app:ci-1", "--ttl", "2d", "--json"))["items"]
         *rows, total, hint = run("retention", "preview").splitlines()
         assert [row.split()[1] for row in rows if " keep " in row] == ["ci-1", "ci-3"]
         assert total.startswith("would remove 1 tag and 1 manifest, with up to ")
         assert run(*hint.partition(": meridian ")[2].split()).startswith("removed 1 tag and 1 manifest\n")
-        run("retention", "pin", "delete", pin["name"])
-        assert json.loads(run("retention", "pin", "list", "--json")) == {"items": []}
+        run("image", "pin", "delete", pin["name"])
+        assert json.loads(run("image", "pin", "list", "--json")) == {"items": []}
 
 
 @pytest.mark.skipif(not shutil.which("skopeo"), reason="skopeo is not installed")

@@ -25,7 +25,7 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
         assert us.stop() == 0
         push_tag(eu, "v1")  # The other two have a leader again.
         with runbook("manage-members.md", "Change a member's address") as book:
-            output = succeeds(eu.directory, *book.arguments("cluster update", {"10.1.0.7:5200": address}))
+            output = succeeds(eu.directory, *book.arguments("node update", {"10.1.0.7:5200": address}))
             assert output == f"us-1 is a voter at {raft}; voters: 3\n"
             members = [
                 f"us-1={address}" if each.startswith("us-1=") else each for each in us.setting("cluster.members")
@@ -33,7 +33,7 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
             us.configure({"listen.raft": raft, "listen.peer_api": peer_api, "cluster.members": members})
             us.start()
             wait_until_ready(us)
-            succeeds(us.directory, *book.arguments("node status"))
+            succeeds(us.directory, *book.arguments("admin node-status"))
 
         ap.kill()  # From here on, every write needs the link between eu-1, which lists the old address, and us-1.
         digest = push_blob_to(us, b"layer")
@@ -41,7 +41,7 @@ def test_moved_member_is_reached_at_its_new_address_and_is_needed_for_the_quorum
             assert retry_on_503(lambda: client.get(f"/v2/team/app/blobs/{digest}")).content == b"layer"
 
         assert ENGINE == "etcd" or "would lose its quorum" in fails(
-            eu.directory, 1, "cluster", "update", "us-1", "--role=learner"
+            eu.directory, 1, "node", "update", "us-1", "--role=learner"
         )
         push_tag(eu, "v2")
         ap.start()

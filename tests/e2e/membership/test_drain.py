@@ -83,7 +83,7 @@ def test_drained_region_serves_its_clients_and_can_then_be_stopped(cluster: Proc
             moved.put(location, params={"digest": digest_of(b"slow")}).raise_for_status()
         us.api("/cluster/leader", {"member": "eu-1"})
         assert us.api("/regions/eu/drain", {"seconds": 1}).status_code == 409
-        assert "region eu is drained" in meridian("cluster", "status", cwd=us.directory).stdout
+        assert "region eu is drained" in meridian("status", cwd=us.directory).stdout
         result = meridian(*book.arguments("region drain"), cwd=eu.directory)
         assert (result.returncode, "safe to stop" in result.stdout) == (0, True), result
         assert eu.api("/status").json()["leader"] != "eu-1"

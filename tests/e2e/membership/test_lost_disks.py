@@ -108,7 +108,7 @@ def test_wiped_bootstrap_node_that_lists_only_itself_serves_no_second_cluster(tm
         assert "Remove cluster.bootstrap" in eu.wait_for("membership_change_waiting")["reason"]
         assert len(membership_of(cluster, "eu").members) == 1
         eventually(lambda: WAITING in readiness(cluster["us"]))
-        for command in (["doctor"], ["cluster", "status"]):
+        for command in (["doctor"], ["status"]):
             output = meridian(*command, f"--config={cluster['us'].config_file}", cwd=tmp_path).stdout
             assert WAITING in output
             assert "no quorum" not in output
@@ -177,9 +177,9 @@ def test_list_of_a_removed_bootstrap_node_applies_until_it_is_forgotten(
     cluster: ProcessCluster, options: list[str]
 ) -> None:
     us = cluster["us"]
-    remove = ("cluster", "remove", f"--config={us.config_file}")
+    remove = ("node", "remove", f"--config={us.config_file}")
     assert "eu is still a member" in fails(us.directory, 1, *remove, "eu", "--forget-bootstrap")
-    advice = "`meridian cluster remove eu --forget-bootstrap`"
+    advice = "`meridian node remove eu --forget-bootstrap`"
     for _ in range(2):  # Repeating the command confirms nothing.
         removal = meridian(*remove, "eu", *options, cwd=us.directory)
         assert removal.returncode == 0, removal.stderr
@@ -224,7 +224,7 @@ def test_two_lost_bootstrap_nodes_do_not_block_each_others_removal(cluster: Proc
     eu.stop()
     us.stop()
 
-    remove = ("cluster", "remove", "--force", "--forget-bootstrap")
+    remove = ("node", "remove", "--force", "--forget-bootstrap")
     assert "remove us --force --forget-bootstrap" in fails(ap.directory, 1, *remove, "eu")
     for name in ("us", "eu"):
         meridian(*remove, name, cwd=ap.directory).check_returncode()

@@ -10,7 +10,7 @@ import pytest
 from tests.support.cli import fails, meridian
 from tests.support.nodes import exit_reason, running_node
 
-ADVICE = "run `meridian import URL`"
+ADVICE = "run `meridian image import URL`"
 
 
 def write_files(directory: Path, files: dict[str, str]) -> None:

@@ -57,7 +57,7 @@ def test_survivor_becomes_a_new_cluster_that_locks_the_old_members_out_and_grows
         assert confirmed.returncode == 0, confirmed
         eu.start()
         wait_until_ready(eu)
-        succeeds(eu.directory, *book.arguments("node status"))
+        succeeds(eu.directory, *book.arguments("admin node-status"))
         assert (read_tag(eu, "v1"), read_tag(eu, "lost")) == (b"content", None)
         assert wait_for_voters(cluster, "eu-1").cluster_id != old.cluster_id
         push_tag(eu, "v2")

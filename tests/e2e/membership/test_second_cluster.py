@@ -66,7 +66,7 @@ def test_damaged_member_uses_another_cluster_neither_for_a_repair_nor_for_a_salv
     assert membership_of(cluster, "ap").cluster_id != membership_of(cluster, "eu").cluster_id
 
     push_tag(cluster["eu"], "after-the-election")
-    refusal = fails(ap.directory, 1, "cluster", "salvage", "--replay", "--config", str(ap.config_file))
+    refusal = fails(ap.directory, 1, "admin", "salvage", "--replay", "--config", str(ap.config_file))
     assert "no event in common" in refusal
 
 
@@ -86,7 +86,7 @@ def test_node_that_joined_the_second_cluster_rejoins_the_original(cluster: Proce
         node.wipe()
         (node.directory / "original").rename(node.data_dir)
         node.start()
-    succeeds(ap.directory, "cluster", "rejoin", "--yes")
+    succeeds(ap.directory, "admin", "rejoin", "--yes")
     ap.start()
     wait_until_ready(eu, us, ap)
 

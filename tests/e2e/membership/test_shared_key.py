@@ -87,7 +87,7 @@ def test_cluster_forms_rotates_its_key_and_changes_its_members(
     start(sa := cluster.add("sa"))
     wait_for_voters(cluster, *cluster.nodes)
     sa.wipe()
-    run(us, "cluster", "remove", "sa", "--force")
+    run(us, "node", "remove", "sa", "--force")
     eventually(lambda: clock.wall_ms() > 1000 * membership_of(cluster, "us").revoked["sa"])
     start(sa)
     wait_for_voters(cluster, *cluster.nodes)
@@ -108,14 +108,14 @@ def test_lost_bootstrap_node_whose_list_blocks_its_replacement_is_replaced_as_th
     us.api("/cluster/members/ap", {"role": "learner"}).raise_for_status()
     eu.wipe()
     eu.start()
-    advice = "meridian cluster remove eu --force --forget-bootstrap"
+    advice = "meridian node remove eu --force --forget-bootstrap"
     eventually(lambda: any(advice in node.log_tail() for node in cluster.nodes.values()))
 
     eu.stop()
     eu.configure({"cluster.bootstrap": "", "cluster.role": "voter"})
     run(us, *advice.split()[1:])
     eventually(lambda: clock.wall_ms() > 1000 * membership_of(cluster, "us").revoked["eu"])
-    run(eu, "cluster", "rejoin", "--yes")
+    run(eu, "admin", "rejoin", "--yes")
     start(eu)
     assert not wait_for_voters(cluster, "eu", "us", "sa", "af").bootstrap_lists
     assert read_tag(eu, "v1") == b"content"
@@ -131,7 +131,7 @@ def test_cluster_is_recovered_and_then_restored_from_a_backup(cluster: ProcessCl
 
     cluster.kill(cluster.nodes)
     eu.wipe()
-    assert "meridian cluster rejoin" in run(us, "cluster", "recover", "--yes")
+    assert "meridian admin rejoin" in run(us, "cluster", "recover", "--yes")
     (tmp_path / "password").rename(tmp_path / "moved")
     run(us, "config", "check")
     start(us)  # Only a node without data needs the password file.
@@ -139,7 +139,7 @@ def test_cluster_is_recovered_and_then_restored_from_a_backup(cluster: ProcessCl
     assert "initial_admin_password_file: cannot read" in exit_reason(eu)
     (tmp_path / "moved").rename(tmp_path / "password")
     for node in (eu, ap):
-        run(node, "cluster", "rejoin", "--yes")
+        run(node, "admin", "rejoin", "--yes")
     start(eu, ap)
     wait_for_voters(cluster, *cluster.nodes)
     assert read_tag(eu, "v1") == b"content"

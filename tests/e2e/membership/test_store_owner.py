@@ -116,14 +116,14 @@ def test_adopted_directory_keeps_its_blobs_until_the_command(tmp_path: Path) -> 
         node.configure({"gc.grace_seconds": 1})
         start_and_expect_refusal(node)
 
-        run(node, "cluster", "adopt-store", "--yes")
+        run(node, "admin", "adopt-store", "--yes")
         wait_until_ready(node)
         eventually(lambda: "meridian_gc_unknown_blobs 1" in node.admin("/metrics").text)
         assert "1 blobs that are unknown" in run(node, "doctor")
-        assert json.loads(run(node, "cluster", "gc", "unknown", "--json"))["members"][0]["examples"] == [digest]
-        run(node, "cluster", "gc", "unknown", "--delete", code=2)
+        assert json.loads(run(node, "admin", "gc", "unknown", "--json"))["members"][0]["examples"] == [digest]
+        run(node, "admin", "gc", "unknown", "--delete", code=2)
         assert blobs_at(node) == {digest}
-        run(node, "cluster", "gc", "unknown", "--delete", "--yes")
+        run(node, "admin", "gc", "unknown", "--delete", "--yes")
         assert blobs_at(node) == set()
 
 
@@ -140,7 +140,7 @@ def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStore
         result = first.api("/purges", {"digest": secret}, timeout=60).raise_for_status().json()
         assert bucket.objects("bytes/") == []
         assert [pending["member"] for pending in result["pending"]] == ["us"]
-        assert "pending" in run(first, "purge", secret, "--yes", code=3)
+        assert "pending" in run(first, "image", "purge", secret, "--yes", code=3)
         start(us)
         eventually(lambda: secret not in blobs_at(us))
         assert first.api("/purges", {"digest": secret}).status_code == 404
@@ -154,7 +154,7 @@ def test_purge_replacement_and_recovery_with_a_shared_bucket(bucket: BucketStore
         for node in (first, second, us):
             node.stop()
         run(us, "cluster", "recover", "--yes")
-        run(first, "cluster", "rejoin", "--yes")
+        run(first, "admin", "rejoin", "--yes")
         second.wipe()
         start(us, first, second)
         assert pull(first, digest) == pull(second, digest) == b"layer"

@@ -257,14 +257,14 @@ def test_restoring_an_older_log_does_not_delete_newer_blobs(node: NodeProcess) -
 def test_gc_status_reports_unreferenced_blobs(tmp_path: Path) -> None:
     with running_node(tmp_path) as node, node.client() as client:
         push_image(client, "kept")
-        output = meridian("cluster", "gc", "status", cwd=node.directory).stdout
+        output = meridian("admin", "gc", "status", cwd=node.directory).stdout
         assert "unreferenced blobs: 0, 0 B\ngrace period: 24 h;" in output
         push_blob(client, b"unreferenced")
-        status = json.loads(meridian("cluster", "gc", "status", "--json", cwd=node.directory).stdout)
+        status = json.loads(meridian("admin", "gc", "status", "--json", cwd=node.directory).stdout)
         assert status["repositories"] == [{"repository": "team/app", "blobs": 1, "size_bytes": 12}]
         assert (
             "unreferenced blobs: 1, 12 B\ngrace period: 24 h; marked for deletion: 0\n"
-            in meridian("cluster", "gc", "status", cwd=node.directory).stdout
+            in meridian("admin", "gc", "status", cwd=node.directory).stdout
         )
 
 

@@ -168,6 +168,6 @@ def test_attached_sbom_adds_findings(registry: SigningRegistry) -> None:
     attach = ("oras", "attach", "--plain-http", f"--artifact-type={kind}", registry.name("safe/app"))
     registry.run("signer", *attach, f"sbom.json:{kind}")
     assert "CVE-2020-8203 in lodash 4.17.15" in eventually(lambda: registry.refusal("safe/app"))
-    scanned = meridian("scan", "safe/app:v1", "--wait", "--json", "--fail-on=high", cwd=node.directory)
+    scanned = meridian("image", "scan", "safe/app:v1", "--wait", "--json", "--fail-on=high", cwd=node.directory)
     findings = [(each["id"], each["scanners"]) for each in json.loads(scanned.stdout)["findings"]]
     assert (scanned.returncode, findings) == (1, [("CVE-2020-8203", ["sbom"])])

@@ -52,7 +52,7 @@ def test_import_uses_the_proxy_and_trusts_a_private_ca_besides_that_of_the_stora
     source = f"registry.example.com:{registry.server_port}"
 
     with serving(storage), serving(registry), serving(ForwardProxy()) as proxy, running_node(tmp_path / "node") as node:
-        command = ("import", f"https://{source}", "--repository", "app", "--source-ca", str(registry_ca))
+        command = ("image", "import", f"https://{source}", "--repository", "app", "--source-ca", str(registry_ca))
         variables = {"SSL_CERT_FILE": str(storage_ca), "HTTP_PROXY": proxy.url}
         refused = meridian(*command, cwd=node.directory, HTTPS_PROXY=f"other:{PASSWORD}@{proxy.address}", **variables)
         assert "status 407" in refused.stderr

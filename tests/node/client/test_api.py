@@ -53,7 +53,7 @@ def test_stale_pages_cause_one_warning(server: ScriptedServer) -> None:
 )
 def test_status_fails_on_an_error(server: ScriptedServer, status: int, body: object, code: int, message: str) -> None:
     server.add(body, status)
-    result = server.run("node status")
+    result = server.run("admin node-status")
     assert (result.exit_code, result.stdout) == (code, "")
     assert message in result.stderr
 

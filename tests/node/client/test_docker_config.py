@@ -142,14 +142,14 @@ async def test_commands_use_the_login_of_docker(terminal: Terminal, config: Path
         ({"registrytoken": headers["authorization"].removeprefix("Bearer ")}, "user:alice"),
     ):
         save(config, {"auths": {host: entry}})
-        identity = await terminal.json(f"auth whoami --server {host}")
+        identity = await terminal.json(f"whoami --server {host}")
         assert (identity["principal"], identity["credentials"]) == (principal, str(config))
         assert (await terminal.json(f"image export layout --repository app --server {host}"))["verified_tags"] == 1
-        imported = await terminal.json(f"import {host} --repository app --prefix copy --server {host}")
+        imported = await terminal.json(f"image import {host} --repository app --prefix copy --server {host}")
         assert imported["verified_tags"] == 1
 
     save(config, {"auths": {host: auth(f"{name}:wrong")}})
-    assert str(config) in await terminal.run(f"auth whoami --server {host}", code=1)
+    assert str(config) in await terminal.run(f"whoami --server {host}", code=1)
     await terminal.log_in((name, key))
     assert await terminal.principal() == "robot:ci"
 

@@ -170,11 +170,11 @@ async def test_denied_region_explains_and_records_its_refusal(site: Site, path: 
 
 async def test_image_is_not_complete_in_a_denied_region(site: Site) -> None:
     await site.push("team-b/app", PRIVATE)
-    assert await site.command("replication", "wait", "team-b/app:v1")
+    assert await site.command("image", "replicate", "team-b/app:v1")
     await site.node.admin.apply(
         document("ResidencyRule", "abroad", {"repositories": ["team-b/**"], "denied_regions": ["eu"]})
     )
-    assert not await site.command("replication", "wait", "team-b/app:v1", "--region", "eu")
-    assert not await site.command("replication", "wait", "team-b/app:v1")  # No region is left.
+    assert not await site.command("image", "replicate", "team-b/app:v1", "--region", "eu")
+    assert not await site.command("image", "replicate", "team-b/app:v1")  # No region is left.
     status = await site.node.admin.get("/replication/images/team-b/app/manifests/v1")
     assert [member["state"] for member in status["members"]] == ["denied"]

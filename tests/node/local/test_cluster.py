@@ -111,7 +111,7 @@ def test_halted_region_fails_the_start_with_the_remedy(tmp_path: Path) -> None:
     raise_alarm(region.data, "copied", "it is a copy")
     with pytest.raises(LocalClusterError, match="region us: this member has halted: it is a copy") as caught:
         wait_ready({region: 0}, float("inf"))
-    rejoin = f"meridian cluster rejoin --config {tmp_path}/us/meridian.toml"
+    rejoin = f"meridian admin rejoin --config {tmp_path}/us/meridian.toml"
     assert str(caught.value).endswith(f"\n  meridian local stop us && {rejoin} && meridian local start us")
 
 

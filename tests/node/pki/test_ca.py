@@ -99,7 +99,7 @@ def test_saved_ca_is_loaded_unchanged(tmp_path: Path) -> None:
 
 
 def test_missing_or_invalid_ca_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(CertificateAuthorityError, match="create one with `meridian cluster ca`"):
+    with pytest.raises(CertificateAuthorityError, match="create one with `meridian admin ca`"):
         CertificateAuthority.load(tmp_path)
     other_key, member_certificate = CertificateAuthority.create().files["ca.key"], AUTHORITY.issue("a").certificate
     for name, files, message in (

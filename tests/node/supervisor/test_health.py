@@ -9,7 +9,7 @@ from node.supervisor.silence import STOPPED, Silence
 
 LOOP = Heartbeat(1, 1, Pace.LOOP, "event loop")
 CAUSE = "LogCorrupt: segment 7 is damaged"
-CURE = "Run `meridian cluster rejoin`."
+CURE = "Run `meridian admin rejoin`."
 CORRUPT = f"{CAUSE}. {CURE}"
 KILLED = "the process was killed by signal 9 (Killed)"
 

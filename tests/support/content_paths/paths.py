@@ -130,7 +130,7 @@ async def _undo_deletion(site: Site, path: str, **fields: object) -> bool:
 async def import_images(site: Site) -> bool:
     url = await _registry_with_image(site)
     await site.restrict()
-    await site.command("import", url)
+    await site.command("image", "import", url)
     return await site.has_tag(APP)
 
 

@@ -1,4 +1,4 @@
-"""A fixture and helpers for tests that run `meridian import --from harbor`."""
+"""A fixture and helpers for tests that run `meridian image import --from harbor`."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def harbor(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
 
 
 def command(harbor: FakeHarbor, options: str = "") -> str:
-    return f"import {harbor.url} --from harbor --source-username {USERNAME} {options}"
+    return f"image import {harbor.url} --from harbor --source-username {USERNAME} {options}"
 
 
 def written(report: Json) -> dict[str, Any]:

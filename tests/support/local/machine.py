@@ -71,7 +71,7 @@ class Machine:
 
     def voters(self) -> dict[str, bool]:
         """Return whether each member is a voter, keyed by its region."""
-        return {row["region"]: row["voter"] for row in json.loads(self.cli("cluster", "status", "--json"))["members"]}
+        return {row["region"]: row["voter"] for row in json.loads(self.cli("status", "--json"))["members"]}
 
     def client(self, index: int) -> httpx.Client:
         url = f"http://127.0.0.1:{self.base_port + index}"

@@ -86,7 +86,7 @@ def check_quorum(voters: Mapping[str, str], learners: Collection[str]) -> str:
             if total >= MIN_REDUNDANT_VOTERS and len(remaining) <= total // 2:
                 return (
                     f"restarting {name} would stop all writes, because only {len(remaining)} of {total} voters would "
-                    "remain. Run `meridian cluster status`, and upgrade again when the members are up."
+                    "remain. Run `meridian status`, and upgrade again when the members are up."
                 )
         rejoined.add(name)
     return ""

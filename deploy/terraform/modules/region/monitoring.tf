@@ -43,7 +43,7 @@ resource "aws_sns_topic_subscription" "email" {
 locals {
   alarms = {
     node-down = {
-      description = "A node has not served pulls for 15 minutes. Run `meridian cluster status`."
+      description = "A node has not served pulls for 15 minutes. Run `meridian status`."
       namespace   = "AWS/NetworkELB"
       metric      = "HealthyHostCount"
       dimensions  = { LoadBalancer = aws_lb.this.arn_suffix, TargetGroup = aws_lb_target_group.this.arn_suffix }
@@ -52,7 +52,7 @@ locals {
       minutes     = 15
     }
     no-quorum = {
-      description = "No node of the region reports a quorum, so pushes fail there. Run `meridian cluster status`."
+      description = "No node of the region reports a quorum, so pushes fail there. Run `meridian status`."
       namespace   = "Meridian"
       metric      = "HasQuorum"
       dimensions  = { Cluster = var.cluster_name }

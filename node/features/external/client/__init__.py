@@ -1,1 +1,1 @@
-"""A client for other OCI registries, which the pull-through cache, mirrors and `meridian import` share."""
+"""A client for other OCI registries, which the pull-through cache, mirrors and `meridian image import` share."""

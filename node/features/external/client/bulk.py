@@ -1,4 +1,4 @@
-"""Copying many repositories and verifying the result, for `meridian import` and `meridian image export`."""
+"""Copying many repositories and verifying the result, for `meridian image import` and `meridian image export`."""
 
 from __future__ import annotations
 

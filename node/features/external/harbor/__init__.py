@@ -1,1 +1,1 @@
-"""Reading a Harbor registry through its own API, and converting its settings, for `meridian import --from harbor`."""
+"""Reading a Harbor registry through its own API, and converting its settings, for `image import --from harbor`."""

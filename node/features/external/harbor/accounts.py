@@ -72,7 +72,7 @@ class AccountConverter:
             if user.sysadmin_flag or user.admin_role_in_auth:
                 self._draft.omit("", f"system administrator {user.username}", "grant the role admin yourself")
         if self._users:
-            self._draft.omit("", "passwords", "Harbor does not export them. Use `meridian user set-password`")
+            self._draft.omit("", "passwords", "Harbor does not export them. Use `meridian user update`")
         if self._users and any(document.kind == "LdapProvider" for document in self._draft.foreign):
             self._draft.omit("", "local users", "each would hide the LDAP user of the same name. Remove such users")
         if any(document.kind == "Robot" for document in self._draft.documents):

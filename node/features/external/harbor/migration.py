@@ -1,4 +1,4 @@
-"""The steps of `meridian import --from harbor` before and after the copy, and the file of resources that they write."""
+"""The steps of `image import --from harbor` before and after the copy, and the file of resources that they write."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from node.features.identity.access.sessions import PermissionQuery, check_permis
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
 
 _HEADER = """\
-# Converted from Harbor by `meridian import --from harbor`. Review it before you apply it.
+# Converted from Harbor by `meridian image import --from harbor`. Review it before you apply it.
 # A project's retention policies are correct only together: harbor-remove-the-rest removes what the others do not keep.
 # The file can contain the credentials of webhooks.
 """

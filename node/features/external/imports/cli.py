@@ -1,4 +1,4 @@
-"""The commands `import` and `image export`, which copy images into and out of the cluster."""
+"""The commands `image import` and `image export`, which copy images into and out of the cluster."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def import_images(
     referrers, and no digest changes. Run the command again to resume it or to catch up: it copies only what Meridian
     lacks. It ends by verifying the digests, and exits with code 1 if any image failed.
 
-    `meridian import` is short for `meridian image import`. Its counterpart is `meridian image export`.
+    `meridian image import` is short for `meridian image import`. Its counterpart is `meridian image export`.
 
     The source's password comes from standard input or $MERIDIAN_SOURCE_PASSWORD. Without --source-username, the login
     of `docker login` is used, or your AWS credentials for Amazon ECR. If the source has no catalog, name each
@@ -163,11 +163,11 @@ def import_images(
 
     \b
     Examples:
-      meridian import https://old.example.com --dry-run
-      meridian import https://old.example.com --repository 'team/**' --tag 'v*'
-      meridian import docker.io --repository library/alpine --tag '3.*' --prefix hub
-      meridian import https://harbor.example.com --from harbor --dry-run
-      meridian import oci:/media/usb/images
+      meridian image import https://old.example.com --dry-run
+      meridian image import https://old.example.com --repository 'team/**' --tag 'v*'
+      meridian image import docker.io --repository library/alpine --tag '3.*' --prefix hub
+      meridian image import https://harbor.example.com --from harbor --dry-run
+      meridian image import oci:/media/usb/images
     """
     from node.features.external.imports.run import CopyOptions, run_import
     from node.features.external.imports.source import source_registry
@@ -203,7 +203,7 @@ def export_layout(client: ApiClient, /, *, directory: Path, **options: Any) -> N
 
     DIRECTORY must be new, empty or an OCI layout. Each image gets the name REPOSITORY:TAG, and keeps its platforms,
     signatures and other referrers. Run the command again to resume it or to add newer images. Load the layout with
-    `meridian import oci:DIRECTORY`, skopeo or oras.
+    `meridian image import oci:DIRECTORY`, skopeo or oras.
 
     \b
     Example:

@@ -17,12 +17,6 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand(
-            "import",
-            f"{__package__}.cli:import_images",
-            "Copy images from another registry or an OCI layout.",
-            "Images",
-        ),
-        CliCommand(
             "image import", f"{__package__}.cli:import_images", "Copy images from another registry or an OCI layout."
         ),
         CliCommand(

@@ -1,4 +1,4 @@
-"""The address and the credentials of the registry that `meridian import` reads."""
+"""The address and the credentials of the registry that `meridian image import` reads."""
 
 from __future__ import annotations
 

@@ -88,14 +88,15 @@ FEATURE = Feature(
         ),
         CliCommand("logout", f"{__package__}.cli.login:logout", "End a session, and delete its saved login.", "Access"),
         CliCommand(
-            "auth whoami",
+            "whoami",
             f"{__package__}.cli.login:whoami",
             "Show the server that commands use, who you are there, and where the credentials come from.",
+            "Access",
         ),
         CliCommand(
             "auth",
             f"{__package__}.cli.login:auth",
-            "Manage logins and personal access tokens, and check permissions.",
+            "Switch between saved logins, and check permissions.",
             "Access",
         ),
         CliCommand("user", f"{__package__}.cli.accounts:user", "Manage the accounts of people.", "Access"),
@@ -103,9 +104,16 @@ FEATURE = Feature(
             "robot", f"{__package__}.cli.accounts:robot", "Manage the accounts of programs, such as CI jobs.", "Access"
         ),
         CliCommand(
-            "auth token",
+            "token",
             f"{__package__}.cli.accounts:token",
             "Manage personal access tokens, which stand in for your password.",
+            "Access",
+        ),
+        CliCommand(
+            "admin rotate-key",
+            f"{__package__}.cli.login:rotate_key",
+            "Replace the key that signs tokens.",
+            "Operations",
         ),
     ),
     server_parts=_server_parts,

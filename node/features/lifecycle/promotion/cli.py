@@ -1,4 +1,4 @@
-"""The `meridian promote` command."""
+"""The `meridian image promote` command."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ def promote(
 
     \b
     Examples:
-      meridian promote staging/app:v1.2.0 --to prod/app
-      meridian promote staging/api:v2 staging/web:v2 --to prod/
-      meridian promote team/app:ci-481 --to team/app --tag v1.2.0 --tag stable
+      meridian image promote staging/app:v1.2.0 --to prod/app
+      meridian image promote staging/api:v2 staging/web:v2 --to prod/
+      meridian image promote team/app:ci-481 --to team/app --tag v1.2.0 --tag stable
     """
     sources = tuple(without_host(client, source) for source in sources)
     to = without_host(client, to)

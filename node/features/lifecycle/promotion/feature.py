@@ -14,8 +14,6 @@ def _server_parts() -> ServerParts:
 
 
 FEATURE = Feature(
-    commands=(
-        CliCommand("promote", f"{__package__}.cli:promote", "Copy or retag images as one atomic change.", "Images"),
-    ),
+    commands=(CliCommand("image promote", f"{__package__}.cli:promote", "Copy or retag images as one atomic change."),),
     server_parts=_server_parts,
 )

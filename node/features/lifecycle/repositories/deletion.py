@@ -221,7 +221,7 @@ def _plan_deletion(name: str, continued: int | None, txn: ReadTxn) -> tuple[quer
         if pin.expires_ms > clock.cluster_ms():
             raise Conflict(
                 f"{name}@{pin.digest} is pinned, so it may be in use. Remove the repository's pins first with "
-                "`meridian retention pin delete`."
+                "`meridian image pin delete`."
             )
 
     misnamed = 0

@@ -58,7 +58,7 @@ CONCURRENT_VERDICTS = 32
 COPY_BATCH_SIZE = 1000
 COPY_WAIT_SECONDS = 45.0
 
-_TOO_LARGE_ADVICE = "Remove old images first, or copy those that you need with `meridian promote`."
+_TOO_LARGE_ADVICE = "Remove old images first, or copy those that you need with `meridian image promote`."
 
 
 class RenameRequest(ApiRequest, frozen=True):
@@ -186,7 +186,7 @@ def _check_names(services: Services, txn: ReadTxn, old: RepositoryName, new: Rep
         raise Conflict(f"{refusal}: the prefix {RESERVED_PREFIX} is reserved for the registry's own data")
     for name in (old, new):
         if services.registry.upstreams.is_cached(name, txn):
-            raise Conflict(f"{refusal}: {name} is the cache of an upstream. Copy images with `meridian promote`.")
+            raise Conflict(f"{refusal}: {name} is the cache of an upstream. Copy images with `meridian image promote`.")
     if queries.counts(txn, new.value).manifests:
         raise Conflict(f"{refusal}: {new} already exists. Choose another name, or delete that repository first.")
     if len(list(name_periods(txn, old.value))) > MAX_RENAMES:

@@ -1,4 +1,4 @@
-"""The `meridian retention`, `meridian retention pin` and `meridian purge` commands."""
+"""The `meridian retention`, `meridian image pin` and `meridian image purge` commands."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def _limit_to(client: ApiClient, project: str, repositories: str) -> str:
 
 @click.group("retention")
 def retention() -> None:
-    """Preview, run and undo the removal of old images, and pin those in use.
+    """Preview, run and undo the removal of old images.
 
     RetentionPolicy resources decide what is removed. They also run by themselves, once a day by default.
     """
@@ -219,7 +219,7 @@ def create_pins(client: ApiClient, images: tuple[str, ...], seconds: float, reas
 
     \b
     Example:
-      meridian retention pin create team/app:ci-118 --ttl 7d --reason "runs in production"
+      meridian image pin create team/app:ci-118 --ttl 7d --reason "runs in production"
     """
     references = [parse_image(client, image) for image in images]
     parsed = [pins.PinnedImage(str(repository), str(reference)) for repository, reference in references]
@@ -255,7 +255,7 @@ def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bo
 
     \b
     Example:
-      meridian retention pin list --repository 'team/**'
+      meridian image pin list --repository 'team/**'
     """
     _show_pins(
         client.call(pins.list_pins, pins.PinQuery(_limit_to(client, project, repositories))).items,
@@ -270,11 +270,11 @@ def list_pins(client: ApiClient, *, repositories: str, project: str, as_json: bo
 @pass_client
 @json_option
 def delete_pin(client: ApiClient, name: str, *, dry_run: bool, yes: bool, as_json: bool) -> None:
-    """Delete a pin by the name that `meridian retention pin list` shows.
+    """Delete a pin by the name that `meridian image pin list` shows.
 
     \b
     Example:
-      meridian retention pin delete auto-3f1c9a7e5b2d48c6a0e1f7b9
+      meridian image pin delete auto-3f1c9a7e5b2d48c6a0e1f7b9
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     request = pins.UnpinRequest(name, dry_run)
@@ -304,8 +304,8 @@ def purge(client: ApiClient, *, digest: str, force: bool, dry_run: bool, yes: bo
 
     \b
     Examples:
-      meridian purge sha256:... --dry-run
-      meridian purge team/app@sha256:... --force --yes
+      meridian image purge sha256:... --dry-run
+      meridian image purge team/app@sha256:... --force --yes
     """
     repositories = ALL_REPOSITORIES
     if "@" in digest or "/" in digest:

@@ -34,14 +34,12 @@ FEATURE = Feature(
         CliCommand(
             "retention",
             f"{__package__}.cli:retention",
-            "Preview, run and undo the removal of old images, and pin those in use.",
+            "Preview, run and undo the removal of old images.",
             "Images",
         ),
+        CliCommand("image pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."),
         CliCommand(
-            "retention pin", f"{__package__}.cli:pin", "Protect images that are in use from retention policies."
-        ),
-        CliCommand(
-            "purge", f"{__package__}.cli:purge", "Permanently delete an image or a layer from all regions.", "Images"
+            "image purge", f"{__package__}.cli:purge", "Permanently delete an image or a layer from all regions."
         ),
     ),
     server_parts=_server_parts,

@@ -189,7 +189,9 @@ async def _remove_from_repositories(services: Services, request: PurgeRequest, p
 
         immutable = [f"{purge.content.repository}:{tag}" for purge in purges for tag in purge.content.immutable_tags]
         if immutable and not request.force:
-            raise Conflict(f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian purge --force`")
+            raise Conflict(
+                f"cannot purge {request.digest}: {immutable[0]} is immutable. Use `meridian image purge --force`"
+            )
 
         for purge in purges:
             await _apply(services, purge, Digest.parse(request.digest), force=request.force)

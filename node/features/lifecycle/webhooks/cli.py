@@ -44,17 +44,17 @@ def list_webhooks(client: ApiClient, project: str, as_json: bool) -> None:
         _show_statuses(page.items)
 
 
-@webhook.command("deliveries")
+@webhook.command("history")
 @click.argument("name")
 @_project_option
 @pass_client
 @json_option
-def deliveries(client: ApiClient, name: str, project: str, as_json: bool) -> None:
+def history(client: ApiClient, name: str, project: str, as_json: bool) -> None:
     """Show the last 100 attempts of a webhook, newest first.
 
     \b
     Examples:
-      meridian webhook deliveries deploy
+      meridian webhook history deploy
     """
     attempts = client.call(api.list_webhook_deliveries, _request(name, project)).items
     if as_json:

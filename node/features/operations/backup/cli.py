@@ -198,7 +198,7 @@ def verify(destination: str, backup_id: str, passphrase: str, as_json: bool) -> 
         raise click.ClickException(f"{destination} has damaged or missing files: {remedy}. See docs/how-to/back-up.md")
 
 
-@backup.command("clean")
+@click.command("clean-backups")
 @click.argument("destination")
 @click.option("--yes", "-y", is_flag=True, help="Delete the files. Without this option, they are only listed.")
 @_passphrase_option
@@ -211,8 +211,9 @@ def clean(destination: str, yes: bool, passphrase: str, as_json: bool) -> None:
 
     \b
     Example:
-      meridian backup clean /mnt/backups/meridian --yes
+      meridian admin clean-backups /mnt/backups/meridian --yes
     """
+    load_outbound_settings()
 
     async def run() -> list[str]:
         async with open_archive(destination, passphrase) as archive:

@@ -21,6 +21,12 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand("backup", f"{__package__}.cli:backup", "Back up the registry, and restore it.", "Operations"),
+        CliCommand(
+            "admin clean-backups",
+            f"{__package__}.cli:clean",
+            "List or delete the files that no backup needs.",
+            "Operations",
+        ),
     ),
     server_parts=_server_parts,
 )

@@ -1,7 +1,7 @@
 """Removal of a schedule's old backups, and of the blobs that only those backups need.
 
 A blob is deleted only if a removed backup lists it. Files that no backup lists are kept and reported, until
-an operator runs `meridian backup clean`.
+an operator runs `meridian admin clean-backups`.
 """
 
 from __future__ import annotations

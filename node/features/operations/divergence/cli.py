@@ -52,7 +52,7 @@ def check(client: ApiClient, timeout: float, as_json: bool) -> None:
 
     \b
     Example:
-      meridian cluster check
+      meridian admin check
     """
     from node.features.operations.divergence.check import CheckIndex, get_check, start_check
 
@@ -111,8 +111,8 @@ def salvage(
 
     \b
     Examples:
-      meridian cluster salvage --config /etc/meridian/meridian.toml
-      meridian cluster salvage --config /etc/meridian/meridian.toml --replay
+      meridian admin salvage --config /etc/meridian/meridian.toml
+      meridian admin salvage --config /etc/meridian/meridian.toml --replay
     """
     import httpx
 

@@ -17,10 +17,10 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand(
-            "cluster check", f"{__package__}.cli:check", "Check that all members have the same metadata.", "Health"
+            "admin check", f"{__package__}.cli:check", "Check that all members have the same metadata.", "Health"
         ),
         CliCommand(
-            "cluster salvage",
+            "admin salvage",
             f"{__package__}.cli:salvage",
             "List and replay the writes that only this halted member has.",
             "Recovery",

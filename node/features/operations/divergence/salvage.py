@@ -222,7 +222,7 @@ class Salvage:
                 self._missing_limits.pop(event.resource, None)
             return status, reason
         if not event.repository:
-            return "skipped", "changes to the cluster itself are not replayed; see `meridian cluster status`"
+            return "skipped", "changes to the cluster itself are not replayed; see `meridian status`"
         if event.type == EventType.REPOSITORY_RENAMED:
             await self._read_changes()
             if self._is_repeated(event):
@@ -346,7 +346,10 @@ class Salvage:
         if kind is None and event.resource in self._revoked:
             return "failed", _REPEAT_REVOCATION
         if kind_name == WITHDRAWALS_KIND:
-            return "failed", "if `meridian scan` suppresses a finding of this image again, repeat its VEX withdrawal"
+            return (
+                "failed",
+                "if `meridian image scan` suppresses a finding of this image again, repeat its VEX withdrawal",
+            )
         if kind is None:
             return "skipped", "the cluster manages this kind itself"
 

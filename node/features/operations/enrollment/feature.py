@@ -29,37 +29,30 @@ FEATURE = Feature(
             "cluster create",
             f"{__package__}.cli.setup:create",
             "Create a cluster with this node as its first member, and run the node.",
-            "Setup",
         ),
         CliCommand(
-            "cluster token",
-            f"{__package__}.cli.setup:token",
-            "Create tokens with which new nodes join the cluster.",
-            "Setup",
+            "cluster token", f"{__package__}.cli.setup:token", "Create tokens with which new nodes join the cluster."
         ),
+        CliCommand("cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token, and run the node."),
         CliCommand(
-            "cluster join", f"{__package__}.cli.setup:join", "Join a cluster with a token, and run the node.", "Setup"
-        ),
-        CliCommand(
-            "cluster replace",
+            "node replace",
             f"{__package__}.cli.setup:replace",
             "Remove a lost member, and create a token for its replacement.",
-            "Members",
         ),
         CliCommand(
-            "cluster init",
+            "admin init",
             f"{__package__}.cli.certificates:init",
             "Create the CA and all node files for a new cluster.",
             "Certificates",
         ),
         CliCommand(
-            "cluster ca",
+            "admin ca",
             f"{__package__}.cli.certificates:ca",
             "Create the certificate authority for a new cluster.",
             "Certificates",
         ),
         CliCommand(
-            "cluster cert",
+            "admin cert",
             f"{__package__}.cli.certificates:cert",
             "Issue certificates for cluster members.",
             "Certificates",
@@ -68,7 +61,6 @@ FEATURE = Feature(
             "cluster rotate-ca",
             f"{__package__}.cli.certificates:rotate_ca",
             "Replace the cluster's CA and all member certificates, without downtime.",
-            "Certificates",
         ),
     ),
     server_parts=_server_parts,

@@ -191,7 +191,7 @@ async def _require_stopped(services: Services, name: str) -> None:
     status = await get_cluster_status.handler(services, ApiRequest())
     if status.is_responding(name):
         raise Conflict(
-            f"{name} is responding, and may have the only copy of some blobs: run `meridian cluster remove {name}` "
+            f"{name} is responding, and may have the only copy of some blobs: run `meridian node remove {name}` "
             "to copy them, and then repeat this command. See docs/how-to/manage-members.md#replace-a-member"
         )
 
@@ -202,7 +202,7 @@ async def _settled_authority(services: Services) -> Authority:
     if authority.is_rotating:
         raise Conflict(
             "no node can join while the CA is being rotated: `meridian cluster rotate-ca` shows the progress. "
-            "If it waits for a lost member, remove that member with `meridian cluster remove --force`"
+            "If it waits for a lost member, remove that member with `meridian node remove --force`"
         )
     return authority
 
@@ -308,7 +308,7 @@ def use_token(
 
     if membership.get(name):
         raise Conflict(
-            f"{name} is already a member: choose another --name, or see `meridian cluster replace` if it is lost"
+            f"{name} is already a member: choose another --name, or see `meridian node replace` if it is lost"
         )
     reservations = [other for other in tokens.values() if other.name == name and other.reserved_until_ms > now_ms]
     if any(other.key != key and not membership.is_revoked(name, other.not_before) for other in reservations):

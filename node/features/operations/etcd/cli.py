@@ -1,4 +1,4 @@
-"""The `meridian cluster migrate` command."""
+"""The `meridian admin migrate` command."""
 
 from __future__ import annotations
 
@@ -63,9 +63,9 @@ def migrate(
 
     \b
     Examples:
-      meridian cluster migrate --etcd http://10.0.0.5:2379,http://10.1.0.5:2379,http://10.2.0.5:2379
-      meridian cluster migrate --hold
-      meridian cluster migrate --abort
+      meridian admin migrate --etcd http://10.0.0.5:2379,http://10.1.0.5:2379,http://10.2.0.5:2379
+      meridian admin migrate --hold
+      meridian admin migrate --abort
     """
 
     if action and (endpoints or prefix or hold):

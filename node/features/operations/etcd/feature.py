@@ -15,7 +15,7 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand(
-            "cluster migrate",
+            "admin migrate",
             f"{__package__}.cli:migrate",
             "Move the cluster's log from the embedded Raft to etcd.",
             "Operations",

@@ -188,7 +188,7 @@ def _link_fix(link: PortProbe) -> str:
         )
     if link.problem == WRONG_RECIPIENT:
         return (
-            f"Run `meridian cluster status` here and on {target}. If the cluster ids differ, see "
+            f"Run `meridian status` here and on {target}. If the cluster ids differ, see "
             "docs/how-to/recover-a-node.md#a-node-is-in-another-cluster."
         )
     if link.problem == NOT_LISTENING:
@@ -367,13 +367,12 @@ def check_unknown_blobs(report: UnknownContentReport) -> Iterator[Finding]:
         elif count:
             problem = f"the store of {content.member} has {count} blobs that are unknown to the log, and keeps them"
             fix = (
-                "If images are missing, see docs/how-to/repair-blobs.md. "
-                "If not: `meridian cluster gc unknown --delete`."
+                "If images are missing, see docs/how-to/repair-blobs.md. If not: `meridian admin gc unknown --delete`."
             )
             yield Finding("warning", "store", problem, fix)
         elif content.problem and content.store_id:  # Other checks report a member that does not respond.
             problem = f"the search for unknown blobs on {content.member} is incomplete: {content.problem}"
-            yield Finding("hint", "store", problem, "Run `meridian cluster gc unknown`.")
+            yield Finding("hint", "store", problem, "Run `meridian admin gc unknown`.")
 
 
 def _foreign_store_finding(member: str) -> Finding:
@@ -383,7 +382,7 @@ def _foreign_store_finding(member: str) -> Finding:
 
 def check_member_expiry(member: str, remaining_ms: float) -> Iterator[Finding]:
     """Check the remaining validity of a member's certificate."""
-    fix = "Issue a new one with `meridian cluster cert`, or let the cluster renew it: see `meridian cluster rotate-ca`."
+    fix = "Issue a new one with `meridian admin cert`, or let the cluster renew it: see `meridian cluster rotate-ca`."
     return check_expiry(f"the certificate of {member}", remaining_ms / 86_400_000, fix)
 
 

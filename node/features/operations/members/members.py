@@ -166,4 +166,4 @@ async def _move_leader(metadata: MetadataClient, membership: Membership) -> None
             return await metadata.move_leader(voter.name)
         except LogUnavailable:
             continue
-    raise Conflict("the member is the leader, and no other voter could take over: check `meridian cluster status`")
+    raise Conflict("the member is the leader, and no other voter could take over: check `meridian status`")

@@ -200,7 +200,7 @@ def _without_lost_member(
             return membership
         raise Conflict(
             f"another node has just joined as {name}, so it was not removed and no certificate was revoked: "
-            "check `meridian cluster status`"
+            "check `meridian status`"
         )
 
     # The takeover by an empty node removes a member as `replaced`, and revokes nothing.

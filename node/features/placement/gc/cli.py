@@ -1,4 +1,4 @@
-"""The `meridian cluster gc` commands, which show what garbage collection will delete, and what it keeps."""
+"""The `meridian admin gc` commands, which show what garbage collection will delete, and what it keeps."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Examples:
-      meridian cluster gc status
-      meridian cluster gc status --json
+      meridian admin gc status
+      meridian admin gc status --json
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     result = client.call(get_gc_status, ApiRequest())
@@ -77,8 +77,8 @@ def unknown(client: ApiClient, member: str, delete: bool, yes: bool, as_json: bo
 
     \b
     Examples:
-      meridian cluster gc unknown
-      meridian cluster gc unknown --member eu-1 --delete
+      meridian admin gc unknown
+      meridian admin gc unknown --member eu-1 --delete
     """
     client.timeout = MAX_MEMBERS * ERASE_SECONDS
     query = UnknownContentQuery(member, ERASE_SECONDS)

@@ -17,9 +17,7 @@ def _server_parts() -> ServerParts:
 
 FEATURE = Feature(
     commands=(
-        CliCommand(
-            "cluster gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"
-        ),
+        CliCommand("admin gc", f"{__package__}.cli:gc", "Inspect garbage collection and unknown blobs.", "Operations"),
     ),
     server_parts=_server_parts,
 )

@@ -32,6 +32,16 @@ FEATURE = Feature(
             "Monitor and manage replication between regions.",
             "Operations",
         ),
+        CliCommand(
+            "image replicate",
+            f"{__package__}.cli.commands:replicate",
+            "Copy an image to other regions, and wait until they have all of it.",
+        ),
+        CliCommand(
+            "region transfers",
+            f"{__package__}.cli.commands:show_transfers",
+            "Show the transfers between regions, with their lag and failures.",
+        ),
     ),
     server_parts=_server_parts,
 )

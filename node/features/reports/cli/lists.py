@@ -124,7 +124,7 @@ def _show_packages(result: packages.PackagePage) -> None:
     if rows:
         show_table([*columns, "platforms"] if result.platforms else columns, rows)
     elif result.scan in ("not_scanned", "failed"):
-        click.echo("The packages are unknown, because the image has no successful scan. See `meridian scan`.")
+        click.echo("The packages are unknown, because the image has no successful scan. See `meridian image scan`.")
     else:
         click.echo("The scan found no matching package.")
     for gap in result.gaps:

@@ -1,4 +1,4 @@
-"""The `meridian scan` command."""
+"""The `meridian image scan` command."""
 
 import contextlib
 import json
@@ -60,7 +60,7 @@ def scan(  # noqa: PLR0913
 
     \b
     Examples:
-      meridian scan team/app:v1.2.0 --wait --fail-on high
+      meridian image scan team/app:v1.2.0 --wait --fail-on high
     """
     repository, reference = parse_image(client, image)
     selector = api.ImageSelector(str(repository), str(reference))

@@ -28,10 +28,9 @@ def _server_parts() -> ServerParts:
 FEATURE = Feature(
     commands=(
         CliCommand(
-            "scan",
+            "image scan",
             f"{__package__}.cli:scan",
             "Show the vulnerabilities of an image, and request its scan if necessary.",
-            "Security",
         ),
         CliCommand(
             "image search",

@@ -107,7 +107,7 @@ async def pull(node: ManagedNode, repository: str, reference: str, expected: Pus
 
 async def run_import(terminal: Terminal, registry: Imitation, options: str = "", code: int = 0) -> Any:
     await terminal.log_in(await terminal.node.robot("importer", "writer"))
-    command = f"import {registry.url} --source-username {USERNAME} {options}"
+    command = f"image import {registry.url} --source-username {USERNAME} {options}"
     return await terminal.json(command, code=code, MERIDIAN_SOURCE_PASSWORD=PASSWORD)
 
 

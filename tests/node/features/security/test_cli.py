@@ -32,15 +32,15 @@ async def node(terminal: Terminal, monkeypatch: pytest.MonkeyPatch) -> ScanningN
 async def test_findings_are_ranked_filtered_and_found(terminal: Terminal, node: ScanningNode) -> None:
     async with node.controllers():
         await set_up_shop(node)
-    text = await terminal.run("scan team/app:bad")
+    text = await terminal.run("image scan team/app:bad")
     assert "findings:   1 critical, 1 low" in text
     assert text.index("CVE-2024-2") < text.index("CVE-2024-1") < text.index("Suppressed:") < text.index("CVE-2024-3")
-    text = await terminal.run("scan team/app:bad --severity high --fail-on critical", code=1)
+    text = await terminal.run("image scan team/app:bad --severity high --fail-on critical", code=1)
     assert ("CVE-2024-2" in text, "CVE-2024-1" in text) == (True, False)
-    assert "findings:   none" in await terminal.run("scan team/app:good --fail-on unknown")
-    (run,) = json.loads(await terminal.run("scan team/app:bad --sarif -"))["runs"]
+    assert "findings:   none" in await terminal.run("image scan team/app:good --fail-on unknown")
+    (run,) = json.loads(await terminal.run("image scan team/app:bad --sarif -"))["runs"]
     assert [result["ruleId"] for result in run["results"]] == ["CVE-2024-1", "CVE-2024-2"]
-    assert await terminal.json("scan team/app:bad") == await node.report("team/app", "bad")
+    assert await terminal.json("image scan team/app:bad") == await node.report("team/app", "bad")
 
     assert [each["tags"] for each in (await terminal.json("image search cve-2024-2"))["items"]] == [["bad"]]
     row, counts = (await terminal.run("image search --package click@8.0")).splitlines()[1:]
@@ -65,8 +65,8 @@ async def test_wait_requests_a_scan_and_outlasts_errors(
 
     monkeypatch.setattr(ApiClient, "call", flaky)
     async with node.controllers():
-        text = await terminal.run("scan team/app:v1 --wait --timeout 30 --fail-on low", code=3)
-        failure = await terminal.run("scan team/app:broken --wait --timeout 30 --json", code=1)
+        text = await terminal.run("image scan team/app:v1 --wait --timeout 30 --fail-on low", code=3)
+        failure = await terminal.run("image scan team/app:broken --wait --timeout 30 --json", code=1)
     for expected in ("status:     completed", "findings:   unknown", "meridian advisories setup", "Not covered:"):
         assert expected in text
     assert "cannot check --fail-on, because the cluster has no advisories" in text
@@ -77,15 +77,17 @@ async def test_unfinished_and_denied_scans_are_explained(terminal: Terminal, nod
     await node.push("team/app", python_image(jinja="1.0"), "v1")
     name, password = await terminal.node.user("alice", "reader")
     reader: dict[str, Any] = {"MERIDIAN_USERNAME": name, "MERIDIAN_PASSWORD": password}
-    assert "without the permission push on team/app" in await terminal.run("scan team/app:v1", code=3, **reader)
-    assert "without the permission push" in await terminal.run("scan team/app:v1 --rescan", code=1, **reader)
-    assert "findings:   unknown" in await terminal.run("scan team/app:v1", code=3)
-    assert "has not finished within 0.05 s" in await terminal.run("scan team/app:v1 --wait --timeout 0.05", code=3)
+    assert "without the permission push on team/app" in await terminal.run("image scan team/app:v1", code=3, **reader)
+    assert "without the permission push" in await terminal.run("image scan team/app:v1 --rescan", code=1, **reader)
+    assert "findings:   unknown" in await terminal.run("image scan team/app:v1", code=3)
+    assert "has not finished within 0.05 s" in await terminal.run(
+        "image scan team/app:v1 --wait --timeout 0.05", code=3
+    )
 
     log = Path("scan.sarif")
-    await terminal.run(f"scan team/app:v1 --sarif {log}", code=3)
+    await terminal.run(f"image scan team/app:v1 --sarif {log}", code=3)
     assert '"executionSuccessful": false' in log.read_text()  # noqa: ASYNC240
-    await terminal.run(f"scan team/app:absent --sarif {log}", code=1)
+    await terminal.run(f"image scan team/app:absent --sarif {log}", code=1)
     assert not log.read_text()  # noqa: ASYNC240
 
 
@@ -100,7 +102,7 @@ async def test_verdicts_are_explained_and_previewed(
     assert (await terminal.json("admission check team/app:good"))["admitted"]
     assert (await terminal.run("auth can-i pull-unverified team/app", code=1)).startswith("no: ")
 
-    text = await terminal.run("promote team/app:bad --to team/web", code=1)
+    text = await terminal.run("image promote team/app:bad --to team/web", code=1)
     assert ("is blocked by AdmissionPolicy safe" in text, "whoami" in text) == (True, False)
 
     monkeypatch.setattr("node.client.api.MAX_PAGE_SIZE", 1)

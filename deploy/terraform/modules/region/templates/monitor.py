@@ -59,7 +59,7 @@ def main(region: str, parameter: str) -> None:
         return
 
     cluster = settings["cluster"]
-    status = run("meridian", "cluster", "status", "--json", check=False) or {}
+    status = run("meridian", "status", "--json", check=False) or {}
     disk = shutil.disk_usage("/var/lib/meridian")
     has_quorum = status.get("has_quorum", False)
     publish(region, cluster, {"HasQuorum": int(has_quorum), "DiskFreePercent": 100 * disk.free // disk.total})

@@ -166,7 +166,7 @@ def list_users(client: ApiClient, as_json: bool) -> None:
     _show_list(["name", "provider", "groups", "disabled", "has password", "tokens"], users, as_json)
 
 
-@user.command("set-password")
+@user.command("update")
 @click.argument("name", required=False)
 @password_stdin_option
 @pass_client
@@ -178,8 +178,8 @@ def set_password(client: ApiClient, name: str | None, password_stdin: bool) -> N
 
     \b
     Examples:
-      meridian user set-password
-      meridian user set-password bob --password-stdin < file
+      meridian user update
+      meridian user update bob --password-stdin < file
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     caller = client.call(sessions.get_identity, ApiRequest())
@@ -332,7 +332,7 @@ def rotate_robot(client: ApiClient, name: str, project: str, overlap: int, as_js
     _show_key(key, as_json)
 
 
-@robot.command("keys")
+@robot.command("show")
 @click.argument("name")
 @_project_option
 @pass_client
@@ -355,7 +355,7 @@ def list_keys(client: ApiClient, name: str, project: str, as_json: bool) -> None
 def revoke_key(client: ApiClient, name: str, key_id: str, project: str) -> None:
     """Revoke one key of the robot NAME, and the tokens issued for it.
 
-    `meridian robot keys NAME` shows each KEY_ID.
+    `meridian robot show NAME` shows each KEY_ID.
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     project, name = resolve_name(name, project)
@@ -416,7 +416,7 @@ def create_token(client: ApiClient, /, name: str, ttl: int, as_json: bool, **lim
 
     \b
     Example:
-      meridian auth token create laptop --action pull --repository 'team/**' --ttl 30d
+      meridian token create laptop --action pull --repository 'team/**' --ttl 30d
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     limits["repositories"] = tuple(parse_repositories(client, text) for text in limits["repositories"])
@@ -445,7 +445,7 @@ def revoke_token(client: ApiClient, name: str, username: str) -> None:
 
     \b
     Example:
-      meridian auth token revoke laptop
+      meridian token revoke laptop
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     client.call(keys.delete_personal_token, keys.PersonalTokenDeletion(name=name, user=username))

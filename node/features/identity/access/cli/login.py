@@ -1,4 +1,4 @@
-"""The commands `login`, `logout` and `auth whoami`, and the group `auth`."""
+"""The commands `login`, `logout` and `whoami`, and the group `auth`."""
 
 from __future__ import annotations
 
@@ -234,7 +234,7 @@ def whoami(client: ApiClient, as_json: bool) -> None:
 
     \b
     Example:
-      meridian auth whoami --server production
+      meridian whoami --server production
     """
     identity = client.call(sessions.get_identity, ApiRequest())
     source = _credential_source(client, identity.principal)
@@ -257,7 +257,7 @@ def _credential_source(client: ApiClient, principal: str) -> str:
 
 @click.group("auth")
 def auth() -> None:
-    """Manage logins and personal access tokens, and check permissions.
+    """Switch between saved logins, and check permissions.
 
     \b
     A command connects to the first of these:
@@ -349,7 +349,7 @@ def can_i(client: ApiClient, action: ActionName, repository: str, principal: str
     click.get_current_context().exit(0 if answer.allowed else 1)
 
 
-@auth.command("rotate-key")
+@click.command("rotate-key")
 @click.option("--revoke", is_flag=True, help="Refuse all tokens that earlier keys signed, which ends every session.")
 @pass_client
 def rotate_key(client: ApiClient, revoke: bool) -> None:
@@ -360,7 +360,7 @@ def rotate_key(client: ApiClient, revoke: bool) -> None:
 
     \b
     Example:
-      meridian auth rotate-key --revoke
+      meridian admin rotate-key --revoke
     """
     client.timeout = SLOW_TIMEOUT_SECONDS
     key = client.call(signing.rotate_signing_key, signing.KeyRotationRequest(revoke=revoke))

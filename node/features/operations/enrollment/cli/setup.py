@@ -85,7 +85,7 @@ def create(path: Path | None, region: str | None, address: str, name: str | None
             if config.cluster.members and (identity is None or identity.cluster_id != config.cluster.id):
                 raise click.ClickException(
                     f"{path} describes a member of cluster {config.cluster.id}, whose data is not in {config.data}. To "
-                    "get a lost member back, see `meridian cluster replace`. To start anew, remove [cluster]"
+                    "get a lost member back, see `meridian node replace`. To start anew, remove [cluster]"
                 )
             identity = NodeIdentity.load_or_create(config.data)
             config = update_file(path, settings | {"cluster.id": identity.cluster_id})
@@ -149,14 +149,14 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
     """Remove a lost member, and create a token for its replacement.
 
     The certificate of MEMBER is revoked, and its blobs are declared lost. If it is still running, first run `meridian
-    cluster remove`, which copies them. The other voters must have a quorum. The node that joins with the token takes
+    node remove`, which copies them. The other voters must have a quorum. The node that joins with the token takes
     over the member's name, region and role.
 
     Each run replaces the key that signs login tokens, so users must log in again.
 
     \b
     Example:
-      meridian cluster replace us-1
+      meridian node replace us-1
     """
     from node.features.operations.enrollment.tokens import ReplaceRequest, replace_member
 
@@ -178,7 +178,7 @@ def replace(client: ApiClient, member: str, ttl: int, as_json: bool) -> None:
 def join(*, text: str, path: Path | None, region: str | None, address: str, name: str | None, no_start: bool) -> None:
     """Join a cluster with a token, and run the node.
 
-    TOKEN is from `meridian cluster token` or `meridian cluster replace`. The node gets its certificate and settings
+    TOKEN is from `meridian cluster token` or `meridian node replace`. The node gets its certificate and settings
     from the cluster, and writes them to the data directory and the configuration file, by default ./meridian.toml. A
     removed member can join again, and keeps its blobs. If the node has joined with TOKEN already, it is only started.
 

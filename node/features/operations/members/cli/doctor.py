@@ -55,7 +55,7 @@ def doctor(client: ApiClient, as_json: bool) -> None:
     on each machine, as the user that runs the node. If the node is stopped, it checks the connections from this
     machine.
 
-    `meridian cluster status` shows the members, and lists the commands that have more details.
+    `meridian status` shows the members, and lists the commands that have more details.
 
     Exits with code 1 if there is an error. Warnings and hints do not change the exit code.
 

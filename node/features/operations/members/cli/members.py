@@ -15,7 +15,15 @@ from node.features.operations.members.upgrade import get_cluster_version
 from node.schemas.api import ApiRequest
 
 
-@click.command("update")
+@click.group("node")
+def node() -> None:
+    """List, change, remove and replace the members of the cluster.
+
+    To add a member, run `meridian cluster token`.
+    """
+
+
+@node.command("update")
 @click.argument("member")
 @click.option(
     "--address",
@@ -48,9 +56,9 @@ def update(
 
     \b
     Examples:
-      meridian cluster update sa-1 --role voter
-      meridian cluster update us-1 --address 10.1.0.7:5200
-      meridian cluster update sa-1 --no-lease
+      meridian node update sa-1 --role voter
+      meridian node update us-1 --address 10.1.0.7:5200
+      meridian node update sa-1 --no-lease
     """
     if address is None and role is None and lease is None:
         raise click.UsageError("nothing to change: give --role, --address, --lease or --no-lease")
@@ -83,7 +91,7 @@ def move_leader(client: ApiClient, member: str, as_json: bool) -> None:
 
     \b
     Example:
-      meridian cluster move-leader us-1
+      meridian admin move-leader us-1
     """
 
     client.timeout = SLOW_TIMEOUT_SECONDS

@@ -1,4 +1,4 @@
-"""The `meridian node` commands, which inspect one node."""
+"""The `meridian admin` commands that inspect one node."""
 
 from __future__ import annotations
 
@@ -19,15 +19,7 @@ from node.schemas.api import ApiRequest
 from node.schemas.status import NodeStatus
 
 
-@click.group("node")
-def node() -> None:
-    """Show the readiness or the state hash of one node.
-
-    For the health of the whole cluster, start with `meridian cluster status`.
-    """
-
-
-@node.command("hash")
+@click.command("hash")
 @config_option
 @json_option
 def hash_state(path: Path | None, as_json: bool) -> None:
@@ -38,7 +30,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
 
     \b
     Example:
-      meridian node hash --config meridian.toml
+      meridian admin hash --config meridian.toml
     """
     from consensus.state.view import StateReader
 
@@ -54,7 +46,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
         click.echo(f"{applied} {digest}")
 
 
-@node.command("status")
+@click.command("node-status")
 @pass_client
 @json_option
 def status(client: ApiClient, as_json: bool) -> None:
@@ -65,8 +57,8 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Examples:
-      meridian node status --config meridian.toml
-      meridian node status --server 127.0.0.1:5102
+      meridian admin node-status --config meridian.toml
+      meridian admin node-status --server 127.0.0.1:5102
     """
     from node.features.operations.members.api import get_status
 

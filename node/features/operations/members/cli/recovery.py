@@ -54,7 +54,7 @@ def rejoin(path: Path | None, yes: bool) -> None:
 
     \b
     Example:
-      meridian cluster rejoin --config /etc/meridian/meridian.toml
+      meridian admin rejoin --config /etc/meridian/meridian.toml
     """
     from node.metadata import offline
 
@@ -70,7 +70,7 @@ def rejoin(path: Path | None, yes: bool) -> None:
         source = max((config.data / "previous").glob("*/alarm")).parent
         click.echo("The cluster may lack writes that this member had. List and replay them with:")
         config_argument = f" --config {path}" if path else ""
-        click.echo(f"  meridian cluster salvage{config_argument} --from-dir {source}")
+        click.echo(f"  meridian admin salvage{config_argument} --from-dir {source}")
 
 
 @click.command("adopt-store")
@@ -80,12 +80,12 @@ def adopt_store(path: Path | None, yes: bool) -> None:
     """Let this node use a blob store of a cluster that is gone.
 
     Use this only if the node has refused its store, and the volumes of the store's cluster are lost. That cluster's
-    images do not come back. Their blobs are kept until you run `meridian cluster gc unknown --delete`. The node may be
+    images do not come back. Their blobs are kept until you run `meridian admin gc unknown --delete`. The node may be
     running.
 
     \b
     Example:
-      meridian cluster adopt-store --config /etc/meridian/meridian.toml
+      meridian admin adopt-store --config /etc/meridian/meridian.toml
     """
 
     config = load(find_config(path), environment())
@@ -94,7 +94,7 @@ def adopt_store(path: Path | None, yes: bool) -> None:
     if not yes:
         click.confirm("Two clusters on one store delete each other's blobs. Is the other cluster gone?", abort=True)
     atomic_file.put(config.data / ADOPT_STORE_FILE, b"")
-    click.echo(f"{config.node.name} may now use its store; `meridian cluster gc unknown` shows the old blobs")
+    click.echo(f"{config.node.name} may now use its store; `meridian admin gc unknown` shows the old blobs")
 
 
 @click.command("clear-alarm")
@@ -105,11 +105,11 @@ def clear_alarm(path: Path | None, yes: bool) -> None:
 
     Use this after you have moved the data directory of a stopped node to another disk, which the node cannot tell from
     a restored copy. If the data is older than what the node had when it last ran, the cluster can lose acknowledged
-    writes. `meridian cluster rejoin` is always safe.
+    writes. `meridian admin rejoin` is always safe.
 
     \b
     Example:
-      meridian cluster clear-alarm --config /etc/meridian/meridian.toml
+      meridian admin clear-alarm --config /etc/meridian/meridian.toml
     """
     from node.metadata import offline
 
@@ -160,7 +160,7 @@ def recover(path: Path | None, forget_bootstrap: bool, yes: bool) -> None:
 
     click.echo(f"{config.node.name} is now the only member of a new cluster. Start it, then:")
     if config.cluster.ca_key:
-        click.echo("  meridian cluster rejoin    on each of the other nodes lets it join again")
+        click.echo("  meridian admin rejoin    on each of the other nodes lets it join again")
     else:
         click.echo("  meridian cluster token     adds members again")
     click.echo("  meridian cluster blobs     after that, lists the images whose layers only the lost members had")

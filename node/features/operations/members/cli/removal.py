@@ -1,4 +1,4 @@
-"""The `meridian cluster remove` command."""
+"""The `meridian node remove` command."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def remove(client: ApiClient, *, member: str, force: bool, cancel: bool, forget_
 
     \b
     Examples:
-      meridian cluster remove sa-1
-      meridian cluster remove eu-1 --force
+      meridian node remove sa-1
+      meridian node remove eu-1 --force
     """
 
     if force and cancel:
@@ -108,5 +108,5 @@ def _describe_delay(state: removal.Removal, server: str) -> str:
         )
     return (
         f"the node at {server} is unavailable, so the removal of {state.member} cannot be confirmed. "
-        "Run `meridian cluster status` on another member"
+        "Run `meridian status` on another member"
     )

@@ -1,4 +1,4 @@
-"""The `meridian cluster status` command."""
+"""The `meridian status` command."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ For details:
   problems and their fixes        meridian doctor
   blobs and images at risk        meridian cluster blobs
   read leases and delayed writes  meridian cluster leases
-  transfers and lag               meridian replication status --all
+  transfers and lag               meridian region transfers --all
   the health that DNS sees        meridian region list
-  the readiness of one node       meridian node status"""
+  the readiness of one node       meridian admin node-status"""
 _GUIDE = "docs/how-to/troubleshoot.md"
 _ETCD_GUIDE = "docs/how-to/run-on-etcd.md#troubleshoot"
 
@@ -47,7 +47,7 @@ def status(client: ApiClient, as_json: bool) -> None:
 
     \b
     Example:
-      meridian cluster status
+      meridian status
     """
 
     client.timeout = SLOW_TIMEOUT_SECONDS
@@ -125,7 +125,7 @@ def _problem_lines(result: ClusterStatus) -> Iterator[str]:
     if result.engine_problem and all(member.reason != result.engine_problem for member in result.members):
         yield f"{result.reported_by}: {result.engine_problem}"
     if result.engine == "migrating":
-        yield "a migration to etcd is in progress: see `meridian cluster migrate --status`"
+        yield "a migration to etcd is in progress: see `meridian admin migrate --status`"
 
     for region in result.drained_regions:
         yield f"region {region} is drained: end that with `meridian region undrain {region}`"

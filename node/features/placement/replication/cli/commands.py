@@ -79,11 +79,6 @@ def complete_regions(ctx: click.Context, param: click.Parameter, incomplete: str
     return [CompletionItem(f"{prefix}{comma}{name}") for name in sorted(names) if name and name.startswith(last)]
 
 
-_region_option = click.option(
-    "--region", metavar="NAME", shell_complete=complete_regions, help="Show only this region or member."
-)
-
-
 @click.group("replication", commands=[policy])
 def replication() -> None:
     """Monitor and manage replication between regions.
@@ -92,13 +87,14 @@ def replication() -> None:
     """
 
 
-@replication.command("status")
+@click.command("transfers")
 @pass_client
 @click.option("--all", "all_members", is_flag=True, help="Show all members instead of only the node that responds.")
-@_region_option
+@click.option("--region", metavar="NAME", shell_complete=complete_regions, help="Show only this region or member.")
+@click.option("--watch", is_flag=True, help="Follow the transfers of all members, or of --region, until Ctrl-C.")
 @json_option
-def status(client: ApiClient, all_members: bool, region: str | None, as_json: bool) -> None:
-    """Show in-flight fetches, lag and failures.
+def show_transfers(client: ApiClient, all_members: bool, region: str | None, watch: bool, as_json: bool) -> None:
+    """Show the transfers between regions, with their lag and failures.
 
     Totals count from the start of each member's replicator.
 
@@ -107,10 +103,16 @@ def status(client: ApiClient, all_members: bool, region: str | None, as_json: bo
 
     \b
     Examples:
-      meridian replication status
-      meridian replication status --all
-      meridian replication status --region us --json
+      meridian region transfers
+      meridian region transfers --all
+      meridian region transfers --region us --watch
     """
+    if watch and as_json:
+        raise click.UsageError("--watch cannot be combined with --json")
+    if watch:
+        _watch(client, region)
+        return
+
     statuses = _get_statuses(client, all_members=all_members, region=region)
     if as_json:
         show_json(MemberStatuses(members=tuple(statuses)))
@@ -120,20 +122,8 @@ def status(client: ApiClient, all_members: bool, region: str | None, as_json: bo
     click.get_current_context().exit(0 if all_respond else NOT_READY)
 
 
-@replication.command("watch")
-@pass_client
-@_region_option
-def watch(client: ApiClient, region: str | None) -> None:
-    """Watch blob transfers live.
-
-    Shows all members, or those selected by --region, until you press Ctrl-C. Prints plain lines instead of progress
-    bars if the output is not a terminal.
-
-    \b
-    Examples:
-      meridian replication watch
-      meridian replication watch --region us
-    """
+def _watch(client: ApiClient, region: str | None) -> None:
+    """Show progress bars until Ctrl-C, or plain lines if the output is not a terminal."""
     from rich.console import Console
     from rich.live import Live
 
@@ -180,7 +170,7 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
         click.echo(f"the log also lists store {store}, which belongs to no reachable member")
 
 
-@replication.command("wait")
+@click.command("replicate")
 @click.argument("image", metavar="REF")
 @pass_client
 @click.option(
@@ -200,7 +190,7 @@ def explain(client: ApiClient, digest: str, as_json: bool) -> None:
 @click.option("--no-fetch", is_flag=True, help="Only wait. Do not trigger fetches of the missing blobs.")
 @click.option("--all-platforms", is_flag=True, help="Include the platforms that a region's rules do not select.")
 @json_option
-def wait(
+def replicate(
     client: ApiClient,
     *,
     image: str,
@@ -210,7 +200,7 @@ def wait(
     all_platforms: bool,
     as_json: bool,
 ) -> None:
-    """Wait until an image is fully replicated.
+    """Copy an image to other regions, and wait until they have all of it.
 
     REF is REPOSITORY:TAG or REPOSITORY@DIGEST. For an image index, all child images are included, unless the
     replication rules of a region select only some of its platforms. The regions start fetching their missing blobs,
@@ -222,8 +212,8 @@ def wait(
 
     \b
     Examples:
-      meridian replication wait team/app:1.0
-      meridian replication wait team/app:1.0 --region us,ap --timeout 5m
+      meridian image replicate team/app:1.0
+      meridian image replicate team/app:1.0 --region us,ap --timeout 5m
     """
     deadline = clock.monotonic() + timeout
     repository, reference = parse_image(client, image)

@@ -1,4 +1,4 @@
-"""The polling loop of `meridian replication wait`, which waits until members have all blobs of an image."""
+"""The polling loop of `meridian image replicate`, which waits until members have all blobs of an image."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ async def test_mentioning_a_digest_does_not_import_its_content(terminal: Termina
     assert failed == ["hostile/sparse-blobs:v1", "hostile/sparse-manifest:v1"]
 
     await terminal.log_in(await terminal.node.robot("importer", "admin"))
-    assert (await terminal.json("import oci:layout"))["verified_tags"] == 5
+    assert (await terminal.json("image import oci:layout"))["verified_tags"] == 5
 
     client = terminal.node.admin.node.client
     blob = digest_of(PRIVATE.blobs[-1])
@@ -93,9 +93,9 @@ async def test_unrecorded_entries_get_no_content_of_other_repositories(
         (layout / "meridian-contents.json").write_text(json.dumps(record))
 
     await terminal.log_in(await terminal.node.robot("importer", "admin"))
-    report = await terminal.json(f"import oci:{layout}", code=1)
+    report = await terminal.json(f"image import oci:{layout}", code=1)
     assert {failure["name"] for failure in report["failures"]} == hostile.keys()
     assert report["verified_tags"] == len(honest)
 
-    await terminal.run(f"import oci:{layout} --repository hostile/blobs --tag v1", code=1)
-    await terminal.run(f"import oci:{layout} --repository hostile/blobs --trust-lists")
+    await terminal.run(f"image import oci:{layout} --repository hostile/blobs --tag v1", code=1)
+    await terminal.run(f"image import oci:{layout} --repository hostile/blobs --trust-lists")

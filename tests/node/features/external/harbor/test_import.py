@@ -1,4 +1,4 @@
-"""`meridian import --from harbor`, between an imitation of Harbor and a node with authentication."""
+"""`meridian image import --from harbor`, between an imitation of Harbor and a node with authentication."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_neither_a_dry_run_nor_a_copy_counts_as_a_pull(terminal: Terminal,
     harbor.attach("team/app", index, signature)
     harbor.push("team/app")
 
-    plain_import = f"import {harbor.url} --source-username {USERNAME} --repository team/app"
+    plain_import = f"image import {harbor.url} --source-username {USERNAME} --repository team/app"
     await terminal.run(f"{plain_import} --dry-run")
     await terminal.run(plain_import)
     assert harbor.pull_times() == {}
@@ -550,14 +550,14 @@ async def test_members_of_identity_providers(terminal: Terminal, harbor: FakeHar
 async def test_wrong_options_and_logins(terminal: Terminal, harbor: FakeHarbor) -> None:
     assert "--map-project" in await terminal.run(command(harbor, "--prefix old"), code=2)
     assert "two projects" in await terminal.run(command(harbor, "--map-project team"), code=2)
-    assert "need --from harbor" in await terminal.run(f"import {harbor.url} --map-project a=b", code=2)
+    assert "need --from harbor" in await terminal.run(f"image import {harbor.url} --map-project a=b", code=2)
     assert "cannot write" in await terminal.run(command(harbor, "--resources-file absent/x.yaml"), code=1)
     assert "refused the login" in await terminal.run(command(harbor), code=1, MERIDIAN_SOURCE_PASSWORD="wrong")
 
 
 async def test_another_registry_is_reported_as_not_being_harbor(terminal: Terminal, harbor: FakeHarbor) -> None:
     with imitation(Profile()) as registry:
-        other = f"import {registry.url} --from harbor --source-username {servers.USERNAME}"
+        other = f"image import {registry.url} --from harbor --source-username {servers.USERNAME}"
         output = await terminal.run(other, code=1, MERIDIAN_SOURCE_PASSWORD=servers.PASSWORD)
     assert "does not seem to be Harbor" in output
 

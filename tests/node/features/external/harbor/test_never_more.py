@@ -127,7 +127,7 @@ async def test_retention_and_immutability(terminal: Terminal, seed: int) -> None
     async with fake_harbor() as harbor:
         project = harbor.project("team")
         contents = {name: fill(harbor, rng, f"team/{name}") for name in (*REPOSITORIES, NEW_REPOSITORY)}
-        command = f"import {harbor.url} --from harbor --source-username {USERNAME}"
+        command = f"image import {harbor.url} --from harbor --source-username {USERNAME}"
         await terminal.run(command, MERIDIAN_SOURCE_PASSWORD=PASSWORD)
 
     # NEW_REPOSITORY stands for one that is pushed after the project has been created.

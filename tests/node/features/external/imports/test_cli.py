@@ -1,4 +1,4 @@
-"""`meridian import` and `meridian image export`, between real distribution and a node with authentication."""
+"""`meridian image import` and `meridian image export`, between real distribution and a node with authentication."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def command(terminal: Terminal, proxy: FaultyProxy, monkeypatch: pytest.Mo
     await terminal.log_in(await terminal.node.robot("importer", "writer"))
     monkeypatch.setenv("MERIDIAN_SOURCE_PASSWORD", PASSWORD)
     monkeypatch.setattr(copy, "MAX_BACKOFF_SECONDS", 0.01)
-    return f"import {proxy.address} --source-username {USERNAME}"
+    return f"image import {proxy.address} --source-username {USERNAME}"
 
 
 async def tags(terminal: Terminal, repository: str) -> dict[str, str]:
@@ -158,11 +158,11 @@ async def test_clear_errors(terminal: Terminal, command: str, proxy: FaultyProxy
     wrong = {"MERIDIAN_USERNAME": "nobody", "MERIDIAN_PASSWORD": "wrong"}
     assert f"{terminal.url} returned 401" in await terminal.run(command, "", 1, **wrong)
     assert "no image matches" in await terminal.run(f"{command} --tag none", code=1)
-    assert "cannot read index.json" in await terminal.run("import oci:absent", code=1)
+    assert "cannot read index.json" in await terminal.run("image import oci:absent", code=1)
     for arguments in ("--prefix Old", "--repository 'a b'", "--tag ''", "--source-username ''"):
         await terminal.run(f"{command} {arguments}", code=2)
-    assert "without a path" in await terminal.run("import example.com/team", code=2)
-    assert "without TLS" in await terminal.run("import http://example.com --source-username me", code=2)
+    assert "without a path" in await terminal.run("image import example.com/team", code=2)
+    assert "without TLS" in await terminal.run("image import http://example.com --source-username me", code=2)
     proxy.fault, proxy.only = "401", "_catalog"
     assert "name each repository with --repository" in await terminal.run(command, code=1)
     await terminal.log_in(await terminal.node.robot("reader", "reader"))
@@ -178,7 +178,7 @@ async def test_export_and_import_of_a_layout(terminal: Terminal, command: str, t
     assert "neither empty nor an OCI layout" in await terminal.run("image export . --dry-run", code=1)
     assert "file/layout cannot be read: Not a directory" in await terminal.run("image export file/layout", code=1)
     assert (await terminal.json("image export layout"))["verified_tags"] == 4
-    assert (await terminal.json("import oci:layout --prefix copy"))["verified_manifests"] == 6
+    assert (await terminal.json("image import oci:layout --prefix copy"))["verified_manifests"] == 6
     assert await tags(terminal, "copy/docker.io/team/web") == await tags(terminal, "docker.io/team/web")
 
 

@@ -198,7 +198,7 @@ async def test_maintainer_uses_the_commands(terminal: Terminal) -> None:
 
     assert "team/deploy" in await terminal.run("webhook list --project team")
     assert "allowed_networks_for_projects" in await terminal.run("webhook test deploy --project team", code=1)
-    assert "webhook.test" in await terminal.run("webhook deliveries team/deploy")
+    assert "webhook.test" in await terminal.run("webhook history team/deploy")
     assert (await terminal.json("webhook replay deploy --project team --after latest"))["pending"] == 0
     assert "would remove 1 tag" in await terminal.run("retention preview --project team")
     run = await terminal.json("retention run --project team")

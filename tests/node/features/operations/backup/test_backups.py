@@ -42,8 +42,8 @@ from consensus.state.view import StateReader
 from consensus.system import clock
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.loaded import KIND_CATALOG
+from node.features.operations.backup import cli
 from node.features.operations.backup.archive import STATES, BackupArchive, open_archive
-from node.features.operations.backup.cli import backup
 from node.features.operations.backup.create import CreatedBackup, create_backup
 from node.features.operations.backup.prune import prune_backups
 from node.features.operations.backup.restore import RestoredBackup, choose_backup, restore_backup
@@ -348,7 +348,7 @@ async def test_unsuitable_destinations_are_refused(registry: Registry) -> None:
     await refused("backup", "", "is encrypted")
     await refused("backup", "other", "is wrong")
     header.write_text('{"format": 1}')
-    await refused("backup", "", "too old .* `meridian import")
+    await refused("backup", "", "too old .* `meridian image import")
     header.write_text('{"format": 2}')
     await refused("backup", "passphrase", "is not encrypted")
     header.write_text('{"format": 3}')
@@ -417,8 +417,8 @@ async def test_pruning_keeps_files_that_no_listed_backup_accounts_for(registry: 
 
 async def test_clean_command_deletes_unneeded_files_only_when_confirmed(registry: Registry) -> None:
     async def clean(*options: str) -> str:
-        arguments = ["clean", str(registry.root / "backup"), "--json", *options]
-        return (await asyncio.to_thread(CliRunner().invoke, backup, arguments)).output
+        arguments = [str(registry.root / "backup"), "--json", *options]
+        return (await asyncio.to_thread(CliRunner().invoke, cli.clean, arguments)).output
 
     registry.push("v1")
     await registry.create()

@@ -1,4 +1,4 @@
-"""The decisions that members and `cluster check` derive from the members' hashes."""
+"""The decisions that members and `admin check` derive from the members' hashes."""
 
 from __future__ import annotations
 

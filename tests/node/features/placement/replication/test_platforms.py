@@ -17,7 +17,7 @@ from consensus.model.policy import DurabilityRule, ReplicationPolicy, Replicatio
 from consensus.state.view import ReadTxn
 from node.cluster.candidates import recipients
 from node.errors import TooLarge
-from node.features.placement.replication.cli.commands import wait
+from node.features.placement.replication.cli.commands import replicate
 from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.status import ReplicationStatus
 from replication.reports import MemberReport
@@ -237,7 +237,7 @@ async def test_wait_counts_only_the_blobs_of_the_selected_platforms(api: Managed
     await api.apply(rule("linux/amd64"))
 
     image = await ReplicationStatus(api.services).image(RepositoryName("team/app"), Tag("v1"))
-    output = command_output(wait, image, "--no-fetch")
+    output = command_output(replicate, image, "--no-fetch")
     assert "complete for linux/amd64, 2 blobs present" in output
     assert "is complete for linux/amd64: 2 blobs, 9 " in output
 
@@ -249,5 +249,5 @@ async def test_commands_point_out_an_index_without_the_platform(api: ManagedNode
     explanation = await service.explain(RepositoryName("team/app"), Tag("v1"))
 
     hint = "eu: no rule requires this index, because it has no image for linux/s390x"
-    assert hint in command_output(wait, image, "--no-fetch", "--timeout", "1ms")
+    assert hint in command_output(replicate, image, "--no-fetch", "--timeout", "1ms")
     assert hint in command_output(explain, explanation)

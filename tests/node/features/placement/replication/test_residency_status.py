@@ -1,4 +1,4 @@
-"""The progress that `meridian replication wait` polls must not rest on outdated residency rules."""
+"""The progress that `meridian image replicate` polls must not rest on outdated residency rules."""
 
 from __future__ import annotations
 

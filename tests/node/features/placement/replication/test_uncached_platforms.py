@@ -13,7 +13,7 @@ from click.testing import CliRunner
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
 from node.cluster.inventory_db import Inventory
-from node.features.placement.replication.cli.commands import wait
+from node.features.placement.replication.cli.commands import replicate
 from node.features.placement.replication.cli.policy import explain
 from node.features.placement.replication.replicated import ReplicatedImageTracker
 from node.features.placement.replication.status import ReplicationStatus
@@ -60,7 +60,7 @@ async def uncached(api: ManagedNode, index: bytes) -> list[str]:
 
 async def test_commands_and_console_name_the_platforms_that_are_not_cached(api: ManagedNode) -> None:
     service = ReplicationStatus(api.services)
-    for command, method in (wait, service.image), (explain, service.explain):
+    for command, method in (replicate, service.image), (explain, service.explain):
         client = Mock(call=Mock(return_value=await method(RepositoryName("team/app"), Tag("v1"))))
         with patch("node.client.connection.connect", return_value=client):
             output = CliRunner().invoke(command, ["team/app:v1"], catch_exceptions=False).output
@@ -89,7 +89,7 @@ async def test_wait_fails_if_a_required_platform_is_not_cached(
     client = Mock(call=Mock(return_value=status))
 
     with patch("node.client.connection.connect", return_value=client):
-        result = CliRunner().invoke(wait, ["team/app:v1", *options], catch_exceptions=False)
+        result = CliRunner().invoke(replicate, ["team/app:v1", *options], catch_exceptions=False)
 
     assert result.exit_code == (1 if missing else 0)
     assert (f"no region has cached {missing} of this index" in result.output) == bool(missing)

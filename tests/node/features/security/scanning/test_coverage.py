@@ -75,12 +75,12 @@ async def test_an_empty_search_is_clean_only_without_gaps(terminal: Terminal, no
 
     await import_records(node.api, record("GHSA-abcd", "Maven"))
     assert "not_matched" in reasons(await node.api.get("/scans/team/app", reference="v1"))
-    await terminal.run("scan team/app:v1 --require-coverage", code=3)
+    await terminal.run("image scan team/app:v1 --require-coverage", code=3)
 
     await match_all(node.api)
     assert "No scanned image matches" in await terminal.run("image search ghsa-ABCD")
     assert "no loaded feed knows the id CVE-2024-1" in await terminal.run("image search CVE-2024-1", code=3)
-    assert "findings:   none" in await terminal.run("scan team/app:v1 --require-coverage")
+    assert "findings:   none" in await terminal.run("image scan team/app:v1 --require-coverage")
 
 
 async def test_third_party_software_is_refused_only_on_request(terminal: Terminal, node: ScanningNode) -> None:
@@ -94,9 +94,9 @@ async def test_third_party_software_is_refused_only_on_request(terminal: Termina
     report = await node.api.get("/scans/team/app", reference="v1")
     assert [gap["reason"] for gap in report["gaps"]] == ["third_party", "third_party"]
     await terminal.run("admission check team/app:v1")
-    await terminal.run("scan team/app:v1 --require-coverage", code=1)
-    assert "third-party software" in await terminal.run("scan team/app:v1 --sarif -")
-    assert "--fail-on ignores the content" in await terminal.run("scan team/app:v1 --json --fail-on critical")
+    await terminal.run("image scan team/app:v1 --require-coverage", code=1)
+    assert "third-party software" in await terminal.run("image scan team/app:v1 --sarif -")
+    assert "--fail-on ignores the content" in await terminal.run("image scan team/app:v1 --json --fail-on critical")
 
     policy["vulnerabilities"] = {"third_party": "deny", "not_covered": "allow"}
     await node.api.apply(document("AdmissionPolicy", "default", policy))
@@ -208,11 +208,11 @@ async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Termin
     await match_all(node.api)
     await node.api.apply(document("AdmissionPolicy", "safe", {"repositories": ["team/**"], "vulnerabilities": {}}))
 
-    report = await terminal.json("scan team/app:v1")
+    report = await terminal.json("image scan team/app:v1")
     assert (reasons(report), report["not_covered"]) == ({"stale_feed PyPI"}, [])
-    assert "--fail-on may miss findings" in await terminal.run("scan team/app:v1 --fail-on high")
+    assert "--fail-on may miss findings" in await terminal.run("image scan team/app:v1 --fail-on high")
     for command, code in (
-        ("scan team/app:v1 --require-coverage", 1),
+        ("image scan team/app:v1 --require-coverage", 1),
         ("image search CVE-2024-1", 3),
         ("advisories status", 0),
         ("admission check team/app:v1", 0),
@@ -225,7 +225,7 @@ async def test_stale_advisories_are_visible_but_refuse_no_image(terminal: Termin
         await until(lambda: next(iter(STALE_ECOSYSTEMS.collector.collect())).samples[0].value == 2)
 
     await node.api.apply(document("ScanPolicy", "default", {"max_advisory_age_seconds": 1000 * DAY_SECONDS}))
-    await terminal.run("scan team/app:v1 --require-coverage")
+    await terminal.run("image scan team/app:v1 --require-coverage")
 
 
 async def test_only_its_own_past_records_make_an_ecosystem_fresh(node: ScanningNode) -> None:

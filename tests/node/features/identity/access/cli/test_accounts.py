@@ -39,7 +39,7 @@ async def test_robot_is_created_rotated_and_deleted_with_its_binding(admin: Term
     assert (await admin.run("robot list")).splitlines()[1].split()[:2] == ["ci", "team/**"]
 
     second = await admin.json("robot rotate ci")
-    assert [each["id"] for each in await admin.json("robot keys ci")] == [first["id"], second["id"]]
+    assert [each["id"] for each in await admin.json("robot show ci")] == [first["id"], second["id"]]
     assert await is_accepted(admin, first)
     await admin.run(f"robot revoke ci {first['id']}")
     assert [await is_accepted(admin, each) for each in (first, second)] == [False, True]
@@ -56,16 +56,16 @@ async def test_robot_has_address_ranges_and_shows_its_last_use(admin: Terminal) 
     assert [await is_accepted(admin, key) for key in (far, near)] == [False, True]
 
     async def last_used(name: str) -> Any:
-        return (await admin.json(f"robot keys {name}"))[0]["last_used"]
+        return (await admin.json(f"robot show {name}"))[0]["last_used"]
 
     await until(lambda: last_used("near"))
     assert await last_used("far") is None
-    assert "LAST USED" in await admin.run("robot keys near")
+    assert "LAST USED" in await admin.run("robot show near")
 
 
 async def test_lifetime_of_a_token_is_limited(admin: Terminal) -> None:
-    assert "between 1s and 366d" in await admin.run("auth token create laptop --ttl 367d", code=2)
-    await admin.run("auth token create laptop --ttl 366d")
+    assert "between 1s and 366d" in await admin.run("token create laptop --ttl 367d", code=2)
+    await admin.run("token create laptop --ttl 366d")
 
 
 async def test_failed_creation_leaves_nothing_behind(admin: Terminal, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -105,9 +105,9 @@ async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -
     await admin.run("user create bob --role reader", f"{old}\n{old}\n")
     assert [each["name"] for each in await admin.json("user list")] == ["bob", "root"]
     await admin.log_in(("bob", old), "--name bob")
-    await admin.run("user set-password --password-stdin", f"{new}\nwrong\n", code=1)
-    await admin.run("user set-password root --password-stdin", f"{new}\n{old}\n", code=1)
-    await admin.run("user set-password --password-stdin", f"{new}\n{old}\n")
+    await admin.run("user update --password-stdin", f"{new}\nwrong\n", code=1)
+    await admin.run("user update root --password-stdin", f"{new}\n{old}\n", code=1)
+    await admin.run("user update --password-stdin", f"{new}\n{old}\n")
     assert await admin.principal() == "user:bob"
     assert await is_accepted(admin, {"username": "bob", "secret": new})
 
@@ -115,19 +115,19 @@ async def test_user_changes_their_own_password_and_is_deleted(admin: Terminal) -
     assert "cannot delete yourself" in await admin.run(f"user delete root {root}", code=1)
     assert await admin.run(f"user delete bob {root}") == "user:bob deleted\n"
     assert "user-bob" not in await admin.run(f"get RoleBinding {root}")
-    await admin.run("auth whoami", code=1)
+    await admin.run("whoami", code=1)
 
 
 async def test_personal_token_has_its_limits_until_it_is_revoked(admin: Terminal) -> None:
-    key = await admin.json("auth token create laptop --action pull --repository team/**")
+    key = await admin.json("token create laptop --action pull --repository team/**")
     variables = {"MERIDIAN_USERNAME": key["username"], "MERIDIAN_PASSWORD": key["secret"]}
     for question, code in (("pull team/app", 0), ("push team/app", 1), ("pull other", 1)):
         await admin.run(f"auth can-i {question}", "", code, **variables)
-    assert "outside the limits of the token laptop" in await admin.run("auth rotate-key", "", 1, **variables)
-    assert (await admin.run("auth token list --user root")).splitlines()[1].split()[-2:] == ["pull", "team/**"]
-    await admin.run("auth token revoke laptop")
-    assert (await admin.json("auth token list"), await is_accepted(admin, key)) == ([], False)
-    assert "--action pull" in await admin.run("auth token create pusher --action push")
+    assert "outside the limits of the token laptop" in await admin.run("admin rotate-key", "", 1, **variables)
+    assert (await admin.run("token list --user root")).splitlines()[1].split()[-2:] == ["pull", "team/**"]
+    await admin.run("token revoke laptop")
+    assert (await admin.json("token list"), await is_accepted(admin, key)) == ([], False)
+    assert "--action pull" in await admin.run("token create pusher --action push")
 
 
 async def test_deny_rule_that_can_lock_out_administrators_causes_a_warning(admin: Terminal) -> None:

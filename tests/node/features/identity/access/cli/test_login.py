@@ -37,7 +37,7 @@ async def add_provider(terminal: Terminal, issuer: FakeIssuer, name: str = "corp
 
 async def test_login_saves_tokens_privately_and_logout_revokes_them(terminal: Terminal) -> None:
     name, password = await terminal.node.user("alice", "reader")
-    assert f"Run `meridian login {terminal.url}`" in await terminal.run(f"auth whoami --server {terminal.url}", code=1)
+    assert f"Run `meridian login {terminal.url}`" in await terminal.run(f"whoami --server {terminal.url}", code=1)
     assert "password is wrong" in await terminal.run(f"login {terminal.url}", "alice\nwrong\n", code=1)
     assert not read_logins().logins
 
@@ -46,12 +46,12 @@ async def test_login_saves_tokens_privately_and_logout_revokes_them(terminal: Te
     saved = logins_file().read_text()
     assert password not in saved
     assert (logins_file().stat().st_mode & 0o777, logins_file().parent.stat().st_mode & 0o777) == (0o600, 0o700)
-    assert "See `meridian auth whoami`" in await terminal.run("auth rotate-key", code=1)
+    assert "See `meridian whoami`" in await terminal.run("admin rotate-key", code=1)
 
     await terminal.run("logout")
     assert await terminal.json("auth list") == []
     logins_file().write_text(saved)
-    assert "the session has ended. Run `meridian login 127.0.0.1:" in await terminal.run("auth whoami", code=1)
+    assert "the session has ended. Run `meridian login 127.0.0.1:" in await terminal.run("whoami", code=1)
     assert await terminal.run("logout") == f"logged out of {terminal.url}\n"
 
 
@@ -63,16 +63,14 @@ async def test_server_and_credentials_follow_the_documented_order(terminal: Term
     assert await terminal.principal("--server second", MERIDIAN_SERVER="first") == "robot:ci"
     username, password = await terminal.node.user("bob")
     assert await terminal.principal(MERIDIAN_USERNAME=username, MERIDIAN_PASSWORD=password) == "user:bob"
-    assert "$MERIDIAN_USERNAME" in await terminal.run(
-        "auth whoami", MERIDIAN_USERNAME=username, MERIDIAN_PASSWORD=password
-    )
-    assert (await terminal.json("auth whoami"))["credentials"] == "saved login second"
+    assert "$MERIDIAN_USERNAME" in await terminal.run("whoami", MERIDIAN_USERNAME=username, MERIDIAN_PASSWORD=password)
+    assert (await terminal.json("whoami"))["credentials"] == "saved login second"
 
     await terminal.run("auth switch first")
     assert await terminal.principal(f"--server {terminal.url}") == "user:alice"
     assert [each["current"] for each in await terminal.json("auth list")] == [True, False]
     await asyncio.to_thread(Path("meridian.toml").write_text, '[listen]\naddress = "127.0.0.1:9"\n')
-    assert "127.0.0.1:9: request failed" in await terminal.run("auth whoami", code=1)
+    assert "127.0.0.1:9: request failed" in await terminal.run("whoami", code=1)
     assert "use http://127.0.0.1:9 without this login" in await terminal.run("auth switch second")
     await terminal.run("logout")
     assert read_logins().current == ""
@@ -85,13 +83,13 @@ async def test_logout_everywhere_ends_the_other_sessions(terminal: Terminal) -> 
     await terminal.run("logout a")
     assert await terminal.principal() == "user:alice"
     await terminal.run("logout b --everywhere")
-    assert "revoked" in await terminal.run("auth whoami", code=1)
+    assert "revoked" in await terminal.run("whoami", code=1)
 
 
 async def test_token_is_renewed_when_its_key_is_revoked(terminal: Terminal) -> None:
     await terminal.log_in(await terminal.node.robot("ci", "admin"))
     (before,) = read_logins().logins
-    await terminal.run("auth rotate-key --revoke")
+    await terminal.run("admin rotate-key --revoke")
     assert read_logins().logins == [before]
     assert await terminal.principal() == "robot:ci"
     assert read_logins().logins[0].access_token != before.access_token
@@ -116,7 +114,7 @@ async def test_credentials_are_not_sent_to_other_machines_without_tls(terminal: 
     username, password = await terminal.node.user("alice")
     remote = terminal.url.replace("127.0.0.1", "0.0.0.0")  # This is not a loopback address, but it reaches the node.
     variables = {"MERIDIAN_SERVER": remote, "MERIDIAN_USERNAME": username, "MERIDIAN_PASSWORD": password}
-    for command in ("auth whoami", "login", "user create bob"):
+    for command in ("whoami", "login", "user create bob"):
         assert "without TLS" in await terminal.run(command, "", 2, **variables)
     assert not terminal.node.audited
     assert await terminal.principal(**variables, MERIDIAN_ALLOW_PLAINTEXT="1") == "user:alice"
@@ -132,7 +130,7 @@ def test_only_loopback_hosts_default_to_plain_http() -> None:
 async def test_ca_implies_https(terminal: Terminal, tmp_path: Path) -> None:
     host = terminal.url.removeprefix("http://")
     (tmp_path / "ca.crt").write_text("not a certificate")
-    for command in ("login", "auth whoami --server"):
+    for command in ("login", "whoami --server"):
         assert f"https://{host}: " in await terminal.run(f"{command} {host} --ca ca.crt", code=1)
 
 
@@ -224,7 +222,7 @@ async def test_workload_login_reads_its_token_file_again(
     await terminal.run(f"login {terminal.url} -u workload+ci --token-file token")
     await terminal.node.admin.post("/auth/signing-keys", revoke=True)
     (tmp_path / "token").write_text(issuer.token(sub="another"))
-    await terminal.run("auth whoami", code=1)
+    await terminal.run("whoami", code=1)
     (tmp_path / "token").write_text(issuer.token())
     assert await terminal.principal() == "workload:ci"
     assert "the session was not ended" in await terminal.run("logout")

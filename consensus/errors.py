@@ -30,7 +30,7 @@
             └── LogPartitioned   no quorum is reachable, so an immediate retry will not help
 
 Expected results of a client's request (conflict, not found, rejected) are not exceptions. They are returned as a
-`consensus.state.commands.CommandResult`.
+`consensus.state.commands.base.CommandResult`.
 """
 
 from typing import Literal

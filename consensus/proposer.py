@@ -19,9 +19,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from consensus.errors import HistoryFull, LogBusy, LogError, LogFull, LogOverloaded, LogPartitioned, LogUnavailable
-from consensus.fairness import costs
 from consensus.model.shares import access_share, is_access_share, is_limited
-from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultReason
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, ResultReason
+from consensus.state.commands.resources import WriteResources
 from consensus.system import clock, tracing
 from consensus.system.backoff import Backoff
 from consensus.system.fair_queue import FairQueue
@@ -29,7 +29,7 @@ from consensus.system.fair_queue import FairQueue
 DEFAULT_DEADLINE_SECONDS = 10.0
 MAX_QUEUED_SECONDS = 20.0  # How long a command waits for the turn of its share.
 MAX_IN_FLIGHT = 1024  # For one share. All shares together can have half as many more.
-MAX_SEQUENCE_WINDOW = 32_768  # Maximum distance from the watermark, half of the limit in consensus.state.sessions.
+MAX_SEQUENCE_WINDOW = 32_768  # Maximum distance from the watermark, half of the state machine's limit.
 
 # Sending a command again costs CPU time, which an overloaded member lacks. Only a few more of the commands that were
 # refused are therefore on their way again than the log can take soon. The others wait in the proposer.
@@ -110,9 +110,9 @@ class Proposer:
         """
         with tracing.child_span(f"commit {type(command).__name__}", tracing.traceparent()):
             actor = current_actor.get()
-            if costs.changes_access(command):
+            if isinstance(command, WriteResources) and command.changes_access:
                 actor = replace(actor, share=access_share(actor.share))
-            if is_limited(actor.share) and costs.may_be_cheap(command):
+            if is_limited(actor.share) and command.cost.is_cheap:
                 result = await self._propose_in_turn(command, replace(actor, cheap_only=True))
                 if result.reason is not ResultReason.TOO_COSTLY:
                     return result

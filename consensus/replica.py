@@ -24,18 +24,11 @@ from consensus.fairness.queue import ProposalQueue
 from consensus.log.port import Entry, Log, LogStatus
 from consensus.model.members import Membership
 from consensus.snapshots.sync import SnapshotSync
-from consensus.state.codec import command_name, encode
-from consensus.state.commands import (
-    SYSTEM,
-    Actor,
-    Command,
-    CommandResult,
-    Envelope,
-    RaiseClusterVersion,
-    RegisterProposer,
-)
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, Envelope
+from consensus.state.commands.cluster import RaiseClusterVersion, RegisterProposer
+from consensus.state.commands.codec import command_name, encode
 from consensus.state.machine import StateMachine
-from consensus.state.rules.history_usage import HistoryUsage
+from consensus.state.read.rules.history_usage import HistoryUsage
 from consensus.system import clock, heartbeats
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error

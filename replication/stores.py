@@ -22,7 +22,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from consensus.model.names import Digest, StoreId
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from replication.pieces import Pieces
 
 NO_OWNER = "0" * 8  # The owner ID of uploads that have no particular owner.

@@ -19,7 +19,7 @@ import pytest
 import yaml
 
 from consensus.model import globs
-from consensus.state.events import EventType
+from consensus.state.read.events import EventType
 from consensus.version import MAX_CLUSTER_VERSION
 from docs.generate import GENERATED_TEXT, GENERATORS, REFERENCE
 from node.cli.main import cli

@@ -10,7 +10,7 @@ from datetime import datetime
 from itertools import groupby
 
 from bench.anomalies.trace import START_MS, Attack, Trace
-from consensus.state.events import Event
+from consensus.state.read.events import Event
 from node.features.identity.anomalies.detector import (
     DAY_MS,
     RELEASE_TAG,

@@ -26,7 +26,9 @@ from chaos.harness.images import CONFIG, LAYER, build_manifest, descriptor_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, PRODUCTION_SETTINGS, NodeProcess
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import StoreId, Tag
-from consensus.state.commands import BlobDescriptor, Command, PutManifest, RecordBlobs
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.manifests import PutManifest
 from consensus.system import clock
 
 BLOBS_PER_IMAGE = 10

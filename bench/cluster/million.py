@@ -36,8 +36,9 @@ from consensus.log.wal import DEFAULT_SEGMENT_BYTES
 from consensus.raft.identity import FINGERPRINT_FILE, MEMBER_FILE
 from consensus.raft.storage import REGULAR, RaftStorage
 from consensus.replica import DEFAULT_KEEP_BYTES
-from consensus.state.codec import encode
-from consensus.state.commands import Envelope, RegisterProposer
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 

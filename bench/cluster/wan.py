@@ -27,7 +27,8 @@ from chaos.lab.cluster import create_lab
 from chaos.lab.topology import load_topology
 from consensus.errors import LogBusy, LogUnavailable
 from consensus.model.names import RepositoryName
-from consensus.state.commands import BlobDescriptor, Command, RecordBlobs, ResultStatus
+from consensus.state.commands.base import Command, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from node.metadata.rpc import MetadataClient
 

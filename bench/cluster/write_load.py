@@ -20,7 +20,7 @@ from consensus.errors import LogBusy, LogUnavailable
 from consensus.model.projects import project_of
 from consensus.model.shares import project_share
 from consensus.proposer import Proposer, current_actor
-from consensus.state.commands import Actor, Command, ResultStatus
+from consensus.state.commands.base import Actor, Command, ResultStatus
 from consensus.system import clock
 from node.metadata.rpc import MetadataClient
 

@@ -13,8 +13,10 @@ from chaos.harness.cluster import ProcessCluster
 from consensus.db import files
 from consensus.model.manifest import OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state.commands import BlobDescriptor, Command, PutManifest, RecordBlobs, ResultStatus
-from consensus.state.context import ApplyContext
+from consensus.state.apply.context import ApplyContext
+from consensus.state.commands.base import Command, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import HANDLERS
 from consensus.system import clock
 

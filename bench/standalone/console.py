@@ -32,7 +32,9 @@ from chaos.harness.access import RBAC, apply, create_user
 from chaos.harness.node import NodeProcess
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import RepositoryName, StoreId, Tag
-from consensus.state.commands import BlobDescriptor, Command, PutManifest, RecordBlobs
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.manifests import PutManifest
 from consensus.system import clock
 
 HEADING = "Page latency"

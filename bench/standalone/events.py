@@ -30,16 +30,11 @@ from consensus.log.wal import Wal
 from consensus.model.manifest import OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.replica import DEFAULT_KEEP_BYTES
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    BlobDescriptor,
-    Command,
-    Envelope,
-    PutManifest,
-    RecordBlobs,
-    RegisterProposer,
-    ResultStatus,
-)
+from consensus.state.commands.base import Command, Envelope, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from node.telemetry.logs import timestamp

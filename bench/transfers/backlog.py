@@ -28,7 +28,7 @@ from chaos.harness import oci
 from chaos.harness.images import CONFIG, PLAIN_LAYER, build_manifest, descriptor
 from chaos.lab.cluster import Lab
 from consensus.model.names import Digest
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 
 BLOBS_PER_IMAGE = 15

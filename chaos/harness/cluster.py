@@ -25,8 +25,8 @@ from chaos.harness.node import FAULT_TEST_SETTINGS, READY_TIMEOUT_SECONDS, NodeN
 from chaos.harness.ports import free_addresses
 from chaos.network.control import Links, LinkShape, Pair
 from consensus.model.members import JoinRole, Membership
-from consensus.state.cluster import get_membership
-from consensus.state.view import StateReader
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import StateReader
 from consensus.system.clock import monotonic
 from node.pki.ca import CertificateAuthority, create_directory_atomically
 

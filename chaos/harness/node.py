@@ -25,7 +25,7 @@ from chaos.harness.client import NO_TLS
 from chaos.harness.policy import replace_policy_request
 from chaos.harness.ports import free_addresses
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system import linux
 from consensus.system.clock import monotonic
 from node.cluster.settings import initial_settings

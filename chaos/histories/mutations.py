@@ -106,7 +106,7 @@ def _retention_keeps_oldest() -> None:
 
 
 def _quota_off_by_one() -> None:
-    from consensus.state.rules import quotas
+    from consensus.state.read.rules import quotas
 
     excess = quotas.excess
 

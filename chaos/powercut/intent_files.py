@@ -8,8 +8,9 @@ from typing import ClassVar
 
 from chaos.powercut.scenario import Ack, RecordAck
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands import SYSTEM, BlobDescriptor
-from consensus.state.intents.commands import RecordPendingBlob
+from consensus.state.commands.base import SYSTEM
+from consensus.state.commands.blobs import BlobDescriptor
+from consensus.state.commands.intents import RecordPendingBlob
 from node.registry.intents.pending import PendingRecords
 
 

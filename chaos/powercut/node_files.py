@@ -34,8 +34,9 @@ from consensus.log.port import Entry
 from consensus.log.wal import Wal
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
-from consensus.state.codec import encode
-from consensus.state.commands import Envelope, RegisterProposer
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
 from consensus.system import disk
 from consensus.system.directories import make_directory

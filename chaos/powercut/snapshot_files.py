@@ -14,8 +14,9 @@ from consensus.db.snapshot import SnapshotMeta
 from consensus.log.port import Entry
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.store import DATABASE_SUFFIX, META_SUFFIX, SnapshotStore
-from consensus.state.codec import encode
-from consensus.state.commands import Envelope, RegisterProposer
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
 from consensus.system import disk
 

@@ -10,8 +10,8 @@ from chaos.simulation.replica import SimulatedReplica
 from consensus.errors import InvalidCommand
 from consensus.log.port import Entry
 from consensus.raft.storage import MEMBERSHIP, NO_OP, RaftEntry, RaftStorage
-from consensus.state.codec import decode
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.codec import decode
 
 
 class ApplierWorld(Protocol):

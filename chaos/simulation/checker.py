@@ -12,7 +12,7 @@ from typing import NamedTuple
 from chaos.simulation.membership.checker import InvariantViolation, MembershipChecker, NodeId
 from chaos.simulation.storage_monitor import EntryId
 from consensus.raft.storage import RaftEntry
-from consensus.state.commands import CommandResult, ResultStatus
+from consensus.state.commands.base import CommandResult, ResultStatus
 from consensus.transport.port import Message
 
 __all__ = ["InvariantViolation", "RaftChecker"]

@@ -18,8 +18,10 @@ from chaos.simulation.machine import Machine
 from chaos.simulation.trace import SimulationTrace
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.codec import encode
-from consensus.state.commands import BlobDescriptor, Command, Envelope, RecordBlobs, RegisterProposer
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 
 _REPOSITORY = RepositoryName.parse("team/app")
 _STORE = StoreId("0" * 32)

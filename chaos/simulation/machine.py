@@ -29,7 +29,7 @@ from consensus.model.members import Member
 from consensus.raft.core import RaftCore
 from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.raft.node import RaftNode
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
 from consensus.transport.port import Message
 
 _REQUEST_IDS_PER_INCARNATION = 1_000_000  # The size of the request id range that each incarnation gets.

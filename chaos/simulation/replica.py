@@ -17,7 +17,7 @@ from consensus.db.snapshot import SnapshotMeta, describe, verify
 from consensus.log.port import Entry
 from consensus.model.members import Membership
 from consensus.replica import AppliedState
-from consensus.state.commands import CommandResult
+from consensus.state.commands.base import CommandResult
 from consensus.state.machine import StateMachine
 
 CLUSTER = "simulation"

@@ -33,7 +33,7 @@ from chaos.simulation.volume import SimulatedDisks
 from consensus.raft import leader, storage
 from consensus.raft.pysyncobj_pin import use_clock
 from consensus.raft.storage import RaftEntry
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
 from consensus.system import clock, entropy
 from consensus.transport.port import Message
 

@@ -1,7 +1,7 @@
 -- The whole schema of the initial cluster version. See "Change the data format" in CONTRIBUTING.md before you edit it.
 --
 -- Every row is determined by the log, except for `tombstones` and `meta.compacted_index`, which are local to each node
--- (see consensus.state.tombstones). Digests are stored packed (see Digest.packed). Ids are assigned in log order, so
+-- (see consensus.state.apply.tombstones). Digests are stored packed (see Digest.packed). Ids are assigned in log order, so
 -- they are the same on every node. `mod_index` is the log index of the last change that is visible to readers.
 
 -- =====================================================================================================================
@@ -78,14 +78,14 @@ CREATE TABLE repositories (
   manifests INTEGER NOT NULL DEFAULT 0,
   size_bytes INTEGER NOT NULL DEFAULT 0,
   changed_index INTEGER NOT NULL DEFAULT 0, -- the last change to its manifests, their results or its tags
-  is_removed INTEGER NOT NULL DEFAULT 0, -- see consensus.state.repositories
+  is_removed INTEGER NOT NULL DEFAULT 0, -- see consensus.state.apply.repositories
   metadata_bytes INTEGER NOT NULL DEFAULT 512, -- see "Metadata usage"
   pending_blobs INTEGER NOT NULL DEFAULT 0 -- its rows in `pending_links`
 ) STRICT;
 
 CREATE INDEX repositories_with_manifests ON repositories (name) WHERE manifests > 0;
 
--- See consensus.state.repositories.
+-- See consensus.state.apply.repositories.
 CREATE TABLE repository_texts (
   repository INTEGER PRIMARY KEY,
   description TEXT NOT NULL,
@@ -158,7 +158,7 @@ CREATE TRIGGER link_removed AFTER DELETE ON links BEGIN
   WHERE id = old.repository;
 END;
 
--- See consensus.state.intents.
+-- See consensus.state.apply.intents.
 CREATE TABLE write_intents (
   id TEXT PRIMARY KEY,
   repository TEXT NOT NULL,
@@ -304,7 +304,7 @@ CREATE INDEX tags_by_mod_index ON tags (mod_index);
 -- Deleted manifests and tags
 -- =====================================================================================================================
 
--- Manifests that were deleted at `time_ms` and can still be restored (see consensus.state.history). `annotations` is as
+-- Manifests that were deleted at `time_ms` and can still be restored (see consensus.state.apply.history). `annotations` is as
 -- in `referrers`, and `children` is a msgpack array of digests.
 CREATE TABLE deleted_manifests (
   content INTEGER NOT NULL,
@@ -363,7 +363,7 @@ CREATE INDEX removed_tags_by_time ON removed_tags (removed_ms);
 -- Garbage collection
 -- =====================================================================================================================
 
--- Links that are marked for garbage collection (see consensus.state.gc). `time_ms` is when the mark was made, according
+-- Links that are marked for garbage collection (see consensus.state.apply.gc). `time_ms` is when the mark was made, according
 -- to the proposer's clock.
 CREATE TABLE gc_marks (
   repository INTEGER NOT NULL,
@@ -372,7 +372,7 @@ CREATE TABLE gc_marks (
   PRIMARY KEY (repository, blob)
 ) STRICT, WITHOUT ROWID;
 
--- Blobs that belong to no repository (see consensus.state.gc). `repository` is the blob's last one, or 0. `time_ms` is
+-- Blobs that belong to no repository (see consensus.state.apply.gc). `repository` is the blob's last one, or 0. `time_ms` is
 -- when the blob left it.
 CREATE TABLE unlinked_blobs (
   blob INTEGER PRIMARY KEY,
@@ -419,7 +419,7 @@ END;
 -- Resources
 -- =====================================================================================================================
 
--- Cluster-wide configuration (see consensus.state.resources).
+-- Cluster-wide configuration (see consensus.state.apply.resources).
 CREATE TABLE resources (
   kind TEXT NOT NULL,
   name TEXT NOT NULL,
@@ -441,7 +441,7 @@ CREATE TABLE resource_kinds (
   time_ms INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- The indexes of the last change to each consensus.state.resources.Section, and of the last deletion from it.
+-- The indexes of the last change to each consensus.state.read.resources.Section, and of the last deletion from it.
 CREATE TABLE resource_sections (
   kind TEXT NOT NULL,
   project TEXT NOT NULL,
@@ -456,7 +456,7 @@ CREATE INDEX resource_sections_by_deletion ON resource_sections (kind, deleted_i
 -- Events and webhooks
 -- =====================================================================================================================
 
--- See consensus.state.events. The first row is the anchor of the hash chain.
+-- See consensus.state.read.events. The first row is the anchor of the hash chain.
 CREATE TABLE events (
   cursor INTEGER PRIMARY KEY,
   entry INTEGER NOT NULL,
@@ -483,7 +483,7 @@ CREATE INDEX rename_events ON events (repository) WHERE type = 'repository.renam
 CREATE INDEX purge_events_by_digest ON events (digest) WHERE type IN ('blob.purged', 'manifest.purged');
 CREATE INDEX blob_purge_events ON events (type) WHERE type = 'blob.purged';
 
--- A query must repeat this expression to use the index (see consensus.state.events.EVENT_PROJECT).
+-- A query must repeat this expression to use the index (see consensus.state.read.events.EVENT_PROJECT).
 CREATE INDEX events_by_project ON events (CASE
   WHEN repository <> '' THEN substr(repository, 1, instr(repository, '/') - 1)
   WHEN type NOT IN ('resource.applied', 'resource.deleted') THEN ''
@@ -498,7 +498,7 @@ WHEN new.type GLOB 'manifest.*' OR new.type GLOB 'tag.*' BEGIN
   UPDATE repositories SET changed_index = new.entry WHERE name = new.repository;
 END;
 
--- The events that each share has made on each day (see consensus.state.rules.history_usage).
+-- The events that each share has made on each day (see consensus.state.read.rules.history_usage).
 CREATE TABLE event_counts (
   day INTEGER NOT NULL,
   share TEXT NOT NULL,
@@ -513,7 +513,7 @@ CREATE TABLE cursors (
   cursor INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- See consensus.state.notifications.
+-- See consensus.state.apply.webhooks.
 CREATE TABLE webhooks (
   name TEXT PRIMARY KEY,
   cursor INTEGER NOT NULL,
@@ -540,7 +540,7 @@ CREATE TABLE webhook_attempts (
 -- Scans
 -- =====================================================================================================================
 
--- See consensus.state.scans.
+-- See consensus.state.apply.scans.
 CREATE TABLE jobs (
   digest BLOB NOT NULL,
   kind TEXT NOT NULL,
@@ -622,7 +622,7 @@ END;
 -- Usage reports
 -- =====================================================================================================================
 
--- The counts of pulls, pushes and bytes (see consensus.state.usage).
+-- The counts of pulls, pushes and bytes (see consensus.state.apply.usage).
 CREATE TABLE usage_counts (
   day INTEGER NOT NULL,
   kind INTEGER NOT NULL,
@@ -652,7 +652,7 @@ CREATE TABLE usage_sources (
 -- Quotas
 -- =====================================================================================================================
 
--- The usage of each quota (see consensus.state.rules.quotas). Each project also has a row, named `PROJECT/**`.
+-- The usage of each quota (see consensus.state.apply.quotas). Each project also has a row, named `PROJECT/**`.
 CREATE TABLE quotas (
   id INTEGER PRIMARY KEY,
   name TEXT NOT NULL UNIQUE,

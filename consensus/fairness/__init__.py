@@ -1,1 +1,1 @@
-"""The division of the log between shares: the cost of commands, and the queue in front of the log."""
+"""The queue in front of the log, which divides it between shares."""

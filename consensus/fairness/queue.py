@@ -2,10 +2,10 @@
 
 It limits a share in three ways, and a proposal that has waited for too long is refused before it enters the log:
 
-- **Proposals in flight**, by their cost (`consensus.fairness.costs`). A share has one costly command in flight.
+- **Proposals in flight**, by their cost (`Command.cost`). A share has one costly command in flight.
 - **Time to apply.** Every member applies every entry, so each one measures what a share costs through all members. A
   share that has used more than its fraction of that time waits.
-- **Events.** A share that is filling the history waits after each event (`consensus.state.rules.history_usage`).
+- **Events.** A share that is filling the history waits after each event (`consensus.state.read.rules.history_usage`).
 
 The first two limits are far higher while no other share is writing.
 
@@ -27,11 +27,10 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager
 
 from consensus.errors import HistoryFull, LogBusy, LogOverloaded
-from consensus.fairness import costs
 from consensus.model.shares import is_access_share, is_limited
-from consensus.state.commands import Actor, Command
+from consensus.state.commands.base import Actor, Command, Limit
 from consensus.state.machine import ApplyCost
-from consensus.state.rules.history_usage import HistoryUsage
+from consensus.state.read.rules.history_usage import HistoryUsage
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.overload import ConcurrencyLimit
@@ -152,7 +151,7 @@ class ProposalQueue:
         share = actor.share
         now = clock.monotonic()
         deadline = now + MAX_WAIT_SECONDS
-        waits_for_events = self._events_paid_at.get(share, now) > now and costs.can_flood_events(command)
+        waits_for_events = self._events_paid_at.get(share, now) > now and Limit.EVENT_RATE in command.limits
 
         line = self._lines.setdefault(share, _Line(now))
         with ExitStack() as in_line:
@@ -177,7 +176,7 @@ class ProposalQueue:
     async def _wait_for_turn(self, command: Command, actor: Actor, deadline: float) -> ExitStack:
         """Acquire capacity for the command. Closing the result releases it."""
         share = actor.share
-        needs = [(self._units, costs.cost_of(command))]
+        needs = [(self._units, command.cost.units)]
         if not actor.cheap_only:
             needs.insert(0, (self._costly, 1))
         elif not is_access_share(share):
@@ -201,7 +200,7 @@ class ProposalQueue:
         now = clock.monotonic()
         time_delay = self._time_paid_at.get(share, -math.inf) - BURST_SECONDS - now
         events_delay = self._events_paid_at.get(share, now) - now
-        if events_delay <= 0 or not costs.can_flood_events(command):
+        if events_delay <= 0 or Limit.EVENT_RATE not in command.limits:
             return max(0.0, time_delay)
 
         if events_delay > MAX_DELAY_SECONDS:

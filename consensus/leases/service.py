@@ -27,7 +27,7 @@ from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS, LeaseTicker, Ticke
 from consensus.log.port import LeaderProof, Leadership, LogStatus, Transition
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
+from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system import clock
 from consensus.system.overload import OverloadDetector
 from consensus.system.tasks import first_error

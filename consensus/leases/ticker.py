@@ -22,7 +22,7 @@ from consensus.leases.shared_status import LeaseStatus
 from consensus.leases.slow_members import Penalty
 from consensus.log.port import LeaderProof, LogStatus
 from consensus.replica import AppliedState
-from consensus.state.commands import AddLeaseHolder, RemoveLeaseHolder
+from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 from consensus.system.overload import batch_seconds
 
 REQUEST_INTERVAL_SECONDS = LEASE_SECONDS / 6

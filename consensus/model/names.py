@@ -28,7 +28,7 @@ MEDIA_TYPE = re.compile(r"[A-Za-z0-9][A-Za-z0-9!#$&^_.+-]{0,126}/[A-Za-z0-9][A-Z
 
 
 # Digests, repository names and tags are plain classes, because msgspec would encode a dataclass field by field and
-# decode it without validation. `consensus.state.codec` gives them a compact encoding and parses them.
+# decode it without validation. `consensus.state.commands.codec` gives them a compact encoding and parses them.
 
 
 @total_ordering

@@ -24,8 +24,8 @@ from consensus.model.members import Membership
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, SnapshotService
 from consensus.snapshots.store import SnapshotStore, SnapshotWriter
-from consensus.state.cluster import stored_membership
 from consensus.state.machine import StateMachine
+from consensus.state.read.cluster import stored_membership
 from consensus.transport.faults import CUT, LinkDelay, no_delay
 from consensus.transport.handshake import MemberIds
 

@@ -1,6 +1,5 @@
 """The replicated state machine and its read side.
 
-This package defines the commands that the log carries, their encoding, the handlers that apply them to SQLite, and the
-read transactions that query the applied state. It also owns resources, events, client sessions, tombstones and the
-garbage collection records. The database files and the schema belong to `consensus.db`.
+Each part imports only those before it: `commands` declares what the log carries, `read` queries the applied state,
+`apply` has the handlers of the commands, and `machine` runs them. The files and the schema belong to `consensus.db`.
 """

@@ -37,34 +37,76 @@ from consensus.db.snapshot import VerifiedSnapshot
 from consensus.errors import InvalidCommand, SnapshotRejected, VersionUnsupported
 from consensus.log.port import Entry
 from consensus.model.members import Membership
-from consensus.state import (
+from consensus.state.apply import (
     blobs,
     cluster,
-    commands,
     events,
     gc,
     history,
+    intents,
     manifests,
+    promotion,
+    removal,
+    replicated,
     resources,
+    scans,
     sessions,
     tags,
     tombstones,
+    usage,
+    webhooks,
 )
-from consensus.state.codec import command_name, decode
-from consensus.state.commands import Command, CommandResult, Envelope, ResultStatus
-from consensus.state.context import ApplyContext
-from consensus.state.images import promotion, removal
-from consensus.state.intents import commands as intent_commands
-from consensus.state.intents import handlers as intents
-from consensus.state.notifications import replicated, webhooks
-from consensus.state.repositories import commands as repository_commands
-from consensus.state.repositories import deletion, descriptions, rename
-from consensus.state.rules import history_usage
-from consensus.state.rules.enforcement import apply_within_rules
-from consensus.state.scans import commands as scan_commands
-from consensus.state.scans import handlers as scans
-from consensus.state.usage import commands as usage_commands
-from consensus.state.usage import handlers as usage
+from consensus.state.apply.context import ApplyContext
+from consensus.state.apply.enforcement import apply_within_rules
+from consensus.state.apply.repositories import deletion, descriptions, rename
+from consensus.state.commands.base import Command, CommandResult, Envelope, ResultStatus
+from consensus.state.commands.blobs import (
+    DeleteBlob,
+    DropBlobLocations,
+    MarkBlobs,
+    MountBlob,
+    MountBlobIfUnchanged,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.cluster import (
+    AddLeaseHolder,
+    CheckState,
+    RaiseClusterVersion,
+    RegisterProposer,
+    RemoveLeaseHolder,
+)
+from consensus.state.commands.codec import command_name, decode
+from consensus.state.commands.events import MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
+from consensus.state.commands.images import (
+    PromoteImages,
+    PurgeImages,
+    RecordPulls,
+    RecordReplicated,
+    RemoveImages,
+    RestoreImages,
+)
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.manifests import (
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    MoveTags,
+    PutManifest,
+    PutStagedManifest,
+    StageContent,
+)
+from consensus.state.commands.repositories import (
+    DeleteRepository,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
+)
+from consensus.state.commands.resources import WriteResources
+from consensus.state.commands.scans import AssignJobs, FinishJob, RecordLayer, RecordMatches, RecordNotices
+from consensus.state.commands.usage import RecordUsage, TrimUsage
+from consensus.state.read.cluster import stored_membership
+from consensus.state.read.rules import history_usage
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 
@@ -73,49 +115,49 @@ MAX_TIME_STEP_MS = 60_000  # Limit per command, so that one wrong clock cannot a
 
 # The handler of every command except `RegisterProposer`, which has no session yet.
 HANDLERS: dict[type[Command], Callable[[ApplyContext, Any], CommandResult]] = {
-    commands.RecordBlobs: blobs.record_blobs,
-    commands.MountBlob: blobs.mount_blob,
-    commands.MountBlobIfUnchanged: blobs.mount_blob_if_unchanged,
-    commands.DeleteBlob: blobs.delete_blob,
-    intent_commands.OpenIntent: intents.open_intent,
-    intent_commands.EndIntents: intents.end_intents,
-    intent_commands.RecordPendingBlob: intents.record_pending_blob,
-    commands.StageContent: manifests.stage,
-    commands.PutManifest: manifests.put_manifest,
-    commands.PutStagedManifest: manifests.put_staged_manifest,
-    commands.DeleteManifest: manifests.delete_manifest,
-    commands.DeleteTag: tags.delete_tag,
-    commands.MoveTags: history.move_tags,
-    commands.RemoveImages: removal.remove_images,
-    commands.RestoreImages: history.restore_images,
-    commands.PurgeImages: removal.purge_images,
-    commands.RecordPulls: removal.record_pulls,
-    commands.PromoteImages: promotion.promote_images,
-    repository_commands.RenameRepository: rename.rename_repository,
-    repository_commands.DeleteRepository: deletion.delete_repository,
-    repository_commands.RestoreRepository: deletion.restore_repository,
-    repository_commands.DescribeRepository: descriptions.describe_repository,
-    commands.ExpireManifests: history.expire_manifests,
-    commands.TrimEvents: history.trim_events,
-    commands.SaveCursor: history.save_cursor,
-    commands.RecordDeliveries: webhooks.record_deliveries,
-    commands.MoveWebhookCursor: webhooks.move_cursor,
-    commands.RecordReplicated: replicated.record_replicated,
-    scan_commands.AssignJobs: scans.assign_jobs,
-    scan_commands.FinishJob: scans.finish_job,
-    scan_commands.RecordLayer: scans.record_layer,
-    scan_commands.RecordMatches: scans.record_matches,
-    scan_commands.RecordNotices: scans.record_notices,
-    usage_commands.RecordUsage: usage.record_usage,
-    usage_commands.TrimUsage: usage.trim_usage,
-    commands.WriteResources: resources.write_resources,
-    commands.MarkBlobs: gc.mark_blobs,
-    commands.SweepBlobs: gc.sweep_blobs,
-    commands.DropBlobLocations: gc.drop_blob_locations,
-    commands.AddLeaseHolder: cluster.add_lease_holder,
-    commands.RemoveLeaseHolder: cluster.remove_lease_holder,
-    commands.RaiseClusterVersion: cluster.raise_cluster_version,
-    commands.CheckState: cluster.check_state,
+    RecordBlobs: blobs.record_blobs,
+    MountBlob: blobs.mount_blob,
+    MountBlobIfUnchanged: blobs.mount_blob_if_unchanged,
+    DeleteBlob: blobs.delete_blob,
+    OpenIntent: intents.open_intent,
+    EndIntents: intents.end_intents,
+    RecordPendingBlob: intents.record_pending_blob,
+    StageContent: manifests.stage,
+    PutManifest: manifests.put_manifest,
+    PutStagedManifest: manifests.put_staged_manifest,
+    DeleteManifest: manifests.delete_manifest,
+    DeleteTag: tags.delete_tag,
+    MoveTags: history.move_tags,
+    RemoveImages: removal.remove_images,
+    RestoreImages: history.restore_images,
+    PurgeImages: removal.purge_images,
+    RecordPulls: removal.record_pulls,
+    PromoteImages: promotion.promote_images,
+    RenameRepository: rename.rename_repository,
+    DeleteRepository: deletion.delete_repository,
+    RestoreRepository: deletion.restore_repository,
+    DescribeRepository: descriptions.describe_repository,
+    ExpireManifests: history.expire_manifests,
+    TrimEvents: history.trim_events,
+    SaveCursor: history.save_cursor,
+    RecordDeliveries: webhooks.record_deliveries,
+    MoveWebhookCursor: webhooks.move_cursor,
+    RecordReplicated: replicated.record_replicated,
+    AssignJobs: scans.assign_jobs,
+    FinishJob: scans.finish_job,
+    RecordLayer: scans.record_layer,
+    RecordMatches: scans.record_matches,
+    RecordNotices: scans.record_notices,
+    RecordUsage: usage.record_usage,
+    TrimUsage: usage.trim_usage,
+    WriteResources: resources.write_resources,
+    MarkBlobs: gc.mark_blobs,
+    SweepBlobs: gc.sweep_blobs,
+    DropBlobLocations: gc.drop_blob_locations,
+    AddLeaseHolder: cluster.add_lease_holder,
+    RemoveLeaseHolder: cluster.remove_lease_holder,
+    RaiseClusterVersion: cluster.raise_cluster_version,
+    CheckState: cluster.check_state,
 }
 
 
@@ -242,7 +284,7 @@ class StateMachine:
 
     def membership(self) -> Membership | None:
         """Return the membership as of the last applied entry, or None if none has been recorded."""
-        return cluster.stored_membership(self._connection)
+        return stored_membership(self._connection)
 
     def last_event_ms(self) -> int:
         """Return the Unix time in milliseconds of the newest event, or 0 if there has been none."""
@@ -405,13 +447,13 @@ class StateMachine:
         result = _apply_envelope(ctx, envelope)
 
         event_count = events.last_event(ctx).cursor - cursor
-        changed_resources = isinstance(command, commands.WriteResources) and event_count > 0
+        changed_resources = isinstance(command, WriteResources) and event_count > 0
         if changed_resources:
             ctx.rules()  # Otherwise the next push would be charged for compiling them.
-        if isinstance(command, scan_commands.AssignJobs) and envelope.actor.share:
+        if isinstance(command, AssignJobs) and envelope.actor.share:
             event_count += len(command.jobs)  # The registry itself records their events later.
         if event_count:
-            history_usage.add_events(ctx, event_count)
+            events.add_events(ctx, event_count)
             self._events_since_read += event_count
 
         if envelope.actor.share:
@@ -431,7 +473,7 @@ def _decode_entry(entry: Entry, cluster_version: int) -> Envelope[Command]:
         ) from error
 
     command = envelope.command
-    if isinstance(command, commands.RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
+    if isinstance(command, RaiseClusterVersion) and command.version > MAX_CLUSTER_VERSION:
         raise files.unsupported_cluster_version(command.version)
     if command.since > cluster_version:  # Members of the previous release stop here as well.
         raise VersionUnsupported(
@@ -451,7 +493,7 @@ def _apply_envelope(ctx: ApplyContext, envelope: Envelope[Command]) -> CommandRe
     ctx.proposed_ms = envelope.time_ms
     ctx.actor = envelope.actor
     ctx.region = envelope.region
-    if isinstance(command, commands.RegisterProposer):
+    if isinstance(command, RegisterProposer):
         return sessions.register(ctx.connection, ctx.index, ctx.now_ms, command.name)
 
     result = sessions.check_request(ctx.connection, ctx.index, ctx.now_ms, envelope)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextvars import Context
 
 from consensus.errors import StateRejected
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.api.node_health import OK, Health
 from node.cluster.drains import active_drains

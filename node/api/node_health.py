@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from consensus.errors import LogUnavailable, StateRejected
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system import clock, disk
 from consensus.version import RELEASE
 from node.cluster.store_owner import StoreGuard

@@ -13,8 +13,8 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from consensus.model.caches import make_room
-from consensus.state.lookup_cache import CachedLookup
-from consensus.state.view import StateReader
+from consensus.state.read.lookup_cache import CachedLookup
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.access import ANONYMOUS, AccessDenied, Caller, InvalidCredentials, RateLimited
 from node.auth import tokens

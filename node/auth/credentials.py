@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from consensus.model.merges import ResourceMerge
+from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import StoredResource, get_resource
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource
 from consensus.system import clock, entropy
 from node.auth.kinds import ActionName
 from node.errors import Conflict
@@ -140,7 +142,7 @@ async def update_resource(
 
         write = ResourceWrite(kind, name, encoded, version, owner)
         merges = (merge(stored, spec),) if merge and stored and spec else ()
-        result = await proposer.propose(WriteResources((write,), merges=merges))
+        result = await proposer.propose(WriteResources((write,), merges=merges, changes_access=True))
         if result.status is ResultStatus.DONE:
             return
         await asyncio.sleep(0.05 * entropy.fraction())

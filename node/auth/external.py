@@ -18,8 +18,8 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from consensus.errors import LogError
+from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
-from consensus.state.resources import StoredResource
 from consensus.system import clock
 from node.access import InvalidCredentials
 from node.auth.credentials import Credential, Spec, credentials_of, new_id, update_resource, with_credentials

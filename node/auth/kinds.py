@@ -14,7 +14,7 @@ from msgspec import Meta
 from consensus.model.globs import END, RepositoryGlob, ends_in_single_star, first_segment
 from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
 from consensus.model.spec import ResourceName, ResourceSpec, choices_from
-from consensus.state.view import ResourceRows
+from consensus.state.read.rows import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.resources.kinds import KindGroup, ResourceKind, Review
 

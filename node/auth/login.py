@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.proposer import Proposer, acting_as
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock, entropy
 from node.access import ANONYMOUS, IDENTITY_TOKEN, InvalidCredentials, RateLimited
 from node.auth import signing_keys, tokens

@@ -17,7 +17,7 @@ import msgspec
 from consensus.model import globs
 from consensus.model.projects import repositories_of, split_name
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.state.view import ResourceRows
+from consensus.state.read.rows import ResourceRows
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth.kinds import BUILT_IN_ROLES, CLUSTER_ACTIONS, PROJECT, ROLE_BINDING, Project, Role, RoleBinding
 

@@ -13,9 +13,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.credentials import WRITE_ATTEMPTS, new_id
 from node.config.schema import MAX_SESSION_SECONDS

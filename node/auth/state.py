@@ -11,11 +11,11 @@ from typing import Any, TypeVar
 import msgspec
 
 from consensus.model.projects import NO_PROJECT, project_of, split_name
-from consensus.model.resource_index import ResourceIndex
+from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.model.shares import project_share
-from consensus.state.commands import MAX_TIME_MS
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, ANONYMOUS, Action
 from node.auth import signing_keys

@@ -16,7 +16,7 @@ from typing import Self
 from urllib.parse import quote
 
 from consensus.model.names import Digest, StoreId
-from consensus.state.gc_queries import last_with_prefix
+from consensus.state.read.gc_queries import last_with_prefix
 from consensus.system import entropy
 from node.config.schema import Config
 from replication.peers.directory import PeerProtocolError

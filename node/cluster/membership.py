@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, suppress
 
 from consensus.errors import StateRejected
 from consensus.model.members import Membership
-from consensus.state.cluster import get_membership
-from consensus.state.view import StateReader
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import StateReader
 from node.config.addresses import reachable_address
 from node.config.schema import Config
 

@@ -17,7 +17,8 @@ from msgspec import Meta
 from consensus.model import rules
 from consensus.model.rules import DefaultQuota
 from consensus.model.spec import ResourceSpec
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.config.schema import Config
 from node.schemas.base import Schema
 

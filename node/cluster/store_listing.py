@@ -18,8 +18,8 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from consensus.state.gc_queries import BlobCursor, BlobInStore, blobs_with_prefix, changed_prefixes
-from consensus.state.view import ReadTxn
+from consensus.state.read.gc_queries import BlobCursor, BlobInStore, blobs_with_prefix, changed_prefixes
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.metadata.background_reads import BackgroundReader, throttle
 from node.runtime import threads

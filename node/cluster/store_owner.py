@@ -20,8 +20,8 @@ import msgspec
 from consensus.db import files
 from consensus.errors import DECODE_ERRORS, StateRejected
 from consensus.model.names import StoreId
-from consensus.state.cluster import get_membership
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.directories import remove_file
 from node.cluster.stores import member_stores

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import msgspec
 
-from consensus.state.cluster import get_membership
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 
 STORES_KIND = "MemberStores"
 

@@ -25,8 +25,8 @@ from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
-from consensus.state.gc_queries import unlinked_and_unknown_blobs
-from consensus.state.view import BlobMetadata, ReadTxn
+from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
+from consensus.state.read.view import BlobMetadata, ReadTxn
 from consensus.system import clock, entropy
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant

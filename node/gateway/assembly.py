@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from consensus.proposer import Proposer
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.api.health import HealthProbe
 from node.api.node_health import Health
 from node.api.oci.context import AccessControl

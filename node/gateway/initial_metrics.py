@@ -11,7 +11,8 @@ from itertools import product
 from typing import Any, get_args
 
 from consensus.errors import HaltKind
-from consensus.state.commands import Command, ResultStatus
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.codec import COMMAND_TYPES
 from consensus.version import RELEASE
 from node.api.oci.routes import BASE, BLOB, CATALOG, MANIFEST, REFERRERS, TAGS, TOKEN, UPLOAD, UPLOADS
 from node.config.schema import Config
@@ -35,7 +36,7 @@ def initial_series() -> dict[Any, Iterable[tuple[str, ...]]]:
     all_metrics = metrics()
     controllers = [(controller.name,) for controller in CONTROLLERS]
     endpoints = [(method, route.name) for route in _CLIENT_ROUTES for method in route.endpoints]
-    commands = [str(command.__struct_config__.tag) for command in Command.__subclasses__()]
+    commands = [str(command.__struct_config__.tag) for command in COMMAND_TYPES]
     return {
         all_metrics.requests: [(*endpoint, status) for endpoint in endpoints for status in ("500", "503", "507")],
         all_metrics.request_seconds: [*product(("GET", "HEAD", "PUT"), [MANIFEST.name]), ("GET", BLOB.name)],

@@ -21,7 +21,7 @@ from consensus.db.damage import damage_of
 from consensus.errors import StateRejected
 from consensus.leases.shared_status import LeaseStatusReader, boot_id, open_shared_status
 from consensus.proposer import Proposer
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import disk
 from consensus.system.tasks import in_background
 from node import network

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from typing import TYPE_CHECKING, Any, Protocol
 from urllib.parse import quote, unquote
 
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import entropy, tracing
 from node.access import UNRESTRICTED, Caller
 from node.config.addresses import client_key

@@ -14,7 +14,7 @@ from typing import Any
 
 import httpx
 
-from consensus.state.resources import get_resource
+from consensus.state.read.resources import get_resource
 from consensus.system import clock, entropy
 from node.client.local_cluster import ADMIN, POLL_SECONDS, LocalClusterError
 from node.config.loader import load

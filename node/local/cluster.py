@@ -31,7 +31,7 @@ import msgspec
 
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import Region
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.client.local_cluster import (
     POLL_SECONDS,

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from consensus.model.members import Membership
-from consensus.state.cluster import get_membership
+from consensus.state.read.cluster import get_membership
 from consensus.system import atomic_file, clock
 from node.client.local_cluster import RECORD_FILE, ClusterRecord, LocalClusterError
 from node.config.loader import ConfigError, load

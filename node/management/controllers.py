@@ -16,12 +16,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from consensus.model.names import Digest, RepositoryName
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceSpec
 from consensus.proposer import Proposer, current_actor
-from consensus.state.commands import Actor, Command, CommandResult, SaveCursor
-from consensus.state.events import controller_cursor
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Actor, Command, CommandResult
+from consensus.state.commands.events import SaveCursor
+from consensus.state.read.events import controller_cursor
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock, tracing
 from consensus.system.tasks import task_group
 from consensus.version import INITIAL_CLUSTER_VERSION

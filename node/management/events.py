@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import NamedTuple
 
-from consensus.state.events import Event, anchor, latest_cursor, read_events
-from consensus.state.view import ReadTxn
+from consensus.state.read.events import Event, anchor, latest_cursor, read_events
+from consensus.state.read.view import ReadTxn
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.watch import EVENTS, StateWatch
 

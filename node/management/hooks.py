@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp, Receive, Scope, Send
 
     from consensus.proposer import Proposer
-    from consensus.state.view import StateReader
+    from consensus.state.read.view import StateReader
     from node.cluster.this_member import ThisMember
     from node.management.services import Services
     from node.metadata.background_reads import BackgroundReader

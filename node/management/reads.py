@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from typing import TypeVar
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.errors import RegistryError, StateUnconfirmed
 from node.management.services import Services
 from node.metadata.lease_reads import is_stale_request

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from consensus.proposer import Proposer
-    from consensus.state.view import StateReader
+    from consensus.state.read.view import StateReader
     from node.auth.login import Logins
     from node.cluster.client import ClusterClient
     from node.cluster.membership import MemberView

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.runtime import threads
 

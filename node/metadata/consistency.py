@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from consensus.state.lookup_cache import CachedLookup
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.lookup_cache import CachedLookup
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import ReadMode, ReadOptions, ReadTrace, read_options

@@ -17,7 +17,7 @@ from consensus.db.damage import read_damage
 from consensus.errors import LogUnavailable
 from consensus.log.standalone import StandaloneLog
 from consensus.model.members import EtcdTarget, Member, Membership
-from consensus.state.cluster import stored_membership
+from consensus.state.read.cluster import stored_membership
 from consensus.system import atomic_file, clock, entropy
 from consensus.transport.faults import LinkDelay, no_delay
 from node.config.addresses import reachable_address

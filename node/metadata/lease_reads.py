@@ -28,7 +28,7 @@ from typing import Generic, Protocol, TypeVar
 from consensus.errors import LogPartitioned, LogUnavailable
 from consensus.leases import NEVER, read_rules
 from consensus.leases.shared_status import LeaseStatus
-from consensus.state.lookup_cache import CachedLookup
+from consensus.state.read.lookup_cache import CachedLookup
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.system.coalesce import Coalescer

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from consensus.errors import InvalidCommand, LogCorrupt
 from consensus.log import segments
-from consensus.state.codec import decode
+from consensus.state.commands.codec import decode
 
 UNKNOWN_TIME_MS = 0
 

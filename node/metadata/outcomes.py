@@ -6,20 +6,10 @@ This module holds the only mapping from outcomes to errors.
 from __future__ import annotations
 
 from consensus.proposer import Proposer
-from consensus.state.commands import (
-    Command,
-    CommandResult,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    MountBlob,
-    MountBlobIfUnchanged,
-    PutManifest,
-    RecordBlobs,
-    ResultReason,
-    ResultStatus,
-)
-from consensus.state.reachability import MAX_REFERENCES
+from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.blobs import DeleteBlob, MountBlob, MountBlobIfUnchanged, RecordBlobs
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
+from consensus.state.read.reachability import MAX_REFERENCES
 from node.errors import (
     BlobInUse,
     BlobUnknown,

@@ -25,8 +25,8 @@ from consensus.errors import (
 )
 from consensus.log.port import LogStatus
 from consensus.model.members import Membership
-from consensus.state.codec import decode_command, decode_result, encode_command, encode_result
-from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.codec import decode_command, decode_result, encode_command, encode_result
 from node.metadata.progress import HEARTBEAT_SECONDS, Progress
 from node.runtime.ipc import IpcClient
 from node.runtime.ipc_calls import CallRequest, ipc_call, serve_calls

@@ -17,8 +17,8 @@ from consensus.errors import LogPartitioned, LogUnavailable
 from consensus.leases.read_rules import required_stable_index
 from consensus.log.port import LogStatus
 from consensus.replica import Replica
-from consensus.state.codec import command_name
-from consensus.state.commands import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.codec import command_name
 from consensus.system import clock
 from consensus.system.coalesce import Coalescer
 from node.metadata.progress import HEARTBEAT_SECONDS, LeaderStatus, Progress

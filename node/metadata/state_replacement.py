@@ -29,7 +29,7 @@ from consensus.raft.storage import RaftStorage
 from consensus.snapshots.download import PartialSnapshot
 from consensus.snapshots.service import SnapshotFetcher, probe_sender
 from consensus.snapshots.sync import download, require_own_cluster
-from consensus.state.cluster import stored_membership
+from consensus.state.read.cluster import stored_membership
 from consensus.transport.faults import CUT
 from consensus.transport.grpc import service_channel
 from consensus.transport.handshake import MemberIds

@@ -17,9 +17,9 @@ from typing import Protocol, TypeVar
 
 from consensus.db import files
 from consensus.errors import ConsensusError
-from consensus.state.cluster import MEMBERSHIP_KIND
-from consensus.state.events import latest_cursor
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.cluster import MEMBERSHIP_KIND
+from consensus.state.read.events import latest_cursor
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock, tracing
 from node.metadata.background_reads import BackgroundReader
 from node.metadata.progress import LeaderStatus, Progress, ProgressSource

@@ -14,7 +14,7 @@ from datetime import datetime
 
 from consensus.db.reader import open_reader
 from consensus.errors import ConsensusError
-from consensus.state.cluster import stored_membership
+from consensus.state.read.cluster import stored_membership
 from consensus.system import clock
 from node.config.schema import Config
 from node.pki.ca import CA_CERTIFICATE, RENEW_BEFORE, RENEWED_VALIDITY_DAYS, CertificateAuthority, renewed_from

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 class AdmissionCheck(Protocol):

@@ -12,7 +12,8 @@ import msgspec
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.proposer import Proposer
-from consensus.state.commands import PutManifest, RecordBlobs
+from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.manifests import PutManifest
 from consensus.system import clock
 from node.access import SystemCaller
 from node.metadata.outcomes import propose

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system.tasks import first_result
 from node.access import ReadGrant
 from node.cluster.stores import member_stores

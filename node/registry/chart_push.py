@@ -8,7 +8,7 @@ arrives, so every member can return the manifest to the account that has just se
 from __future__ import annotations
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.registry import queries
 

@@ -22,7 +22,8 @@ from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.residency import DeniedRegions
 from consensus.model.rules import ProjectSettings
 from consensus.proposer import current_actor
-from consensus.state.view import ReadTxn, ResourceRows, StateReader
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn, StateReader
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, ReadGrant
 from node.errors import BlobUnknown, ImageRefused, RegionDenied, RuleViolated, StateUnconfirmed, TargetLessRestricted
 from node.metadata.background_reads import BackgroundReader

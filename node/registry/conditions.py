@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from consensus.model.names import Digest
-from consensus.state.commands import ABSENT, TagPrecondition
+from consensus.state.commands.manifests import ABSENT, TagPrecondition
 
 
 class Wildcard(Enum):

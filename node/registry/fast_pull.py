@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 
 from consensus.model.names import Digest, Reference, RepositoryName
-from consensus.state.lookup_cache import CachedLookup, LookupCache
-from consensus.state.view import ManifestView, ReadTxn, StateReader
+from consensus.state.read.lookup_cache import CachedLookup, LookupCache
+from consensus.state.read.view import ManifestView, ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.consistency import Consistency
 from node.registry.checks import ContentChecks

@@ -8,7 +8,7 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model.tag_order import UNDATED
-from consensus.state.commands import MAX_TIME_MS
+from consensus.state.commands.base import MAX_TIME_MS
 
 INCOMPLETE_HEADER = "Meridian-Incomplete"  # Marks a list that lacks the tags of an unavailable upstream.
 

@@ -28,16 +28,11 @@ from consensus.model.manifest import ManifestFacts, ParsedManifest, complexity, 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer, current_actor
-from consensus.state.codec import split_manifest
-from consensus.state.commands import (
-    ABSENT,
-    Command,
-    PutManifest,
-    RecordBlobs,
-    ResultReason,
-    ResultStatus,
-)
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.commands.base import Command, ResultReason, ResultStatus
+from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.codec import split_manifest
+from consensus.state.commands.manifests import ABSENT, PutManifest
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group

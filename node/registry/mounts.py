@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state.commands import BlobDescriptor, MountBlob, MountBlobIfUnchanged
-from consensus.state.gc_queries import is_marked
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, MountBlobIfUnchanged
+from consensus.state.read.gc_queries import is_marked
+from consensus.state.read.view import ReadTxn, StateReader
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import BlobUnknown
 from node.registry import queries

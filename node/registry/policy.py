@@ -5,7 +5,7 @@ from __future__ import annotations
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from replication.placement.rules import durability_of
 
 

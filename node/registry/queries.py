@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.queries import OWN_BLOBS
-from consensus.state.view import ReadTxn
+from consensus.state.read.queries import OWN_BLOBS
+from consensus.state.read.view import ReadTxn
 
 
 class OwnBlob(NamedTuple):
@@ -18,7 +18,7 @@ class OwnBlob(NamedTuple):
 
 def own_blobs(txn: ReadTxn, repository: RepositoryName, manifest: Digest, limit: int) -> list[OwnBlob]:
     """Return up to `limit` blobs of a manifest, without those of its children. Use it only in a local read."""
-    rows = txn.rows(OWN_BLOBS, repository.value, manifest.packed, limit)
+    rows = txn.unobserved_rows(OWN_BLOBS, repository.value, manifest.packed, limit)
     return [OwnBlob(Digest.from_bytes(packed), size_bytes) for packed, size_bytes in rows]
 
 

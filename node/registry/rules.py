@@ -15,10 +15,10 @@ from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, project_of, repositories_of
 from consensus.model.rules import TagChange, Violation
-from consensus.state.resources import get_resource
-from consensus.state.rules import history_usage, quotas
-from consensus.state.rules.limits import LimitSource
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.resources import get_resource
+from consensus.state.read.rules import history_usage, quotas
+from consensus.state.read.rules.limits import LimitSource
+from consensus.state.read.view import ReadTxn, StateReader
 from node.errors import RuleViolated, TooManyDeletedBlobs, TooManyPendingBlobs
 from node.registry import queries
 

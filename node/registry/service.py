@@ -16,16 +16,11 @@ from typing import Protocol
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.proposer import Proposer, current_actor
-from consensus.state import reachability
-from consensus.state.commands import (
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    MoveTags,
-    TagMove,
-)
-from consensus.state.gc_queries import grace_seconds, is_marked
-from consensus.state.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, MoveTags, TagMove
+from consensus.state.read import reachability
+from consensus.state.read.gc_queries import grace_seconds, is_marked
+from consensus.state.read.view import BlobView, ManifestView, ReadTxn, Referrer, StateReader
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ReadGrant

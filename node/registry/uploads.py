@@ -15,7 +15,7 @@ from typing import Protocol
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.parts import MIN_MULTIPART_BYTES
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from node.errors import (

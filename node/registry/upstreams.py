@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from consensus.model.names import Digest, Reference, RepositoryName
-from consensus.state.view import ManifestView, ReadTxn
+from consensus.state.read.view import ManifestView, ReadTxn
 from node.errors import UpstreamUnavailable
 from replication.stores import BlobReader
 

@@ -12,8 +12,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from consensus.state.gc_queries import recorded_blobs
-from consensus.state.view import ReadTxn
+from consensus.state.read.gc_queries import recorded_blobs
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.metadata.background_reads import BackgroundReader, background_reader
 from node.metadata.jobs import run_with_restarts

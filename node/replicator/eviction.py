@@ -19,9 +19,9 @@ import msgspec
 
 from consensus.errors import DECODE_ERRORS, LogUnavailable
 from consensus.model.names import Digest, StoreId
-from consensus.state.events import latest_cursor
-from consensus.state.gc_queries import grace_seconds, unlinked_and_unknown_blobs
-from consensus.state.view import ReadTxn
+from consensus.state.read.events import latest_cursor
+from consensus.state.read.gc_queries import grace_seconds, unlinked_and_unknown_blobs
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import build_request

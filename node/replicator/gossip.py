@@ -17,7 +17,7 @@ from typing import Protocol, TypeVar
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, StoreId
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from node.cluster.inventory_db import Inventory, InventoryReader, inventory_file

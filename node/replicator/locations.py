@@ -10,8 +10,8 @@ from typing import TypeVar
 
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, StoreId
-from consensus.state.gc_queries import unlinked_and_unknown_blobs
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.gc_queries import unlinked_and_unknown_blobs
+from consensus.state.read.view import ReadTxn, StateReader
 from node.storage.purge_markers import was_purged
 from replication.peers.inventory import CacheIndex
 from replication.placement.scan import is_denied

@@ -25,8 +25,8 @@ from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.names import Digest
 from consensus.model.policy import POLICY_KINDS, REPLICATION_KIND, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
-from consensus.state.resources import changed_projects
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.resources import changed_projects
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.metadata.background_reads import BackgroundReader, background_reader
 from node.metadata.consistency import CatchUpStatus

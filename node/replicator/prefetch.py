@@ -18,7 +18,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file, clock
 from consensus.system.turns import in_turns
 from node.metadata.background_reads import BackgroundReader

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 
 from consensus.model.names import Digest
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.store_listing import StoreListing
 from node.metadata.background_reads import BackgroundReader, throttle

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from consensus.model.names import RepositoryName
-from consensus.state import catalog
-from consensus.state.catalog import ListedRepository, ListedTag
-from consensus.state.commands import ResourceWrite
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read import catalog
+from consensus.state.read.catalog import ListedRepository, ListedTag
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller
 from node.schemas.impact import Consequence, ConsequenceReason, EffectType

@@ -1,4 +1,4 @@
-"""The writes to other resources that accompany a deletion (see `ResourceKind.on_delete`).
+"""The changes to grants that accompany a deletion (see `ResourceKind.on_delete`).
 
 They are normally part of the deletion's command. Those resources can belong to other projects, though, which must not
 be able to delay a revocation by changing or enlarging them. Whatever that command did not cover therefore follows it.
@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.view import ReadTxn
 from node.metadata.background_reads import BackgroundReader
 from node.resources.plan import Key
 
@@ -49,7 +49,7 @@ class AccompanyingWrites:
 
             for writes in by_project.values():
                 for batch in _batches(writes):
-                    await proposer.propose(WriteResources((*still_deleted, *batch)))
+                    await proposer.propose(WriteResources((*still_deleted, *batch), changes_access=True))
         return not await self._remaining()
 
     async def _remaining(self) -> list[ResourceWrite]:

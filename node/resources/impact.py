@@ -18,9 +18,9 @@ from consensus.db.reader import open_reader
 from consensus.model import globs
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.cluster.client import ClusterClient

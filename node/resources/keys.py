@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Meta
 
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
 from consensus.system import atomic_file, entropy
 from consensus.system.directories import make_directory
 from node.cluster.calls import peer_call

@@ -13,9 +13,10 @@ from msgspec import Meta
 
 from consensus.model.merges import CREDENTIALS_FIELD
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import ResourceWrite
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.resources import get_resource
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.config.unit_fields import allow_units
 from node.units import format_count

@@ -8,9 +8,10 @@ import msgspec
 
 from consensus.model.names import Digest
 from consensus.model.projects import is_within
-from consensus.state.catalog import has_manifests_from, manifests_added_since
-from consensus.state.resources import StoredResource, get_resource
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.read.catalog import has_manifests_from, manifests_added_since
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action, Caller, Forbidden
 from node.errors import Conflict

@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 
 from consensus.model.merges import ResourceMerge
 from consensus.model.projects import project_of_resource, qualified_name
-from consensus.state.commands import ResourceWrite
-from consensus.state.resources import Section, StoredResource, list_section, section_mod_index
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.resources import Section, list_section, section_mod_index
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.errors import Problem
 from node.schemas.resources import ResourceChange, ResourceDocument
 

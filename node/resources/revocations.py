@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from consensus.model.merges import ResourceMerge
-from consensus.state.resources import StoredResource
+from consensus.model.resource_index import StoredResource
 from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD
 from node.resources.plan import Key, Plan, Wanted
 

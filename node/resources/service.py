@@ -13,9 +13,11 @@ import msgspec
 
 from consensus.errors import InvalidCommand
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, qualified_name, repositories_of, split_name
+from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer, current_actor
-from consensus.state.commands import CommandResult, ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import Section, StoredResource
+from consensus.state.commands.base import CommandResult, ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import Section
 from consensus.system import clock, entropy
 from node.access import ALL_REPOSITORIES, UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
@@ -26,7 +28,7 @@ from node.resources import glob_limits, origins, revocations
 from node.resources.deletions import AccompanyingWrites
 from node.resources.impact import ImpactEstimator
 from node.resources.keys import Keyring
-from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, ResourceKind, Review
+from node.resources.kinds import HIDDEN_FIELD, ORIGIN_FIELD, KindGroup, ResourceKind, Review
 from node.resources.plan import Key, Plan, Pruning, Wanted, read_plan
 from node.resources.validation import unknown_kind_message, validate
 from node.runtime.pacing import paced
@@ -495,8 +497,11 @@ class ResourceService:
         return result.status is ResultStatus.DONE
 
     async def _propose(self, plan: Plan, accompanying: tuple[ResourceWrite, ...]) -> CommandResult:
+        writes = (*plan.writes.values(), *accompanying)
+        access_kinds = {kind.name for kind in self.kinds.values() if kind.group is KindGroup.ACCESS}
+        changes_access = all(write.kind in access_kinds for write in writes)
         try:
-            command = WriteResources((*plan.writes.values(), *accompanying), plan.preconditions(), plan.merges())
+            command = WriteResources(writes, plan.preconditions(), plan.merges(), changes_access)
             return await self._proposer.propose(command)
         except InvalidCommand as error:
             raise TooLarge(

@@ -19,7 +19,7 @@ import msgspec
 
 from consensus.db import files
 from consensus.model.names import Digest, StoreId
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.config.buckets import BucketConfig
 from node.config.schema import Config
 from node.runtime import threads

@@ -19,7 +19,7 @@ from typing import NoReturn
 
 from consensus.model.names import Digest
 from consensus.model.parts import PartHasher, part_count, valid_part_digests
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from consensus.system.disk import SAFE_OPEN_FLAGS, sync_file
 from consensus.system.locks import flock

@@ -18,7 +18,7 @@ from threading import Lock
 from typing import Any, TypeVar
 
 from consensus.model.names import Digest
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, entropy
 from node.runtime import threads
 from node.storage.base import NodeStore, disk_errors

@@ -155,7 +155,7 @@ def _check_bootstrap(config: Config) -> None:
         return
 
     from consensus.model.bootstrap import bootstrap_fix, bootstrap_problem
-    from consensus.state.cluster import stored_membership  # Most supervisors do not need to load the state machine.
+    from consensus.state.read.cluster import stored_membership
 
     with contextlib.suppress(StateRejected, sqlite3.Error, InvalidCommand):
         path = files.current(config.data / "state")

@@ -24,7 +24,7 @@ from consensus.model.manifest_json import decode_document
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.platforms import Platform, normalize_platform, parse_platform, runnable_platforms
 from consensus.model.policy import ManifestSelectors
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from replication.placement import queries
 from replication.placement.queries import LinkedManifest
 

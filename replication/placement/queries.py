@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state import queries
-from consensus.state.view import ReadTxn
+from consensus.state.read import queries
+from consensus.state.read.view import ReadTxn
 
 
 class NewTag(NamedTuple):

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import project_of
-from consensus.state.view import PushedManifest, ReadTxn
+from consensus.state.read.view import PushedManifest, ReadTxn
 from replication.fetch.sources import BlobRequest, Priority
 from replication.placement.backlog import PlannedFetch
 from replication.placement.platforms import PlatformFilter

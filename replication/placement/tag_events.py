@@ -16,7 +16,7 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidName
 from consensus.model.manifest import is_opaque
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from replication.placement.pull_model import TagPattern, tag_pattern_of
 from replication.placement.queries import tags_set_after
 

@@ -15,7 +15,7 @@ from bench.cluster.wan import (
     latency_lower_bound,
 )
 from consensus.errors import LogBusy, LogUnavailable
-from consensus.state.commands import ResultStatus
+from consensus.state.commands.base import ResultStatus
 from node.metadata.rpc import MetadataClient
 
 

@@ -17,7 +17,7 @@ from consensus.fairness import queue
 from consensus.log.standalone import StandaloneLog
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, MAX_IN_FLIGHT, Proposer, current_actor
 from consensus.replica import Replica
-from consensus.state.commands import (
+from consensus.state.commands.base import (
     MAX_COMMAND_BYTES,
     SYSTEM,
     Actor,
@@ -25,8 +25,8 @@ from consensus.state.commands import (
     CommandResult,
     ResultReason,
     ResultStatus,
-    StageContent,
 )
+from consensus.state.commands.manifests import StageContent
 from consensus.state.machine import StateMachine
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.content import numbered_digest

@@ -13,8 +13,9 @@ import pytest
 from consensus.errors import InvalidCommand, LogCompacted, LogUnavailable, StateRejected
 from consensus.log.standalone import StandaloneLog
 from consensus.replica import Replica
-from consensus.state.codec import encode
-from consensus.state.commands import MAX_COMMAND_BYTES, Envelope, ResultReason, ResultStatus, StageContent
+from consensus.state.commands.base import MAX_COMMAND_BYTES, Envelope, ResultReason, ResultStatus
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import StageContent
 from consensus.state.machine import StateMachine
 from tests.support.consensus.commands import REPOSITORY, mount, record
 from tests.support.consensus.wal_files import files, replace_open_file

@@ -41,24 +41,12 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state import codec
-from consensus.state.commands import (
-    Actor,
-    CommandResult,
-    Envelope,
-    ExpireManifests,
-    MountBlob,
-    MoveTags,
-    PutManifest,
-    RaiseClusterVersion,
-    RegisterProposer,
-    ResultReason,
-    ResultStatus,
-    SaveCursor,
-    StageContent,
-    TagMove,
-    TrimEvents,
-)
+from consensus.state.commands import codec
+from consensus.state.commands.base import Actor, CommandResult, Envelope, ResultReason, ResultStatus
+from consensus.state.commands.blobs import MountBlob
+from consensus.state.commands.cluster import RaiseClusterVersion, RegisterProposer
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.manifests import ExpireManifests, MoveTags, PutManifest, StageContent, TagMove
 from consensus.transport import frames
 from consensus.transport.handshake import StreamRejected
 from node.schemas.replication import (

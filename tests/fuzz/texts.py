@@ -13,7 +13,7 @@ import msgspec
 
 from consensus.model import globs
 from consensus.model.platforms import parse_platform, runnable_platforms
-from consensus.state.commands import MAX_TIME_MS
+from consensus.state.commands.base import MAX_TIME_MS
 from node.api.oci.ranges import parse_content_range, parse_ranges
 from node.errors import InvalidRequest
 from node.features.external.harbor.patterns import InexactPattern, repository_globs

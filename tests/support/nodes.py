@@ -23,7 +23,7 @@ from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.etcd import EtcdCluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess, Settings
 from chaos.harness.policy import replace_policy_request
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.cluster.stores import MemberStore, member_stores
 from tests.support.cli import meridian
 from tests.support.consensus.etcd import ENGINE, running_etcd

@@ -12,7 +12,7 @@ from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.proposer import ProposalChannel, Proposer
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
 from node.config.schema import Config

@@ -13,7 +13,7 @@ from consensus.db import upgrades as upgrades
 from consensus.model.spec import ResourceSpec, since
 from consensus.proposer import Proposer
 from consensus.state import machine
-from consensus.state.commands import RaiseClusterVersion
+from consensus.state.commands.cluster import RaiseClusterVersion
 from consensus.version import MAX_CLUSTER_VERSION
 from node.resources.kinds import ResourceKind, Secret
 

@@ -14,7 +14,9 @@ from typing import NamedTuple
 
 from chaos.simulation.checker import InvariantViolation
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import Command, CommandResult, DeleteBlob, PurgeImages, ResultStatus
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.images import PurgeImages
 
 FOUND = "acknowledged blobs are found"
 STORED = "acknowledged blobs are stored"

@@ -21,17 +21,11 @@ from consensus.leases import LEASE_SECONDS, NEVER
 from consensus.leases.shared_status import LeaseStatus
 from consensus.log.port import Entry
 from consensus.model.members import Member, Membership
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    SYSTEM,
-    Actor,
-    Command,
-    CommandResult,
-    Envelope,
-    RegisterProposer,
-)
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 
 _HEARTBEAT_SECONDS = 0.5

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from consensus.model.names import Digest, StoreId
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import entropy
 from node.storage.base import ERASE_DELAY_SECONDS
 from replication.stores import BlobNotFound, ReceivedBody

@@ -15,8 +15,8 @@ from chaos.simulation.intents.events import ProcessLoop
 from chaos.simulation.intents.member import FAILURES, Gateway, MemberWorld
 from chaos.simulation.intents.nemesis import IntentNemesis
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import PurgeImages
-from consensus.state.view import ReadTxn
+from consensus.state.commands.images import PurgeImages
+from consensus.state.read.view import ReadTxn
 from node.errors import BlobUnknown, ManifestIncomplete
 from node.metadata.lease_reads import ReadOptions, read_options
 from node.registry.manifest_push import ManifestPush

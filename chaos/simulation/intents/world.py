@@ -26,7 +26,7 @@ from chaos.simulation.mutations.patches import Patch, patched
 from chaos.simulation.trace import SimulationTrace
 from consensus.model.members import Member
 from consensus.model.names import Digest, StoreId
-from consensus.state.intents.queries import intents_on
+from consensus.state.read.intents import intents_on
 from consensus.system import clock, disk, entropy
 from node.features.placement.intents import controller
 from node.registry.intents.pending import PendingRecords

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 
 from chaos.simulation.checker import InvariantViolation
 from chaos.simulation.leased.model import ReadKey, ReferenceModel, Value
-from consensus.state.commands import Command, DeleteManifest, DeleteTag, PutManifest
+from consensus.state.commands.base import Command
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 
 _MAX_CLOCK_RATIO = 1.0202  # The largest ratio between the speeds of two clocks.
 _ROUNDING_SECONDS = 0.002

@@ -18,15 +18,8 @@ from chaos.simulation.leased.model import ReadKey
 from chaos.simulation.machine import Machine
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import (
-    ABSENT,
-    Command,
-    CommandResult,
-    DeleteManifest,
-    DeleteTag,
-    PutManifest,
-    TagPrecondition,
-)
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.manifests import ABSENT, DeleteManifest, DeleteTag, PutManifest, TagPrecondition
 
 _REPOSITORIES = tuple(map(RepositoryName, ("app", "team/app", "team/web", "team/db")))
 _WEIGHTS = (12, 4, 1, 1)

@@ -24,8 +24,8 @@ from consensus.errors import LogError, StateRejected
 from consensus.leases import LEASE_SECONDS
 from consensus.leases.shared_status import LeaseStatus
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.lookup_cache import CachedLookup
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.lookup_cache import CachedLookup
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.errors import StateUnconfirmed
 from node.metadata.lease_reads import LeaseReader, ReadMode, ReadOptions, read_options

@@ -30,7 +30,8 @@ from consensus.leases.streams import LeaseRequestInbox
 from consensus.leases.ticker import REQUEST_INTERVAL_SECONDS, LeaseTicker, TickerIo
 from consensus.log.port import LeaderProof, LogStatus
 from consensus.replica import AppliedState
-from consensus.state.commands import AddLeaseHolder, CommandResult, RemoveLeaseHolder
+from consensus.state.commands.base import CommandResult
+from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
 
 _MAX_CHECKPOINT_SECONDS = 1.0
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from bisect import bisect_right
 from dataclasses import dataclass
 
-from consensus.state.commands import Command, CommandResult, DeleteManifest, DeleteTag, PutManifest, ResultStatus
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 
 Value = str | bool | tuple[str, ...] | None
 """The value of a key: a tag's digest, whether a manifest exists, or the names in a list.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from chaos.simulation.machine import Machine
 from consensus.errors import LogError
-from consensus.state.codec import encode
-from consensus.state.commands import Command, Envelope, RegisterProposer
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 
 
 class RosterProposer:

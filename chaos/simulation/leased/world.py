@@ -20,7 +20,8 @@ from chaos.simulation.machine import Machine
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.plan import SimulationPlan
 from chaos.simulation.trace import SimulationTrace
-from consensus.state.commands import AddLeaseHolder, Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.cluster import AddLeaseHolder
 
 # The time until every member has a lease again: the lease duration, two drift margins, and some slack.
 LEASE_RECOVERY_SECONDS = 6.0

@@ -7,10 +7,10 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from chaos.simulation.mutations.patches import Patch, edited
-from consensus.state import blobs
-from consensus.state.images import removal
-from consensus.state.intents import handlers, queries
-from consensus.state.intents.commands import RecordPendingBlob
+from consensus.state.apply import blobs, removal
+from consensus.state.apply import intents as handlers
+from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.read import intents as queries
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents.controller import IntentController
 from node.registry import manifest_push

@@ -41,7 +41,7 @@ from consensus.raft.follower import Follower
 from consensus.raft.leader import Leader
 from consensus.raft.pysyncobj_pin import Node, now
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.transport.port import Message
 from node.metadata.lease_reads import LeaseReader
 

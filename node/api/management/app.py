@@ -26,7 +26,7 @@ from consensus.errors import DECODE_ERRORS, InvalidCommand, InvalidName, Invalid
 from consensus.model.names import RepositoryName
 from consensus.model.shares import ADMINISTRATORS_SHARE, access_share
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock
 from node.access import (
     ALL_REPOSITORIES,

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp
 
 from consensus.errors import InvalidName
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock
 from node.access import ANONYMOUS, Action
 from node.api.oci import access, routes

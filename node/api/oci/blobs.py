@@ -7,7 +7,7 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import BlobView
+from consensus.state.read.view import BlobView
 from node.access import ReadGrant
 from node.api.oci.access import requester_of
 from node.api.oci.blob_streams import BlobBody, OpenReader

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, Reference, RepositoryName, Tag, parse_media_type, parse_reference
 from consensus.proposer import current_actor
-from consensus.state.commands import SourceTime
-from consensus.state.view import ManifestView
+from consensus.state.commands.base import SourceTime
+from consensus.state.read.view import ManifestView
 from node.access import Action
 from node.api.oci.access import reauthenticate, requester_of
 from node.api.oci.context import Context

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from consensus.model import globs
-from consensus.state.view import ResourceRows
+from consensus.state.read.rows import ResourceRows
 from node.access import Forbidden
 from node.api.oci.context import Context
 from node.http.request import Request

@@ -11,7 +11,7 @@ import msgpack
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import MAX_REFERRERS_BYTES, Referrer
+from consensus.state.read.view import MAX_REFERRERS_BYTES, Referrer
 from node.api.oci.context import Context
 from node.api.oci.pagination import PIECE_BYTES, next_link, parse_page
 from node.api.oci.upstreams import upstreams_for

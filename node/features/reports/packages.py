@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from msgspec import Meta
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import NotFound, TooLarge

@@ -17,9 +17,9 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.repositories.names import NameTimes, name_times
-from consensus.state.usage.commands import DAY_MS
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import DAY_MS
+from consensus.state.read.repository_names import NameTimes, name_times
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call

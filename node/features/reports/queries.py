@@ -6,9 +6,9 @@ import sqlite3
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.repositories.names import NameTimes
-from consensus.state.usage.commands import UsageKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import UsageKind
+from consensus.state.read.repository_names import NameTimes
+from consensus.state.read.view import ReadTxn
 
 
 def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int:
@@ -17,13 +17,13 @@ def logged_pulls(txn: ReadTxn, name: str, digest: Digest, days: set[int]) -> int
         "SELECT coalesce(sum(amount), 0) FROM usage_counts WHERE day IN (SELECT value FROM json_each(?))"
         " AND kind = ? AND project = ? AND subject = ? AND detail = ?"
     )
-    rows = txn.rows(query, str(list(days)), UsageKind.IMAGE_PULLS, project_of(name), name, str(digest))
+    rows = txn.unobserved_rows(query, str(list(days)), UsageKind.IMAGE_PULLS, project_of(name), name, str(digest))
     return int(rows[0][0])
 
 
 def logged_batches(txn: ReadTxn) -> dict[str, int]:
     """Return the number of the last batch that the log has of each usage file."""
-    return dict(txn.rows("SELECT id, sequence FROM usage_sources"))
+    return dict(txn.unobserved_rows("SELECT id, sequence FROM usage_sources"))
 
 
 def logged_last_pull_ms(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> int:
@@ -32,7 +32,7 @@ def logged_last_pull_ms(txn: ReadTxn, repository: RepositoryName, digest: Digest
         "SELECT m.pulled_ms FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?"
         " WHERE c.digest = ?"
     )
-    rows = txn.rows(query, txn.repository_id(repository), digest.packed)
+    rows = txn.unobserved_rows(query, txn.repository_id(repository), digest.packed)
     return int(rows[0][0]) if rows else 0
 
 

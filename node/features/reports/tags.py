@@ -8,8 +8,8 @@ from msgspec import Meta
 from msgspec.structs import asdict
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state import catalog
-from consensus.state.view import ReadTxn
+from consensus.state.read import catalog
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import NotFound
 from node.features.content.catalog.api import TagSummary, require_repository, tag_summary

@@ -10,9 +10,9 @@ from weakref import WeakKeyDictionary
 from consensus.model.caches import make_room
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.resources import mod_index_for
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import mod_index_for
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.this_member import ThisMember

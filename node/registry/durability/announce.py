@@ -13,7 +13,7 @@ from functools import partial
 
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import tracing
 from node.cluster.candidates import recipients
 from node.cluster.client import ClusterClient

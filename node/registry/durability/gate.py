@@ -22,8 +22,8 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
 from consensus.model.projects import project_of
 from consensus.model.shares import project_share
-from consensus.state.commands import BlobDescriptor, RecordBlobs
-from consensus.state.view import ReadTxn
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import ClusterClient, UnreachableMember

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.errors import TooLarge
 from node.registry.images import queries
 from node.registry.images.manifests import ManifestInfo, entry_digests, inspect_manifest

@@ -11,8 +11,8 @@ from typing import NamedTuple
 from consensus.db.damage import verified_manifest
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest, Tag
-from consensus.state import reachability
-from consensus.state.view import ReadTxn
+from consensus.state.read import reachability
+from consensus.state.read.view import ReadTxn
 
 
 class ManifestRow(NamedTuple):

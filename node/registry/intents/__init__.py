@@ -13,7 +13,7 @@ The docstrings in this package refer to these rules by number:
 3. A member that misses a blob in a repository first has the holders of its intents commit their pending records of that
    blob, and then reads again (`lookup`). A store does the same before it deletes a blob.
 4. A record can be repeated, for example after a crash. The state machine ignores it if the blob has been deleted since
-   it was accepted, and checks quotas and residency (`consensus.state.intents`).
+   it was accepted, and checks quotas and residency (`consensus.state.apply.intents`).
 5. The holder ends an intent only after it has removed the intent's directory, which must be empty (`pending`). The
    removal of a member ends its intents too.
 

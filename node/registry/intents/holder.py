@@ -13,10 +13,10 @@ from msgspec import Meta
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
 from consensus.proposer import Proposer, acting_as
-from consensus.state.commands import ResultStatus
-from consensus.state.intents.commands import MAX_ENDED_INTENTS, EndIntents, IntentId
-from consensus.state.intents.queries import intents_of, intents_on
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.intents import MAX_ENDED_INTENTS, EndIntents, IntentId
+from consensus.state.read.intents import intents_of, intents_on
+from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.calls import PeerCall, peer_call
 from node.cluster.drains import active_drains

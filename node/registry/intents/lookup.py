@@ -11,8 +11,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import Violation
-from consensus.state.intents.queries import intents_on, is_current, members_writing_to
-from consensus.state.view import ReadTxn
+from consensus.state.read.intents import intents_on, is_current, members_writing_to
+from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember
 from node.errors import IntentHolderUnreachable

@@ -19,9 +19,9 @@ import msgspec
 from consensus.errors import DECODE_ERRORS, InvalidCommand
 from consensus.model.names import Digest
 from consensus.model.rules import Violation
-from consensus.state.codec import decode_command, encode_command
-from consensus.state.commands import Actor
-from consensus.state.intents.commands import RecordPendingBlob
+from consensus.state.commands.base import Actor
+from consensus.state.commands.codec import decode_command, encode_command
+from consensus.state.commands.intents import RecordPendingBlob
 from consensus.system import atomic_file, directories, disk, entropy
 
 DIRECTORY = "intents"

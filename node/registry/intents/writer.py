@@ -14,11 +14,12 @@ from typing import NamedTuple
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
-from consensus.state.cluster import get_membership
-from consensus.state.commands import Actor, BlobDescriptor, Command
-from consensus.state.intents.commands import OpenIntent, RecordPendingBlob
-from consensus.state.intents.queries import fence_index, intents_on
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Actor, Command
+from consensus.state.commands.blobs import BlobDescriptor
+from consensus.state.commands.intents import OpenIntent, RecordPendingBlob
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.intents import fence_index, intents_on
+from consensus.state.read.view import ReadTxn
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all
 from node.errors import StateUnconfirmed

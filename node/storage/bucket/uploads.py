@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from consensus.model.names import Digest
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system.coalesce import result_of
 from node.runtime import threads
 from node.storage.bucket.multipart import MAX_CONCURRENT_PARTS

@@ -23,8 +23,8 @@ from chaos.harness.images import build_manifest, descriptor_of, digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from consensus.leases import LEASE_SECONDS
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.intents.queries import intents_of
-from consensus.state.view import StateReader
+from consensus.state.read.intents import intents_of
+from consensus.state.read.view import StateReader
 from tests.support.nodes import TEST_SETTINGS, blobs_at, wait_until_ready
 from tests.support.waiting import eventually
 

@@ -21,7 +21,7 @@ import pytest
 
 from chaos.harness.node import NodeProcess
 from consensus.model.names import Digest, StoreId
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from tests.support.content import MIB
 from tests.support.nodes import (
     KILLS,

@@ -7,7 +7,8 @@ from chaos.simulation.leased.checker import ReadChecker, Staleness
 from chaos.simulation.leased.model import ReadKey, ReferenceModel
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import Command, CommandResult, DeleteTag, PutManifest, ResultStatus
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.manifests import DeleteTag, PutManifest
 
 pytestmark = pytest.mark.e2e
 

@@ -5,15 +5,8 @@ import pytest
 from chaos.simulation.leased.model import CATALOG, ReadKey, ReferenceModel
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import (
-    Command,
-    CommandResult,
-    DeleteManifest,
-    DeleteTag,
-    PutManifest,
-    ResultReason,
-    ResultStatus,
-)
+from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 from tests.support.content import numbered_digest
 
 pytestmark = pytest.mark.e2e

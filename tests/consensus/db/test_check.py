@@ -14,9 +14,10 @@ from consensus.db import hash as hashing
 from consensus.db.check import StateCheck, read_check
 from consensus.db.hash import log_hash_at
 from consensus.log.port import Entry
-from consensus.state.codec import encode
-from consensus.state.commands import CheckState, Command, Envelope, RegisterProposer
-from consensus.state.view import StateReader
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.cluster import CheckState, RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.read.view import StateReader
 from tests.support.consensus.state_node import open_state, put, snapshot_of
 from tests.support.waiting import eventually
 

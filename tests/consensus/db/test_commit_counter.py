@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from consensus.db.commit_counter import CommitCounter
-from consensus.state.commands import DeleteTag
+from consensus.state.commands.manifests import DeleteTag
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, lookup_cache_checker, put, record, snapshot_of
 
 

@@ -17,11 +17,13 @@ from consensus.log.port import Entry
 from consensus.model import globs
 from consensus.model.resource_index import ResourceIndex, StoredResource
 from consensus.model.rules import IMMUTABILITY_KIND, ImmutabilityRule, Rules
-from consensus.state.codec import encode
-from consensus.state.commands import Command, Envelope, ResourceWrite, WriteResources
-from consensus.state.context import ApplyContext
-from consensus.state.resources import list_resources, write_resources
-from consensus.state.view import ReadTxn
+from consensus.state.apply.context import ApplyContext
+from consensus.state.apply.resources import write_resources
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.codec import encode
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from tests.support.consensus.state_node import StateNode, put, snapshot_of
 from tests.support.seeds import examples
 

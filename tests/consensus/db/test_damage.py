@@ -17,10 +17,12 @@ from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import RepositoryName, Tag
 from consensus.snapshots.store import SnapshotStore
-from consensus.state.codec import encode, split_manifest
-from consensus.state.commands import CheckState, Command, Envelope, PutManifest, RegisterProposer
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.cluster import CheckState, RegisterProposer
+from consensus.state.commands.codec import encode, split_manifest
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from tests.support.consensus import damage, states
 from tests.support.consensus.states import CLUSTER
 from tests.support.content import typed_digest

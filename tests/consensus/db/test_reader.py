@@ -17,7 +17,7 @@ from consensus.db import files, snapshot
 from consensus.db.reader import DatabaseReader, open_reader
 from consensus.errors import StateRejected
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from tests.support.consensus import states
 from tests.support.consensus.states import CLUSTER
 
@@ -44,7 +44,7 @@ def install(state: StateMachine, directory: Path, index: int) -> None:
 def reading_process(directory: Path) -> Iterator[None]:
     """Keep the state open in another process, as a gateway does."""
     script = (
-        "import sys, pathlib; from consensus.state.view import StateReader\n"
+        "import sys, pathlib; from consensus.state.read.view import StateReader\n"
         "reader = StateReader(pathlib.Path(sys.argv[1]))\n"
         "print(reader.applied(), flush=True); sys.stdin.read()"
     )

@@ -14,7 +14,7 @@ from consensus.errors import LogBusy, LogOverloaded
 from consensus.fairness.queue import ProposalQueue
 from consensus.model.shares import ADMINISTRATORS_SHARE, access_share
 from consensus.proposer import Proposer, current_actor
-from consensus.state.commands import SYSTEM, Actor, Command, CommandResult, ResultStatus
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, ResultStatus
 from consensus.state.machine import ApplyCost
 from consensus.system import clock
 from consensus.system.overload import INITIAL_CONCURRENCY

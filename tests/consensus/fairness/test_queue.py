@@ -12,9 +12,11 @@ from consensus.fairness import queue as queue_module
 from consensus.fairness.queue import CONTENDED_SHARE_UNITS, ProposalQueue
 from consensus.model.history import HistoryPolicy
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import Actor, Command, DeleteBlob, DeleteTag, MoveTags
+from consensus.state.commands.base import Actor, Command
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.manifests import DeleteTag, MoveTags
 from consensus.state.machine import ApplyCost
-from consensus.state.rules.history_usage import HistoryUsage, slowed_shares
+from consensus.state.read.rules.history_usage import HistoryUsage, slowed_shares
 
 REPOSITORY = RepositoryName("a/app")
 CHEAP = DeleteBlob(REPOSITORY, Digest("sha256", "0" * 64))

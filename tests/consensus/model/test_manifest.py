@@ -22,8 +22,8 @@ from consensus.model.manifest import (
     parse_manifest,
 )
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.codec import decode_command, encode_command
-from consensus.state.commands import PutManifest
+from consensus.state.commands.codec import decode_command, encode_command
+from consensus.state.commands.manifests import PutManifest
 
 Json = dict[str, Any]
 CONFIG = "application/vnd.oci.image.config.v1+json"

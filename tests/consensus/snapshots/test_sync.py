@@ -22,7 +22,7 @@ from consensus.raft.engine import RaftLog
 from consensus.replica import Replica
 from consensus.snapshots import sync
 from consensus.snapshots.sync import SnapshotSync
-from consensus.state.commands import ResultStatus
+from consensus.state.commands.base import ResultStatus
 from consensus.state.machine import StateMachine
 from consensus.transport.grpc import DeferredHandlers, GrpcTransport
 from consensus.transport.handshake import MemberIds

@@ -25,26 +25,16 @@ from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
 from consensus.model.project_limits import ProjectLimits
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import Rules
-from consensus.state import catalog, events, gc_queries, queries, resources, tombstones
-from consensus.state.commands import (
-    AddLeaseHolder,
-    BlobDescriptor,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    ExpireManifests,
-    MoveTags,
-    RecordBlobs,
-    RemoveLeaseHolder,
-    ResourceWrite,
-    SaveCursor,
-    TagMove,
-    TrimEvents,
-    WriteResources,
-)
-from consensus.state.history import plan_restore
+from consensus.state.apply import tombstones
+from consensus.state.apply.history import plan_restore
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
+from consensus.state.commands.cluster import AddLeaseHolder, RemoveLeaseHolder
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, ExpireManifests, MoveTags, TagMove
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read import catalog, events, gc_queries, queries, resources
+from consensus.state.read.view import ReadTxn, StateReader
 from tests.support.consensus.state_node import (
     BLOB_DIGESTS,
     NAMES,
@@ -141,7 +131,11 @@ QUERIES: list[Query] = [
 
 def test_queries_cover_every_read_txn_method() -> None:
     methods = {name for name, each in vars(ReadTxn).items() if callable(each) and not name.startswith("_")}
-    building_blocks = {"rows", "rows_in", "observe"}  # The functions in QUERIES are built from these.
+    building_blocks = {
+        "unobserved_rows",
+        "unobserved_rows_in",
+        "observe",
+    }  # The functions in QUERIES are built from these.
     assert methods - building_blocks == {method for method, _ in QUERIES if isinstance(method, str)}
 
 

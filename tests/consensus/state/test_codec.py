@@ -9,6 +9,7 @@ from itertools import count, islice
 from typing import Any
 
 import msgpack
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -25,7 +26,20 @@ from consensus.model.manifest import (
 )
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MAX_PARTS, MIN_MULTIPART_BYTES, part_stop
-from consensus.state.codec import (
+from consensus.state.commands.base import (
+    CHEAP,
+    MAX_BULK_COMMAND_BYTES,
+    MAX_COMMAND_BYTES,
+    MAX_TIME_MS,
+    Actor,
+    Command,
+    CommandResult,
+    Envelope,
+    Limit,
+)
+from consensus.state.commands.blobs import MAX_BLOB_BYTES, BlobDescriptor, MountBlob, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import (
     decode,
     decode_command,
     decode_result,
@@ -35,27 +49,15 @@ from consensus.state.codec import (
     encode_result,
     split_manifest,
 )
-from consensus.state.commands import (
-    MAX_BLOB_BYTES,
-    MAX_BULK_COMMAND_BYTES,
-    MAX_COMMAND_BYTES,
+from consensus.state.commands.events import SaveCursor
+from consensus.state.commands.manifests import (
     MAX_STAGED_PART_BYTES,
-    MAX_TIME_MS,
-    Actor,
-    BlobDescriptor,
-    Command,
-    CommandResult,
-    Envelope,
-    MountBlob,
+    DeleteTag,
     PutManifest,
     PutStagedManifest,
-    RecordBlobs,
-    RegisterProposer,
-    ResourceWrite,
-    SaveCursor,
     StageContent,
-    WriteResources,
 )
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import HANDLERS
 from node.api.oci.manifests import MAX_TAGS
 from tests.support.consensus.any_command import COMMAND_STRATEGIES, COMMANDS, ENVELOPES, RESULTS, TEXT
@@ -469,3 +471,11 @@ def test_manifest_of_any_size_splits_into_commands_that_fit(size: int, blobs: in
 def test_small_manifest_is_not_split() -> None:
     whole = put_manifest(b"x" * 2000, 10)
     assert split_manifest(whole) == (whole,)
+
+
+@pytest.mark.parametrize("missing", ["cost", "limits"])
+def test_a_command_without_its_cost_or_its_limits_does_not_load(missing: str) -> None:
+    declared = {"cost": CHEAP, "limits": Limit.NONE}
+    del declared[missing]
+    with pytest.raises(TypeError, match=f"AddNote must declare its {missing}"):
+        msgspec.defstruct("AddNote", [], bases=(DeleteTag,), namespace=declared)

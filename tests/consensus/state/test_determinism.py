@@ -11,8 +11,9 @@ import msgpack
 import pytest
 
 from consensus.log.port import Entry
-from consensus.state.commands import Command, CommandResult
-from consensus.state.view import StateReader
+from consensus.state.commands.base import CommandResult
+from consensus.state.commands.codec import COMMAND_TYPES
+from consensus.state.read.view import StateReader
 from tests.support.consensus.every_command import LogWriter, write_commands
 from tests.support.consensus.state_node import open_state, snapshot_of
 
@@ -57,11 +58,11 @@ def test_log_has_every_command_and_field(log: AppliedLog) -> None:
             command = msgpack.unpackb(entry.payload)["command"]
             encoded_fields[command.pop("type")].update(command)
 
-    declared_fields = {kind.__struct_config__.tag: set(kind.__struct_fields__) for kind in Command.__subclasses__()}
+    declared_fields = {kind.__struct_config__.tag: set(kind.__struct_fields__) for kind in COMMAND_TYPES}
     assert encoded_fields == declared_fields
 
 
 def test_log_leaves_rows_in_every_table(log: AppliedLog) -> None:
     with log.reader.snapshot() as txn:
-        for (table,) in txn.rows("SELECT name FROM sqlite_schema WHERE type = 'table'"):
-            assert txn.rows(f"SELECT 1 FROM {table} LIMIT 1"), table
+        for (table,) in txn.unobserved_rows("SELECT name FROM sqlite_schema WHERE type = 'table'"):
+            assert txn.unobserved_rows(f"SELECT 1 FROM {table} LIMIT 1"), table

@@ -11,28 +11,14 @@ import pytest
 from consensus.errors import CursorExpired, CursorUnknown
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import catalog, events, resources
-from consensus.state.commands import (
-    ABSENT,
-    AddLeaseHolder,
-    Command,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    ExpireManifests,
-    MarkBlobs,
-    MountBlob,
-    MoveTags,
-    RaiseClusterVersion,
-    ResourceWrite,
-    ResultReason,
-    ResultStatus,
-    SaveCursor,
-    TagMove,
-    TrimEvents,
-    WriteResources,
-)
-from consensus.state.events import Event, EventBatch
+from consensus.state.commands.base import Command, ResultReason, ResultStatus
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, MountBlob
+from consensus.state.commands.cluster import AddLeaseHolder, RaiseClusterVersion
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.manifests import ABSENT, DeleteManifest, DeleteTag, ExpireManifests, MoveTags, TagMove
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read import catalog, events, resources
+from consensus.state.read.events import Event, EventBatch
 from consensus.version import INITIAL_CLUSTER_VERSION
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, DAY_MS, OTHER, START_MS, Timeline, image

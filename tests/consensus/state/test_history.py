@@ -9,19 +9,12 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, descriptor
 from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import catalog, history
-from consensus.state.commands import (
-    DeleteBlob,
-    DeleteManifest,
-    ExpireManifests,
-    MarkBlobs,
-    MoveTags,
-    PutManifest,
-    ResultReason,
-    SweepBlobs,
-    TagMove,
-)
-from consensus.state.view import ReadTxn
+from consensus.state.apply import history
+from consensus.state.commands.base import ResultReason
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, PutManifest, TagMove
+from consensus.state.read import catalog
+from consensus.state.read.view import ReadTxn
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, DAY_MS, OTHER, START_MS, Timeline, image, index

@@ -13,21 +13,12 @@ from msgspec.structs import replace
 from consensus.log.port import Entry
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands import (
-    Command,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    ExpireManifests,
-    MarkBlobs,
-    MoveTags,
-    ResourceWrite,
-    SweepBlobs,
-    TagMove,
-    WriteResources,
-)
-from consensus.state.lookup_cache import MAX_INVALIDATIONS, LookupCache
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs, SweepBlobs
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, ExpireManifests, MoveTags, TagMove
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.lookup_cache import MAX_INVALIDATIONS, LookupCache
+from consensus.state.read.view import ReadTxn
 from tests.support.consensus.policies import write_policy
 from tests.support.consensus.state_node import (
     BLOB_DIGESTS,

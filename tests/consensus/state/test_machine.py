@@ -18,24 +18,15 @@ from consensus.errors import StateRejected
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state import manifests as staging
-from consensus.state import sessions
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    BlobDescriptor,
-    Command,
-    CommandResult,
-    DeleteTag,
-    Envelope,
-    PutManifest,
-    RecordBlobs,
-    RegisterProposer,
-    ResultReason,
-    ResultStatus,
-    StageContent,
-)
+from consensus.state.apply import manifests as staging
+from consensus.state.apply import sessions
+from consensus.state.commands.base import Command, CommandResult, Envelope, ResultReason, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import DeleteTag, PutManifest, StageContent
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from tests.support.consensus.state_node import create_state
 from tests.support.content import typed_digest
 

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 from consensus.model.manifest import OCI_INDEX
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.rules import NAMING_KIND
-from consensus.state import commands as c
-from consensus.state import events, reachability
-from consensus.state.images import promotion
+from consensus.state.apply import promotion
+from consensus.state.commands.base import ResultReason
+from consensus.state.commands.images import PromoteImages, Promotion
+from consensus.state.read import events, reachability
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag
 from tests.support.consensus.state_node import REPOSITORY
 
@@ -22,12 +23,12 @@ MULTI = (
 )
 
 
-def image(name: str, *tags: str, source: str = "r", target: str = "prod") -> c.Promotion:
-    return c.Promotion(RepositoryName(source), digest(name), RepositoryName(target), tuple(map(Tag, tags)))
+def image(name: str, *tags: str, source: str = "r", target: str = "prod") -> Promotion:
+    return Promotion(RepositoryName(source), digest(name), RepositoryName(target), tuple(map(Tag, tags)))
 
 
-def promote(*images: c.Promotion) -> c.PromoteImages:
-    return c.PromoteImages(images, 0)
+def promote(*images: Promotion) -> PromoteImages:
+    return PromoteImages(images, 0)
 
 
 def test_promotion_copies_descendants_attachments_and_blobs(images: ImageNode) -> None:
@@ -59,7 +60,7 @@ def test_promotion_keeps_the_signature_tag_of_the_target(images: ImageNode) -> N
 def test_every_image_is_read_from_the_state_before_the_promotion(images: ImageNode) -> None:
     images.run(*MULTI, manifest("amd", into="test", blobs=["layer"]))
     chain = promote(image("arm", target="test"), image("arm", source="test"))
-    assert images.refuse(chain).reason is c.ResultReason.MANIFEST_UNKNOWN
+    assert images.refuse(chain).reason is ResultReason.MANIFEST_UNKNOWN
     images.run(promote(image("amd", target="test"), image("amd", "v1", source="test")))
     assert (images.manifests("test"), images.manifests("prod")) == ({"amd", "sbom", "sbom-sig"}, {"amd"})
 
@@ -67,15 +68,15 @@ def test_every_image_is_read_from_the_state_before_the_promotion(images: ImageNo
 @pytest.mark.parametrize(
     ("last", "reason"),
     [
-        (image("never"), c.ResultReason.MANIFEST_UNKNOWN),
-        (image("amd", source="never"), c.ResultReason.MANIFEST_UNKNOWN),
-        (image("amd", "v1"), c.ResultReason.MALFORMED),
-        (image("amd", "denied"), c.ResultReason.RULE_VIOLATED),
-        (image("amd", target="odd"), c.ResultReason.MANIFEST_IN_USE),
-        (image("amd", source="odd"), c.ResultReason.MANIFEST_IN_USE),  # The first image has it with another media type.
+        (image("never"), ResultReason.MANIFEST_UNKNOWN),
+        (image("amd", source="never"), ResultReason.MANIFEST_UNKNOWN),
+        (image("amd", "v1"), ResultReason.MALFORMED),
+        (image("amd", "denied"), ResultReason.RULE_VIOLATED),
+        (image("amd", target="odd"), ResultReason.MANIFEST_IN_USE),
+        (image("amd", source="odd"), ResultReason.MANIFEST_IN_USE),  # The first image has it with another media type.
     ],
 )
-def test_refused_promotion_copies_nothing(images: ImageNode, last: c.Promotion, reason: c.ResultReason) -> None:
+def test_refused_promotion_copies_nothing(images: ImageNode, last: Promotion, reason: ResultReason) -> None:
     images.run(*MULTI, manifest("amd", into="odd", media_type=OCI_INDEX))
     images.run(resource(NAMING_KIND, repositories=["prod"], deny=["denied"]))
     assert images.refuse(promote(image("index", "v1"), last)).reason is reason
@@ -83,8 +84,8 @@ def test_refused_promotion_copies_nothing(images: ImageNode, last: c.Promotion, 
 
 def test_promotion_is_a_conflict_after_a_residency_rule_has_changed(images: ImageNode) -> None:
     images.run(*MULTI, resource("ResidencyRule", repositories=["prod"], denied_regions=["eu"]))
-    assert images.refuse(promote(image("index"))).reason is c.ResultReason.RESOURCE_CHANGED
-    images.run(c.PromoteImages((image("index"),), images.state.applied - 1))
+    assert images.refuse(promote(image("index"))).reason is ResultReason.RESOURCE_CHANGED
+    images.run(PromoteImages((image("index"),), images.state.applied - 1))
 
 
 def test_incomplete_index_can_only_be_promoted_as_sparse(images: ImageNode) -> None:
@@ -104,7 +105,7 @@ def test_one_limit_covers_all_images(images: ImageNode, monkeypatch: pytest.Monk
     monkeypatch.setattr(promotion, "MAX_PROMOTED_ROWS", 20)
     images.run(*MULTI, promote(image("index")))
     twice = promote(image("index", target="a"), image("index", target="b"))
-    assert images.refuse(twice).reason is c.ResultReason.TOO_MANY_REFERENCES
+    assert images.refuse(twice).reason is ResultReason.TOO_MANY_REFERENCES
 
 
 def test_similar_tags_do_not_count_towards_the_limit_on_attachments(images: ImageNode) -> None:

@@ -14,15 +14,9 @@ from msgspec.structs import replace
 from consensus.db import files
 from consensus.db.reader import open_reader
 from consensus.log.port import Entry
-from consensus.state.codec import decode, encode
-from consensus.state.commands import (
-    Command,
-    CommandResult,
-    Envelope,
-    RaiseClusterVersion,
-    ResultReason,
-    ResultStatus,
-)
+from consensus.state.commands.base import Command, CommandResult, Envelope, ResultReason, ResultStatus
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.state.commands.codec import decode, encode
 from consensus.state.machine import StateMachine
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus import invariants

@@ -6,16 +6,16 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.model.names import Tag
-from consensus.state import reachability
-from consensus.state.commands import (
+from consensus.state.commands.base import ResultReason
+from consensus.state.commands.manifests import (
     DeleteManifest,
     DeleteTag,
     ExpireManifests,
     MoveTags,
     PutManifest,
-    ResultReason,
     TagMove,
 )
+from consensus.state.read import reachability
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, Timeline, image, index
 

@@ -8,9 +8,12 @@ from msgspec.structs import replace
 
 from consensus.model.names import Tag
 from consensus.model.rules import IMMUTABILITY_KIND, PIN_KIND, RETENTION_KIND
-from consensus.state import commands as c
-from consensus.state import events, history
-from consensus.state.images import removal
+from consensus.state.apply import history, removal
+from consensus.state.commands.base import MAX_TIME_MS, Command, ResultReason
+from consensus.state.commands.images import LastPull, PurgeImages, RecordPulls, RestoreImages
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, TagMove
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read import events
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag, steps
 from tests.support.consensus.state_node import REPOSITORY, V1
 
@@ -22,23 +25,23 @@ SIGNED = (
     manifest("sbom-sig", subject="sbom"),
 )
 SIGNED_STEPS = ("v1=app", "app", f"{SIGNATURE_TAG}=sig", "sig", "sbom", "sbom-sig")
-ROLLBACK = c.MoveTags((c.TagMove(REPOSITORY, V1, None, digest("app")),), "rollback")
-EXPIRE = c.ExpireManifests(c.MAX_TIME_MS, 0)
+ROLLBACK = MoveTags((TagMove(REPOSITORY, V1, None, digest("app")),), "rollback")
+EXPIRE = ExpireManifests(MAX_TIME_MS, 0)
 
 
-def delete(name: str) -> c.DeleteManifest:
-    return c.DeleteManifest(REPOSITORY, digest(name))
+def delete(name: str) -> DeleteManifest:
+    return DeleteManifest(REPOSITORY, digest(name))
 
 
-def restore(*words: str) -> c.RestoreImages:
-    return c.RestoreImages(REPOSITORY, steps(*words), "undo")
+def restore(*words: str) -> RestoreImages:
+    return RestoreImages(REPOSITORY, steps(*words), "undo")
 
 
-def purge(*words: str, force: bool = False) -> c.PurgeImages:
-    return c.PurgeImages(REPOSITORY, steps(*words), (digest("layer"), digest("shared"), digest("layer")), force)
+def purge(*words: str, force: bool = False) -> PurgeImages:
+    return PurgeImages(REPOSITORY, steps(*words), (digest("layer"), digest("shared"), digest("layer")), force)
 
 
-def pin(name: str) -> c.WriteResources:
+def pin(name: str) -> WriteResources:
     return resource(PIN_KIND, name, repository="r", digest=str(digest(name)), expires="1970-01-01T00:00:01Z")
 
 
@@ -69,18 +72,16 @@ def test_removal_keeps_whatever_a_tag_an_index_or_a_subject_needs(images: ImageN
     [
         (manifest("app", "v1"), {"v1"}),
         (manifest("app"), {"v1"}),
-        (c.RecordPulls((c.LastPull(REPOSITORY, digest("app"), 2), c.LastPull(REPOSITORY, digest("app"), 0))), {"v1"}),
+        (RecordPulls((LastPull(REPOSITORY, digest("app"), 2), LastPull(REPOSITORY, digest("app"), 0))), {"v1"}),
         (manifest("newer", "v1"), {"v1"}),
-        (c.MoveTags((c.TagMove(REPOSITORY, Tag("v2"), None, digest("app")),), "rollback"), {"v2"}),
+        (MoveTags((TagMove(REPOSITORY, Tag("v2"), None, digest("app")),), "rollback"), {"v2"}),
         (manifest("index", children=["app"]), set()),
         (pin("app"), {"v1"}),
         (resource(IMMUTABILITY_KIND, repositories=["r"], allow_move=True), {"v1"}),
     ],
     ids=["push", "push by digest", "pull", "move", "new tag", "new index", "pin", "immutability"],
 )
-def test_removal_skips_an_image_that_was_used_after_the_plan(
-    images: ImageNode, race: c.Command, tags: set[str]
-) -> None:
+def test_removal_skips_an_image_that_was_used_after_the_plan(images: ImageNode, race: Command, tags: set[str]) -> None:
     images.run(manifest("app", "v1"), manifest("unused"))
     images.run(race, images.removal("v1=app", "app", "unused"))
     assert (images.manifests() & {"app", "unused"}, set(images.tags())) == ({"app"}, tags)
@@ -95,7 +96,7 @@ def test_pin_protects_until_it_expires(images: ImageNode) -> None:
 
 def test_removal_is_a_conflict_after_a_policy_has_changed(images: ImageNode) -> None:
     images.run(manifest("app"), resource(RETENTION_KIND, repositories=["r"]))
-    assert images.refuse(images.removal("app")).reason is c.ResultReason.RESOURCE_CHANGED
+    assert images.refuse(images.removal("app")).reason is ResultReason.RESOURCE_CHANGED
 
 
 def test_removal_stops_after_too_many_rows(images: ImageNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,7 +200,7 @@ def test_purge_removes_the_content_and_the_blobs_that_nothing_else_needs(images:
     images.run(purge("v1=app", "app", "app"))
     assert images.connection.execute("SELECT bytes FROM contents").fetchall() == [(b"old",)]
     assert links(images) == {"shared"}
-    assert images.refuse(ROLLBACK).reason is c.ResultReason.MANIFEST_UNKNOWN
+    assert images.refuse(ROLLBACK).reason is ResultReason.MANIFEST_UNKNOWN
     images.run(purge("old"))
     assert links(images) == set()
 

@@ -7,18 +7,12 @@ from msgspec.structs import replace
 
 from consensus.log.port import Entry
 from consensus.model.merges import ResourceMerge
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    Actor,
-    CommandResult,
-    Envelope,
-    ResourceWrite,
-    ResultReason,
-    ResultStatus,
-    WriteResources,
-)
-from consensus.state.events import read_events
-from consensus.state.resources import StoredResource, get_resource, list_resources
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.base import Actor, CommandResult, Envelope, ResultReason, ResultStatus
+from consensus.state.commands.codec import encode
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.events import read_events
+from consensus.state.read.resources import get_resource, list_resources
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import Timeline
 

@@ -25,11 +25,14 @@ from consensus.model.rules import (
     RULE_KINDS,
     Violation,
 )
-from consensus.state import commands as c
-from consensus.state.codec import decode, encode_command
+from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.codec import decode, encode_command
+from consensus.state.commands.images import PromoteImages, Promotion, PurgeImages, RestoreImages
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, MoveTags, TagMove
+from consensus.state.commands.repositories import RenameRepository
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
-from consensus.state.repositories.commands import RenameRepository
-from consensus.state.rules import quotas
+from consensus.state.read.rules import quotas
 from tests.support.consensus import invariants
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, signature_tag, steps
@@ -38,22 +41,22 @@ from tests.support.consensus.strategies import MOSTLY_IMAGE_OPERATIONS, logs
 from tests.support.seeds import examples
 
 
-def move(current: str, target: str) -> c.MoveTags:
+def move(current: str, target: str) -> MoveTags:
     digests = (digest(name) if name else None for name in (current, target))
-    return c.MoveTags((c.TagMove(REPOSITORY, V1, *digests),), "rollback")
+    return MoveTags((TagMove(REPOSITORY, V1, *digests),), "rollback")
 
 
-def promotion(name: str, source: str) -> c.PromoteImages:
-    return c.PromoteImages((c.Promotion(RepositoryName(source), digest(name), REPOSITORY, (V1,)),), 0)
+def promotion(name: str, source: str) -> PromoteImages:
+    return PromoteImages((Promotion(RepositoryName(source), digest(name), REPOSITORY, (V1,)),), 0)
 
 
-CHANGES: dict[str, tuple[str, c.Command]] = {
+CHANGES: dict[str, tuple[str, Command]] = {
     "push": ("move", manifest("new", "other", "v1")),
     "media type": ("move", manifest("old", "v1", media_type=OCI_INDEX)),
     "rollback": ("move", move("old", "spare")),
     "promotion": ("move", promotion("spare", "r")),
-    "delete tag": ("delete", c.DeleteTag(REPOSITORY, V1, None)),
-    "delete manifest": ("delete", c.DeleteManifest(REPOSITORY, digest("old"))),
+    "delete tag": ("delete", DeleteTag(REPOSITORY, V1, None)),
+    "delete manifest": ("delete", DeleteManifest(REPOSITORY, digest("old"))),
     "rollback to nothing": ("delete", move("old", "")),
 }
 
@@ -70,7 +73,7 @@ def test_immutable_tag_changes_only_as_its_rule_allows(images: ImageNode, case: 
         images.run(command)
     else:
         result = images.refuse(command)
-        assert result.reason is c.ResultReason.RULE_VIOLATED
+        assert result.reason is ResultReason.RULE_VIOLATED
         assert result.violation is not None
         assert (result.violation.kind, result.violation.rule, result.violation.tag) == (change, "rule", "v1")
 
@@ -92,7 +95,7 @@ def test_staged_push_obeys_the_rules_until_they_are_deleted(images: ImageNode) -
 def test_naming_rule_refuses_new_tags_but_old_ones_can_be_deleted(images: ImageNode) -> None:
     images.run(manifest("old", "v1"), resource(NAMING_KIND, repositories=["*"], allow_versions=True))
     assert images.refuse(manifest("new", "1.0.0", "v2", into="s")).violation == Violation("name", "rule", "s", "v2")
-    images.run(manifest("new", "1.0.0"), c.DeleteTag(REPOSITORY, V1, None))
+    images.run(manifest("new", "1.0.0"), DeleteTag(REPOSITORY, V1, None))
 
 
 def test_quota_counts_shared_content_once_and_no_history(images: ImageNode) -> None:
@@ -103,7 +106,7 @@ def test_quota_counts_shared_content_once_and_no_history(images: ImageNode) -> N
     images.run(second, manifest("a", into="t/b", blobs=["base"]))
     assert quotas.usage(images.connection, "rule")[:3] == (202, 403, 3)
     assert [quotas.is_counted(images.connection, "rule", digest(each)) for each in ("own", "x")] == [True, False]
-    images.run(c.DeleteManifest(second.repository, second.digest))
+    images.run(DeleteManifest(second.repository, second.digest))
     assert quotas.usage(images.connection, "rule")[:3] == (101, 202, 1)
 
 
@@ -117,8 +120,8 @@ def test_quota_can_be_reached_but_not_exceeded(images: ImageNode) -> None:
 def test_quota_that_is_exceeded_allows_whatever_adds_nothing(images: ImageNode) -> None:
     images.run(manifest("a", "v1", "v2"), manifest("b"), manifest("c", into="s"))
     images.run(resource(QUOTA_KIND, repositories=["r"], max_bytes=0, max_tags=0))
-    images.run(manifest("a", "v1"), move("a", "b"), c.DeleteManifest(REPOSITORY, digest("a")))
-    for command in (move("b", "a"), c.RestoreImages(REPOSITORY, steps("a"), "undo"), promotion("c", "s")):
+    images.run(manifest("a", "v1"), move("a", "b"), DeleteManifest(REPOSITORY, digest("a")))
+    for command in (move("b", "a"), RestoreImages(REPOSITORY, steps("a"), "undo"), promotion("c", "s")):
         assert images.refuse(command).violation == Violation("bytes", "rule", usage=1, needed=1)
 
 
@@ -133,7 +136,7 @@ def test_installed_snapshot_brings_its_own_rules(images: ImageNode, tmp_path: Pa
 @pytest.mark.parametrize("kind", [*RULE_KINDS, PIN_KIND])
 @pytest.mark.parametrize("spec", [b"", b"{}", b"\xff", b'{"repositories":["r"],"unknown":1}'])
 def test_spec_that_would_stop_every_member_is_refused(images: ImageNode, kind: str, spec: bytes) -> None:
-    assert images.refuse(c.WriteResources((c.ResourceWrite(kind, "bad", spec),))).reason is c.ResultReason.MALFORMED
+    assert images.refuse(WriteResources((ResourceWrite(kind, "bad", spec),))).reason is ResultReason.MALFORMED
 
 
 def specs(connection: sqlite3.Connection, kind: str) -> dict[str, Any]:
@@ -158,18 +161,18 @@ def check_tag_change(connection: sqlite3.Connection, repository: str, tag: str, 
                 assert spec.get(f"allow_{change}"), f"{change} of {repository}:{tag}"
 
 
-def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> c.CommandResult:
+def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: Entry) -> CommandResult:
     """Apply an entry, and assert that it has broken no rule."""
     rows, tags = invariants.visible_rows(connection), invariants.tags(connection)
     usages, incomplete = invariants.recount_quotas(connection), invariants.incomplete_tags(connection)
     (result,) = state.apply([entry])
     invariants.check(connection)  # This compares the usage with a recount, and verifies the events and the counters.
     command = None if entry.is_noop else decode(entry.payload).command
-    if result.status is not c.ResultStatus.DONE:
+    if result.status is not ResultStatus.DONE:
         assert invariants.visible_rows(connection) == rows
     if not getattr(command, "sparse", False):
         assert invariants.incomplete_tags(connection) <= incomplete
-    if not isinstance(command, c.WriteResources):
+    if not isinstance(command, WriteResources):
         recounted = invariants.recount_quotas(connection)
         for name, spec in specs(connection, QUOTA_KIND).items():
             usage = recounted[name]
@@ -178,7 +181,7 @@ def apply_and_check(state: StateMachine, connection: sqlite3.Connection, entry: 
     after = invariants.tags(connection)
     renamed = command.repository.value if isinstance(command, RenameRepository) else ""
     for key in {key for key, _ in tags.items() ^ after.items()}:
-        if not (isinstance(command, c.PurgeImages) and command.force):
+        if not (isinstance(command, PurgeImages) and command.force):
             repository, tag = key
             change = "create" if key not in tags else "move" if key in after else "delete"
             former_name = renamed if (renamed, tag) in tags else ""

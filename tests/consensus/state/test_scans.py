@@ -8,15 +8,10 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Tag
-from consensus.state.commands import (
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    ExpireManifests,
-    ResourceWrite,
-    WriteResources,
-)
-from consensus.state.scans.commands import (
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, ExpireManifests
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import (
     FEED_KIND,
     AssignJobs,
     FinishJob,

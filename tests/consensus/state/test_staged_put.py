@@ -6,17 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.model.names import Tag
-from consensus.state.codec import encode_command, split_manifest
-from consensus.state.commands import (
-    ABSENT,
-    CommandResult,
-    DeleteTag,
-    PutManifest,
-    PutStagedManifest,
-    ResultReason,
-    ResultStatus,
-    StageContent,
-)
+from consensus.state.commands.base import CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.codec import encode_command, split_manifest
+from consensus.state.commands.manifests import ABSENT, DeleteTag, PutManifest, PutStagedManifest, StageContent
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.state_node import StateNode
 from tests.support.consensus.timeline import APP, OTHER, Timeline, image, index
@@ -42,7 +34,7 @@ def stage_and_put(timeline: Timeline, command: PutManifest) -> CommandResult:
 
 
 def staged_parts(timeline: Timeline) -> int:
-    return len(timeline.read(lambda txn: txn.rows("SELECT 1 FROM staged")))
+    return len(timeline.read(lambda txn: txn.unobserved_rows("SELECT 1 FROM staged")))
 
 
 def is_tagged(timeline: Timeline) -> bool:

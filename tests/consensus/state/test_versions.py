@@ -20,19 +20,14 @@ from consensus.log.port import Entry
 from consensus.log.standalone import StandaloneLog
 from consensus.model.names import StoreId, Tag
 from consensus.replica import Replica
-from consensus.state import events
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    Actor,
-    AddLeaseHolder,
-    Command,
-    Envelope,
-    RaiseClusterVersion,
-    SaveCursor,
-)
-from consensus.state.lookup_cache import LookupCache
+from consensus.state.commands.base import Actor, Command, Envelope
+from consensus.state.commands.cluster import AddLeaseHolder, RaiseClusterVersion
+from consensus.state.commands.codec import encode
+from consensus.state.commands.events import SaveCursor
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read import events
+from consensus.state.read.lookup_cache import LookupCache
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.version import FIRST_RELEASES, INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION, RELEASE
 from tests.support.consensus.state_node import REPOSITORY, V1, StateNode, put, record
 
@@ -124,7 +119,7 @@ def test_upgrade_runs_once_and_the_version_never_falls(node: StateNode) -> None:
         node.apply(RaiseClusterVersion(version))
         assert node.state.cluster_version == NEXT
     with node.views.snapshot() as txn:
-        assert txn.rows("SELECT actor FROM tags") == [("upgraded:system",)]
+        assert txn.unobserved_rows("SELECT actor FROM tags") == [("upgraded:system",)]
         upgrades = events.read_events(txn, None, 10, types="cluster.upgraded").events
     assert [event.detail for event in upgrades] == [f"from {INITIAL_CLUSTER_VERSION} to {NEXT}"]
 
@@ -152,9 +147,12 @@ def test_open_readers_keep_working_across_a_upgrade(node: StateNode) -> None:
     with node.views.snapshot() as txn:
         assert txn.tags(REPOSITORY, None, 10) == ["v1"]
         node.apply(RaiseClusterVersion(NEXT))
-        assert (txn.cluster_version, txn.rows("SELECT actor FROM tags")) == (INITIAL_CLUSTER_VERSION, [("system",)])
+        assert (txn.cluster_version, txn.unobserved_rows("SELECT actor FROM tags")) == (
+            INITIAL_CLUSTER_VERSION,
+            [("system",)],
+        )
     with node.views.snapshot() as txn:
-        assert (txn.cluster_version, txn.rows("SELECT text FROM test_notes")) == (NEXT, [("v1",)])
+        assert (txn.cluster_version, txn.unobserved_rows("SELECT text FROM test_notes")) == (NEXT, [("v1",)])
         assert (txn.resolve(REPOSITORY, V1), txn.resolve(REPOSITORY, Tag("v2"))) == (manifest, None)
     assert cache.find(REPOSITORY, V1).value == manifest
 

@@ -13,20 +13,13 @@ from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, part_count
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    BlobDescriptor,
-    Command,
-    DeleteManifest,
-    DeleteTag,
-    Envelope,
-    PutManifest,
-    RecordBlobs,
-    RegisterProposer,
-    ResultStatus,
-)
+from consensus.state.commands.base import Command, Envelope, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 from consensus.state.machine import StateMachine
-from consensus.state.view import (
+from consensus.state.read.view import (
     MAX_REFERENCING_MANIFESTS,
     MAX_REFERRERS_BYTES,
     BlobMetadata,

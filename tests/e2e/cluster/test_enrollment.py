@@ -20,8 +20,8 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
 from chaos.harness.ports import free_addresses
 from consensus.model.members import Membership
-from consensus.state.cluster import get_membership
-from consensus.state.view import StateReader
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import StateReader
 from node.config.addresses import split_address
 from node.config.loader import load
 from node.config.schema import Config

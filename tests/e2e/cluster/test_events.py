@@ -20,7 +20,7 @@ import pytest
 
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from tests.support.oci_client import retry_on_503
 from tests.support.regions import AP, EU, US, IsolatedRegions, isolated_regions
 from tests.support.registries import PLAIN_MEDIA_TYPE

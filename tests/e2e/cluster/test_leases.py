@@ -20,8 +20,8 @@ from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.leases import LEASE_SECONDS, drift_margin
 from consensus.leases.slow_members import MIN_SUSPENSION_SECONDS
-from consensus.state.intents.queries import Intent, intents_on
-from consensus.state.view import StateReader
+from consensus.state.read.intents import Intent, intents_on
+from consensus.state.read.view import StateReader
 from node.cluster.client import REQUEST_TIMEOUT_SECONDS
 from node.config.schema import RegistryConfig
 from node.metadata.lease_reads import READ_TIMEOUT_SECONDS

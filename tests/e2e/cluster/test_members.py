@@ -15,7 +15,7 @@ from chaos.harness.node import NodeProcess
 from chaos.harness.ports import free_ports
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from node.metadata.rpc import MetadataClient
 from tests.support.nodes import running_node
 from tests.support.oci_client import push_blob

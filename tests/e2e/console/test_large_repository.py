@@ -15,7 +15,7 @@ from tests.support.nodes import running_cluster
 pytestmark = pytest.mark.slow
 
 ONE_BATCH_PER_REQUEST = """
-from consensus.state.repositories import deletion as batches
+from consensus.state.apply.repositories import deletion as batches
 from node.features.lifecycle.repositories import deletion
 
 batches.BATCH_SIZE = 2

@@ -11,7 +11,7 @@ import pytest
 
 from chaos.harness.cluster import ProcessCluster, loopback_cluster
 from chaos.harness.node import KILL_ON_PARENT_EXIT, NodeProcess
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from consensus.system import clock, entropy
 from node.pki.ca import encode_key, generate_key
 from tests.support.cli import fails, succeeds

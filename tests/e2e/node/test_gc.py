@@ -24,8 +24,9 @@ from chaos.disk.faults import Fault
 from chaos.harness.images import IMAGE_MANIFEST, build_manifest, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
 from consensus.model.names import Digest
-from consensus.state.commands import DeleteBlob, MarkBlobs, ResourceWrite, WriteResources
-from consensus.state.view import StateReader
+from consensus.state.commands.blobs import DeleteBlob, MarkBlobs
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.features.placement.gc import controller
 from node.maintenance.clock_skew import ClockSkewCheck

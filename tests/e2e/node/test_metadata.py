@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from consensus.model.names import RepositoryName
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.config.schema import Config, NodeConfig
 from node.metadata.rpc import MetadataClient
 from node.runtime.identity import NodeIdentity

@@ -12,7 +12,7 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descriptor_of, digest_of
 from chaos.harness.node import NodeProcess
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from node.runtime.identity import NodeIdentity

@@ -15,7 +15,7 @@ import pytest
 from chaos.harness.images import digest_of
 from chaos.harness.node import NodeProcess
 from consensus.model.manifest import OCI_MANIFEST
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.features.security.inspection.model import PackageMatches
 from tests.support.cli import fails, meridian, succeeds
 from tests.support.regions import isolated_regions

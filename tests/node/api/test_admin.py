@@ -15,7 +15,7 @@ from consensus.log.standalone import StandaloneLog
 from consensus.model.names import StoreId
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.api.admin import create_admin_app
 from node.api.node_health import OK, UNHEALTHY_CACHE_SECONDS, GatewayStorage, Health
 from node.config.schema import ClusterConfig

@@ -16,9 +16,10 @@ from chaos.harness.images import IMAGE_INDEX, build_index, descriptor_of, digest
 from consensus import proposer
 from consensus.fairness import queue
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import reachability
-from consensus.state.codec import decode
-from consensus.state.commands import Actor, MoveTags, TagMove
+from consensus.state.commands.base import Actor
+from consensus.state.commands.codec import decode
+from consensus.state.commands.manifests import MoveTags, TagMove
+from consensus.state.read import reachability
 from consensus.system import clock
 from node.api.management import slots
 from node.features.content.history import events, rollback

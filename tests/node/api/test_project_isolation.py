@@ -19,8 +19,8 @@ import msgspec
 import pytest
 
 from consensus.model.projects import split_name
-from consensus.state.notifications.webhooks import webhook_progress
-from consensus.state.resources import list_resources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.webhooks import webhook_progress
 from node.access import Action
 from node.auth.kinds import CLUSTER_ACTIONS
 from node.features.loaded import KINDS, OPERATIONS

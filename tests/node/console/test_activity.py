@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
-from consensus.state.events import is_routine
+from consensus.state.commands.base import Actor
+from consensus.state.read.events import is_routine
 from node.schemas.resources import ApplyRequest, ResourceDocument
 from tests.support.access import SecuredNode
 from tests.support.console.client import LIVE, Browser
@@ -20,7 +20,7 @@ async def test_system_events_are_hidden_without_an_empty_page(
     token = current_actor.set(Actor("system:test"))
     await secured.services.resources.apply(ApplyRequest(documents), caller=secured.services.caller)
     current_actor.reset(token)
-    monkeypatch.setattr("consensus.state.events.MAX_SCANNED", 2)
+    monkeypatch.setattr("consensus.state.read.events.MAX_SCANNED", 2)
 
     assert "data-waiting" in (await admin.get("/ui/activity")).text
     page = await admin.get("/ui/activity", headers=LIVE)

@@ -11,8 +11,8 @@ from cryptography import x509
 
 from consensus.log.port import Entry
 from consensus.model.members import Member
-from consensus.state.cluster import get_membership
 from consensus.state.machine import StateMachine
+from consensus.state.read.cluster import get_membership
 from consensus.system import clock
 from node.client.local_cluster import LocalClusterError
 from node.config.loader import load

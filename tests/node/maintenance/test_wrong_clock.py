@@ -12,8 +12,9 @@ from unittest.mock import AsyncMock, Mock
 import msgspec
 import pytest
 
-from consensus.state.commands import DeleteBlob, ResourceWrite, WriteResources
-from consensus.state.gc_queries import START, is_marked, linked_blobs
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.gc_queries import START, is_marked, linked_blobs
 from consensus.system import clock
 from node.auth import signing_keys
 from node.cluster import drains

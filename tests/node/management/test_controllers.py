@@ -12,9 +12,10 @@ from typing import Any, cast
 import pytest
 
 from consensus.errors import LogUnavailable
-from consensus.state.commands import ResourceWrite, SaveCursor, TrimEvents, WriteResources
-from consensus.state.events import controller_cursor
-from consensus.state.resources import StoredResource
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.events import controller_cursor
 from node.management import controllers
 from node.management.controllers import Controller, ControllerContext, run_controllers
 from node.metadata import jobs, watch

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.features.loaded import CONTROLLERS
 from node.metadata import watch
 from node.metadata.watch import FALLBACK_SECONDS, Subscription

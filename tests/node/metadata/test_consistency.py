@@ -12,10 +12,11 @@ import pytest
 
 from consensus.log.port import Entry
 from consensus.log.wal import Wal
-from consensus.state.codec import encode
-from consensus.state.commands import Envelope, RegisterProposer
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.system.tasks import in_background
 from node.errors import StateUnconfirmed

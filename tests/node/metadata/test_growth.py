@@ -7,8 +7,11 @@ from msgspec.structs import replace
 
 from consensus.errors import LogFull
 from consensus.model.names import Tag
-from consensus.state.commands import Command, DeleteTag, MoveTags, ResourceWrite, SweepBlobs, TagMove, WriteResources
-from consensus.state.usage.commands import RecordUsage
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import SweepBlobs
+from consensus.state.commands.manifests import DeleteTag, MoveTags, TagMove
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.usage import RecordUsage
 from consensus.system import disk
 from node.config.schema import Config, StorageConfig
 from node.metadata.growth import require_space

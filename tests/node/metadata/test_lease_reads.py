@@ -16,12 +16,13 @@ from consensus.leases.read_rules import UNCONFIRMED_SECONDS
 from consensus.leases.shared_status import SHARED_STATUS_BYTES, LeaseStatus, LeaseStatusReader, LeaseStatusWriter
 from consensus.log.port import Entry
 from consensus.model.names import Digest
-from consensus.state import lookup_cache
-from consensus.state.codec import encode
-from consensus.state.commands import Envelope, RegisterProposer
-from consensus.state.lookup_cache import LookupCache
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read import lookup_cache
+from consensus.state.read.lookup_cache import LookupCache
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.errors import BlobUnknown, StateUnconfirmed
 from node.metadata import lease_reads as module

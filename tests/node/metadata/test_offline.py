@@ -9,9 +9,9 @@ import pytest
 
 from consensus.log.port import Entry
 from consensus.model.members import Member, Membership
-from consensus.state.cluster import get_membership
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.config.schema import ClusterConfig, Config, NodeConfig
 from node.metadata import offline

@@ -6,21 +6,10 @@ import pytest
 
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state.commands import (
-    Command,
-    CommandResult,
-    DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
-    MountBlob,
-    MountBlobIfUnchanged,
-    PutManifest,
-    RecordBlobs,
-    RegisterProposer,
-    ResultReason,
-    ResultStatus,
-    StageContent,
-)
+from consensus.state.commands.base import Command, CommandResult, ResultReason, ResultStatus
+from consensus.state.commands.blobs import DeleteBlob, MountBlob, MountBlobIfUnchanged, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest, StageContent
 from node import errors
 from node.metadata.outcomes import error_for_result
 

@@ -16,19 +16,10 @@ from consensus.log.standalone import StandaloneLog
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.codec import encode_command
-from consensus.state.commands import (
-    SYSTEM,
-    Actor,
-    Command,
-    CommandResult,
-    DeleteBlob,
-    RecordBlobs,
-    RegisterProposer,
-    ResultReason,
-    ResultStatus,
-    SourceTime,
-)
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult, ResultReason, ResultStatus, SourceTime
+from consensus.state.commands.blobs import DeleteBlob, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode_command
 from consensus.state.machine import StateMachine
 from node.metadata import rpc
 from node.metadata.progress import LeaderStatus, Progress

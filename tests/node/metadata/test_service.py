@@ -15,8 +15,8 @@ from consensus.errors import LogBusy, LogPartitioned, LogUnavailable
 from consensus.log.port import LogStatus
 from consensus.log.standalone import StandaloneLog
 from consensus.replica import Replica
-from consensus.state.codec import command_name
-from consensus.state.commands import Actor, Command
+from consensus.state.commands.base import Actor
+from consensus.state.commands.codec import COMMAND_TYPES, command_name
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from node.metadata import service as module
@@ -228,7 +228,7 @@ async def test_commands_are_counted_by_name_and_status(tmp_path: Path) -> None:
 def test_command_label_values_are_fixed() -> None:
     """Dashboards and alerts use these values, so renaming a command class must not change them."""
     assert command_name(record(1)) == "record_blobs"  # The label is the tag of the command's type.
-    assert {kind.__struct_config__.tag for kind in Command.__subclasses__()} == {
+    assert {kind.__struct_config__.tag for kind in COMMAND_TYPES} == {
         "register_proposer",
         "record_blobs",
         "mount_blob",

@@ -12,8 +12,8 @@ import pytest
 
 from consensus.errors import LogUnavailable
 from consensus.proposer import Proposer
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.management.events import EventsOfType
 from node.metadata.progress import Progress

@@ -18,8 +18,8 @@ import pytest
 from chaos.harness.ports import free_addresses
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
 from node.config.schema import ClusterConfig, Config, ListenConfig, NodeConfig, WalConfig
 from node.management.controllers import Controller, ControllerContext, create_context, run_controllers
 from node.metadata import rpc, service, watch

@@ -9,7 +9,7 @@ import pytest
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
-from consensus.state.commands import DeleteBlob
+from consensus.state.commands.blobs import DeleteBlob
 from node.api.peer import app
 from node.api.peer import batches as peer_batches
 from node.features.placement.copies.copier import KeepRequest, keep_blobs

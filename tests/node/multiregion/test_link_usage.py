@@ -9,7 +9,7 @@ import pytest
 
 from consensus.model.names import Digest
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
-from consensus.state.usage.commands import UsageKind
+from consensus.state.commands.usage import UsageKind
 from node.features.lifecycle.usage.usage_file import USAGE_FILE
 from node.replicator import repair
 from tests.support.gateway.cluster import REPOSITORY, ClusterNode, InProcessCluster, two_regions

@@ -23,7 +23,7 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.replicator import placement, repair
 from tests.support.content import MIB, noise

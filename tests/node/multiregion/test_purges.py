@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import DeleteBlob, PurgeImages
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.images import PurgeImages
 from node.features.placement.gc.erasure import BlobEraser
 from node.storage import filesystem
 from node.storage.purge_markers import mark_purged, was_purged

@@ -12,7 +12,7 @@ import pytest
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import disk
 from node.storage.downloads import FilesystemDownload
 from node.telemetry.records import RequestRecord

@@ -11,7 +11,7 @@ import pytest
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule, ResidencyRule
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.config.schema import GcConfig

@@ -11,7 +11,8 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, descriptor_of, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
-from consensus.state.commands import BlobDescriptor, Command, CommandResult, MountBlobIfUnchanged
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.blobs import BlobDescriptor, MountBlobIfUnchanged
 from tests.support.content import typed_digest
 from tests.support.gateway.cluster import ClusterNode, InProcessCluster, two_regions
 from tests.support.gateway.node import InProcessNode, image, in_process_node, index

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from consensus.model.names import Digest
-from consensus.state.commands import ABSENT, TagPrecondition
+from consensus.state.commands.manifests import ABSENT, TagPrecondition
 from node.registry.conditions import ANYTHING, UNCONDITIONAL, Condition
 
 ONE, TWO, THREE = (Digest("sha256", digit * 64) for digit in "123")

@@ -13,8 +13,8 @@ from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, de
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, DeleteBlob, RecordBlobs
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
+from consensus.state.read.view import ReadTxn, StateReader
 from node.errors import BlobUnknown, ManifestUnknown, StateUnconfirmed, TagConflict
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.purposes import CONTINUATION

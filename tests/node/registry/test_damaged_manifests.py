@@ -13,16 +13,16 @@ import consensus
 from consensus.db.damage import read_damage
 from consensus.errors import ManifestDamaged
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import PutManifest
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from node.features.content.catalog import queries as catalog
 from node.features.lifecycle.webhooks import queries as webhooks
 from node.registry.images import queries as images
 from tests.support.consensus import damage, states
 
 LOADERS: dict[str, Callable[[ReadTxn, RepositoryName, Digest], object]] = {
-    "consensus/state/queries.py": ReadTxn.manifest,
+    "consensus/state/read/queries.py": ReadTxn.manifest,
     "node/registry/images/queries.py": lambda txn, name, digest: images.manifest(txn, txn.repository_id(name), digest),
     "node/features/content/catalog/queries.py": lambda txn, *_: catalog.manifest_bytes(txn, 1, 1 << 20),
     "node/features/lifecycle/webhooks/queries.py": lambda txn, name, digest: webhooks.event_manifest(

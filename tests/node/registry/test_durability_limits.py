@@ -10,7 +10,7 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, descr
 from consensus.errors import InvalidManifest
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.registry.durability import gate
 from tests.support.content import typed_digest
 from tests.support.gateway.node import InProcessNode

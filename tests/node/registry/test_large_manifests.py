@@ -10,7 +10,7 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from node.registry import manifest_push
 from tests.support.consensus.large_manifests import (
     CONFIG,

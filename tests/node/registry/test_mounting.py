@@ -8,8 +8,8 @@ import pytest
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import Proposer
-from consensus.state.commands import MarkBlobs
-from consensus.state.gc_queries import is_marked
+from consensus.state.commands.blobs import MarkBlobs
+from consensus.state.read.gc_queries import is_marked
 from node.errors import UploadUnknown
 from node.registry.purposes import CONTINUATION
 from node.registry.service import Registry

@@ -17,19 +17,10 @@ from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ResidencyRule
 from consensus.proposer import ProposalChannel, Proposer
-from consensus.state.commands import (
-    SYSTEM,
-    Actor,
-    Command,
-    CommandResult,
-    DeleteTag,
-    MarkBlobs,
-    PutManifest,
-    RecordBlobs,
-    StageContent,
-    SweepBlobs,
-)
-from consensus.state.view import StateReader
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.blobs import MarkBlobs, RecordBlobs, SweepBlobs
+from consensus.state.commands.manifests import DeleteTag, PutManifest, StageContent
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.config.schema import Config, GcConfig
 from node.errors import BlobUnknown, ManifestUnknown, OutcomeUnknown, RegionDenied, StateUnconfirmed, TagConflict

@@ -13,8 +13,8 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST, build_index, build_manifest, descriptor
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.proposer import Proposer
-from consensus.state.commands import BlobDescriptor, RecordBlobs
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.read.view import ReadTxn, StateReader
 from node.errors import ManifestIncomplete, RegistryError
 from node.registry.conditions import ANYTHING, Condition
 from node.registry.manifest_push import ManifestPush

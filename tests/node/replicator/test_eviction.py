@@ -12,7 +12,7 @@ import pytest
 
 from consensus.model.names import StoreId
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock, disk
 from node.cluster.store_listing import StoreListing
 from node.config.schema import Config, GcConfig, StorageConfig

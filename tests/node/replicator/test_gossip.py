@@ -18,7 +18,7 @@ from consensus.log.standalone import StandaloneLog
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
 from node.cluster.inventory_db import Inventory, inventory_file, read_inventory_page
 from node.cluster.store_listing import StoreListing

@@ -18,8 +18,8 @@ from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import MIN_BYTES_PER_SECOND, BandwidthLimit, ReplicationPolicy, ReplicationRule
 from consensus.model.projects import project_of
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.metadata.progress import LeaderStatus, Progress
 from node.metadata.watch import StateWatch

@@ -13,7 +13,7 @@ import pytest
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.replicator import prefetch
 from node.replicator.prefetch import PREFETCH_PRIORITY, Prefetcher

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from consensus.model.names import Digest, StoreId
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import store_listing
 from node.cluster.store_listing import StoreListing

@@ -305,7 +305,7 @@ async def test_endless_query_is_interrupted_and_delays_no_change(repo: Repo, mon
 
     def endless(comparison: Comparison) -> None:
         started.set()
-        comparison.after.rows("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
+        comparison.after.query("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n")
 
     monkeypatch.setattr(repo.api.services.resources.impact, "_checks", [ImpactCheck("x", ["Quota"], endless)])
     monkeypatch.setattr(Comparison, "is_overdue", lambda _: applied.is_set())

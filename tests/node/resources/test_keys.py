@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from consensus.state.resources import list_resources
+from consensus.state.read.resources import list_resources
 from node.cluster.client import ClusterClient
 from node.config.schema import Config, NodeConfig
 from node.errors import SecretUnavailable

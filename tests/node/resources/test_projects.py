@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
 from tests.support.access import Credentials, SecuredNode, secured_node
 from tests.support.management import Json, document, problems
 

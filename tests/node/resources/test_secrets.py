@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from consensus.state.resources import get_resource
+from consensus.state.read.resources import get_resource
 from node.errors import SecretUnavailable
 from tests.support.management import Json, ManagedNode, document, managed_node, problems
 from tests.support.toy_kinds import HOOK

@@ -11,7 +11,8 @@ import msgspec
 import pytest
 
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import Command, CommandResult, ResourceWrite, WriteResources
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.resources import service
 from node.resources.kinds import ResourceKind, Secret
 from node.resources.validation import MAX_SPEC_BYTES

@@ -17,8 +17,9 @@ from chaos.harness.images import CONFIG, build_index, digest_of
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, StoreId, Tag
 from consensus.model.policy import ManifestSelectors, ReplicationPolicy, ReplicationRule
-from consensus.state.commands import BlobDescriptor, PutManifest, RecordBlobs
-from consensus.state.view import ReadTxn
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.manifests import PutManifest
+from consensus.state.read.view import ReadTxn
 from replication.placement import platforms, scan
 from replication.placement.backlog import PlannedFetch, merge_fetches
 from replication.placement.platforms import excluded_entries, parse_entries

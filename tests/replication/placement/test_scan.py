@@ -18,10 +18,11 @@ from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.policy import ReplicationPolicy, ReplicationRule, ResidencyRule
-from consensus.state.codec import split_manifest
-from consensus.state.commands import BlobDescriptor, MountBlob, PutManifest, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+from consensus.state.commands.codec import split_manifest
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.view import ReadTxn, StateReader
 from replication.placement import scan as scan_module
 from replication.placement.scan import PolicyScan, ScanCursor, is_allowed, placement_of
 from tests.support.consensus.manifests import APP, apply_image
@@ -48,7 +49,7 @@ def required_blobs(txn: ReadTxn, policy: ReplicationPolicy, region: str) -> set[
         if region in placement_of(txn, policy, pushed.repository, pushed.digest).requirements:
             view = txn.manifest(pushed.repository, pushed.digest)
             assert view
-            blob_rows = txn.rows(
+            blob_rows = txn.unobserved_rows(
                 "SELECT b.digest FROM manifest_blobs n JOIN blobs b ON b.id = n.blob"
                 " JOIN contents c ON c.id = n.content JOIN repositories r ON r.id = n.repository"
                 " WHERE c.digest = ? AND r.name = ?",

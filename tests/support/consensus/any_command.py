@@ -15,12 +15,78 @@ from consensus.model.manifest import MAX_INTEGER, MAX_MANIFEST_BYTES, ManifestFa
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
 from consensus.model.parts import MIN_MULTIPART_BYTES, PART_BYTES, part_count
 from consensus.model.rules import PIN_KIND, RULE_KINDS, Violation
-from consensus.state import commands
-from consensus.state.commands import MAX_BLOB_BYTES, MAX_TIME_MS, BlobDescriptor, Command, PutManifest
-from consensus.state.intents import commands as intents
-from consensus.state.repositories import commands as repositories
-from consensus.state.scans import commands as scans
-from consensus.state.usage import commands as usage
+from consensus.state.commands.base import (
+    MAX_TIME_MS,
+    Actor,
+    Command,
+    CommandResult,
+    Envelope,
+    ResultReason,
+    ResultStatus,
+)
+from consensus.state.commands.blobs import (
+    MAX_BLOB_BYTES,
+    BlobDescriptor,
+    DeleteBlob,
+    DropBlobLocations,
+    MarkBlobs,
+    MountBlob,
+    MountBlobIfUnchanged,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.cluster import (
+    AddLeaseHolder,
+    CheckState,
+    RaiseClusterVersion,
+    RegisterProposer,
+    RemoveLeaseHolder,
+)
+from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
+from consensus.state.commands.images import (
+    LastPull,
+    PromoteImages,
+    Promotion,
+    PurgeImages,
+    RecordPulls,
+    RecordReplicated,
+    RemovalStep,
+    RemoveImages,
+    RestoreImages,
+    TaggedImage,
+)
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.manifests import (
+    MAX_PARTS,
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    MoveTags,
+    PutManifest,
+    PutStagedManifest,
+    StageContent,
+    TagMove,
+)
+from consensus.state.commands.repositories import (
+    DeleteRepository,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
+)
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import (
+    AssignJobs,
+    FinishJob,
+    Job,
+    JobKind,
+    JobPriority,
+    Notice,
+    NoticeType,
+    RecordLayer,
+    RecordMatches,
+    RecordNotices,
+)
+from consensus.state.commands.usage import MAX_AMOUNT, RecordUsage, TrimUsage, UsageCount, UsageKind
 from tests.support.consensus import strategies
 from tests.support.content import typed_digest
 
@@ -87,9 +153,9 @@ BLOBS = st.one_of(
         )
     ),
 )
-STAGES = st.integers(1, commands.MAX_PARTS).flatmap(
+STAGES = st.integers(1, MAX_PARTS).flatmap(
     lambda parts: st.builds(
-        commands.StageContent,
+        StageContent,
         REPOSITORIES,
         DIGESTS,
         part=st.integers(0, parts - 1),
@@ -97,25 +163,25 @@ STAGES = st.integers(1, commands.MAX_PARTS).flatmap(
         content=st.binary(min_size=1, max_size=200),
     )
 )
-MOVES = st.builds(commands.TagMove, REPOSITORIES, TAGS, st.none() | DIGESTS, st.none() | DIGESTS)
-STEPS = short_tuples(st.builds(commands.RemovalStep, st.none() | TAGS, DIGESTS))
+MOVES = st.builds(TagMove, REPOSITORIES, TAGS, st.none() | DIGESTS, st.none() | DIGESTS)
+STEPS = short_tuples(st.builds(RemovalStep, st.none() | TAGS, DIGESTS))
 USAGE_COUNTS = st.builds(
-    usage.UsageCount, up_to(30_000), st.sampled_from(usage.UsageKind), LABELS, LABELS, LABELS, up_to(usage.MAX_AMOUNT)
+    UsageCount, up_to(30_000), st.sampled_from(UsageKind), LABELS, LABELS, LABELS, up_to(MAX_AMOUNT)
 )
-PROMOTIONS = st.builds(commands.Promotion, REPOSITORIES, DIGESTS, REPOSITORIES, short_tuples(TAGS))
+PROMOTIONS = st.builds(Promotion, REPOSITORIES, DIGESTS, REPOSITORIES, short_tuples(TAGS))
 KINDS = st.sampled_from([*RULE_KINDS, PIN_KIND]) | LABELS
 WRITES = st.builds(
-    commands.ResourceWrite, KINDS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
+    ResourceWrite, KINDS, LABELS, st.none() | st.binary(max_size=50), st.none() | COUNTS, OPTIONAL_LABELS
 )
 ATTEMPTS = st.builds(
-    commands.DeliveryAttempt, TIMES, COUNTS, OPTIONAL_LABELS, TEXT, COUNTS, OPTIONAL_LABELS, COUNTS, OPTIONAL_LABELS
+    DeliveryAttempt, TIMES, COUNTS, OPTIONAL_LABELS, TEXT, COUNTS, OPTIONAL_LABELS, COUNTS, OPTIONAL_LABELS
 )
-JOBS = st.builds(scans.Job, st.sampled_from(scans.JobKind), REPOSITORIES, DIGESTS, OPTIONAL_LABELS)
+JOBS = st.builds(Job, st.sampled_from(JobKind), REPOSITORIES, DIGESTS, OPTIONAL_LABELS)
 BODIES, PACKAGES = st.binary(max_size=50), st.sampled_from(["pkg:pypi/a@1", "pkg:npm/b@2"])
 NOTICES = short_tuples(
     st.builds(
-        scans.Notice,
-        st.sampled_from(get_args(scans.NoticeType)),
+        Notice,
+        st.sampled_from(get_args(NoticeType)),
         OPTIONAL_LABELS,
         st.none() | REPOSITORIES,
         st.none() | DIGESTS,
@@ -124,26 +190,26 @@ NOTICES = short_tuples(
 )
 INTENTS = st.sampled_from(["1" * 32, "2" * 32])
 _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
-    commands.RegisterProposer: (LABELS,),
-    commands.RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
-    commands.MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
-    commands.MountBlobIfUnchanged: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, COUNTS),
-    intents.OpenIntent: (INTENTS, REPOSITORIES, LABELS, STORES),
-    intents.EndIntents: (short_tuples(INTENTS),),
-    intents.RecordPendingBlob: (INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES),
-    commands.PutStagedManifest: (REPOSITORIES, DIGESTS),
-    commands.DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
-    commands.DeleteManifest: (REPOSITORIES, DIGESTS),
-    commands.DeleteBlob: (REPOSITORIES, DIGESTS),
-    commands.MoveTags: (short_tuples(MOVES), LABELS, st.booleans()),
-    commands.RemoveImages: (REPOSITORIES, STEPS, COUNTS, TIMES, COUNTS, LABELS),
-    commands.RestoreImages: (REPOSITORIES, STEPS, LABELS, st.booleans()),
-    commands.PurgeImages: (REPOSITORIES, STEPS, short_tuples(DIGESTS), st.booleans()),
-    commands.RecordPulls: (short_tuples(st.builds(commands.LastPull, REPOSITORIES, DIGESTS, TIMES)),),
-    usage.RecordUsage: (LABELS, COUNTS, LABELS, LABELS, LABELS, TIMES, TIMES, short_tuples(USAGE_COUNTS)),
-    usage.TrimUsage: (up_to(30_000), short_tuples(LABELS)),
-    commands.PromoteImages: (short_tuples(PROMOTIONS), COUNTS, st.booleans()),
-    repositories.RenameRepository: (
+    RegisterProposer: (LABELS,),
+    RecordBlobs: (REPOSITORIES, STORES, short_tuples(BLOBS, min_size=1), st.booleans()),
+    MountBlob: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES),
+    MountBlobIfUnchanged: (REPOSITORIES, DIGESTS, st.none() | REPOSITORIES, COUNTS),
+    OpenIntent: (INTENTS, REPOSITORIES, LABELS, STORES),
+    EndIntents: (short_tuples(INTENTS),),
+    RecordPendingBlob: (INTENTS, COUNTS, REPOSITORIES, STORES, BLOBS, st.none() | REPOSITORIES),
+    PutStagedManifest: (REPOSITORIES, DIGESTS),
+    DeleteTag: (REPOSITORIES, TAGS, st.none() | DIGESTS),
+    DeleteManifest: (REPOSITORIES, DIGESTS),
+    DeleteBlob: (REPOSITORIES, DIGESTS),
+    MoveTags: (short_tuples(MOVES), LABELS, st.booleans()),
+    RemoveImages: (REPOSITORIES, STEPS, COUNTS, TIMES, COUNTS, LABELS),
+    RestoreImages: (REPOSITORIES, STEPS, LABELS, st.booleans()),
+    PurgeImages: (REPOSITORIES, STEPS, short_tuples(DIGESTS), st.booleans()),
+    RecordPulls: (short_tuples(st.builds(LastPull, REPOSITORIES, DIGESTS, TIMES)),),
+    RecordUsage: (LABELS, COUNTS, LABELS, LABELS, LABELS, TIMES, TIMES, short_tuples(USAGE_COUNTS)),
+    TrimUsage: (up_to(30_000), short_tuples(LABELS)),
+    PromoteImages: (short_tuples(PROMOTIONS), COUNTS, st.booleans()),
+    RenameRepository: (
         REPOSITORIES,
         IDS,
         REPOSITORIES,
@@ -154,50 +220,50 @@ _FIELDS: dict[type[Command], tuple[st.SearchStrategy[Any], ...]] = {
         st.none() | COUNTS,
         st.booleans(),
     ),
-    repositories.DeleteRepository: (REPOSITORIES, IDS),
-    repositories.RestoreRepository: (REPOSITORIES, IDS, st.booleans()),
-    repositories.DescribeRepository: (REPOSITORIES, st.none() | TEXT, st.none() | TEXT),
-    commands.AddLeaseHolder: (LABELS,),
-    commands.RemoveLeaseHolder: (LABELS,),
-    commands.WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
-    commands.MarkBlobs: (REPOSITORIES, short_tuples(DIGESTS), COUNTS),
-    commands.SweepBlobs: (REPOSITORIES, short_tuples(DIGESTS), TIMES),
-    commands.DropBlobLocations: (STORES, short_tuples(DIGESTS), st.booleans()),
-    commands.ExpireManifests: (TIMES, COUNTS),
-    commands.TrimEvents: (COUNTS, COUNTS),
-    commands.SaveCursor: (LABELS, COUNTS),
-    commands.RecordDeliveries: (LABELS, COUNTS, COUNTS, short_tuples(ATTEMPTS)),
-    commands.MoveWebhookCursor: (LABELS, COUNTS),
-    commands.RecordReplicated: (short_tuples(st.builds(commands.TaggedImage, REPOSITORIES, TAGS, DIGESTS)),),
-    scans.AssignJobs: (short_tuples(st.tuples(JOBS, LABELS)), st.sampled_from(scans.JobPriority), st.none() | LABELS),
-    scans.FinishJob: (JOBS, st.none() | BODIES, short_tuples(PACKAGES), NOTICES),
-    scans.RecordLayer: (DIGESTS, BODIES),
-    scans.RecordMatches: (short_tuples(st.tuples(PACKAGES, BODIES)), COUNTS, st.booleans(), OPTIONAL_LABELS),
-    scans.RecordNotices: (NOTICES,),
-    commands.RaiseClusterVersion: (COUNTS,),
-    commands.CheckState: (),
+    DeleteRepository: (REPOSITORIES, IDS),
+    RestoreRepository: (REPOSITORIES, IDS, st.booleans()),
+    DescribeRepository: (REPOSITORIES, st.none() | TEXT, st.none() | TEXT),
+    AddLeaseHolder: (LABELS,),
+    RemoveLeaseHolder: (LABELS,),
+    WriteResources: (short_tuples(WRITES), st.dictionaries(LABELS, COUNTS, max_size=1)),
+    MarkBlobs: (REPOSITORIES, short_tuples(DIGESTS), COUNTS),
+    SweepBlobs: (REPOSITORIES, short_tuples(DIGESTS), TIMES),
+    DropBlobLocations: (STORES, short_tuples(DIGESTS), st.booleans()),
+    ExpireManifests: (TIMES, COUNTS),
+    TrimEvents: (COUNTS, COUNTS),
+    SaveCursor: (LABELS, COUNTS),
+    RecordDeliveries: (LABELS, COUNTS, COUNTS, short_tuples(ATTEMPTS)),
+    MoveWebhookCursor: (LABELS, COUNTS),
+    RecordReplicated: (short_tuples(st.builds(TaggedImage, REPOSITORIES, TAGS, DIGESTS)),),
+    AssignJobs: (short_tuples(st.tuples(JOBS, LABELS)), st.sampled_from(JobPriority), st.none() | LABELS),
+    FinishJob: (JOBS, st.none() | BODIES, short_tuples(PACKAGES), NOTICES),
+    RecordLayer: (DIGESTS, BODIES),
+    RecordMatches: (short_tuples(st.tuples(PACKAGES, BODIES)), COUNTS, st.booleans(), OPTIONAL_LABELS),
+    RecordNotices: (NOTICES,),
+    RaiseClusterVersion: (COUNTS,),
+    CheckState: (),
 }
 COMMAND_STRATEGIES: dict[type[Command], st.SearchStrategy[Command]] = {
-    commands.StageContent: STAGES,
+    StageContent: STAGES,
     PutManifest: PUTS | PUTS.map(with_matching_content),
     **{command_type: st.builds(command_type, *fields) for command_type, fields in _FIELDS.items()},
 }
 COMMANDS = st.one_of(*COMMAND_STRATEGIES.values())
 ACTORS = st.builds(
-    commands.Actor,
+    Actor,
     st.text(st.characters(min_codepoint=32, exclude_categories=["Cs"]), min_size=1, max_size=255),
     OPTIONAL_LABELS,
     st.booleans(),
 )
-ENVELOPES = st.builds(commands.Envelope, COUNTS, COUNTS, COUNTS, TIMES, COMMANDS, ACTORS, OPTIONAL_LABELS)
+ENVELOPES = st.builds(Envelope, COUNTS, COUNTS, COUNTS, TIMES, COMMANDS, ACTORS, OPTIONAL_LABELS)
 _VIOLATION_KINDS = st.sampled_from(["move", "delete", "name", "bytes", "tags"])
 VIOLATIONS = st.builds(Violation, _VIOLATION_KINDS, LABELS, OPTIONAL_LABELS, OPTIONAL_LABELS, COUNTS, COUNTS, COUNTS)
 RESULTS = st.builds(
-    commands.CommandResult,
-    status=st.sampled_from(commands.ResultStatus),
+    CommandResult,
+    status=st.sampled_from(ResultStatus),
     index=COUNTS,
     mod_index=COUNTS,
-    reason=st.sampled_from(commands.ResultReason),
+    reason=st.sampled_from(ResultReason),
     digests=short_tuples(DIGESTS),
     created=st.booleans(),
     tags=short_tuples(TAGS),

@@ -1,7 +1,8 @@
 """Small valid commands for tests that check how a command is delivered rather than what it does."""
 
 from consensus.model.names import RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, MountBlob, PutStagedManifest, RecordBlobs, StageContent
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+from consensus.state.commands.manifests import PutStagedManifest, StageContent
 from tests.support.content import numbered_digest, typed_digest
 
 REPOSITORY = RepositoryName.parse("team/app")

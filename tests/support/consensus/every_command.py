@@ -15,16 +15,71 @@ from consensus.model.merges import ResourceMerge
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.parts import PART_DIGEST_BYTES, part_count
 from consensus.model.policy import POLICY_KINDS
-from consensus.state import commands as c
-from consensus.state.codec import encode, encode_command
-from consensus.state.events import latest_cursor
-from consensus.state.intents import commands as intents
+from consensus.state.commands.base import MAX_TIME_MS, Actor, Command, CommandResult, Envelope, ResultStatus, SourceTime
+from consensus.state.commands.blobs import (
+    BlobDescriptor,
+    DeleteBlob,
+    DropBlobLocations,
+    MarkBlobs,
+    MountBlob,
+    MountBlobIfUnchanged,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.cluster import (
+    AddLeaseHolder,
+    CheckState,
+    RaiseClusterVersion,
+    RegisterProposer,
+    RemoveLeaseHolder,
+)
+from consensus.state.commands.codec import encode, encode_command
+from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries, SaveCursor, TrimEvents
+from consensus.state.commands.images import (
+    LastPull,
+    PromoteImages,
+    Promotion,
+    PurgeImages,
+    RecordPulls,
+    RecordReplicated,
+    RemovalStep,
+    RemoveImages,
+    RestoreImages,
+    TaggedImage,
+)
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.manifests import (
+    ABSENT,
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    MoveTags,
+    PutManifest,
+    StageContent,
+    TagMove,
+)
+from consensus.state.commands.repositories import (
+    DeleteRepository,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
+)
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import (
+    AssignJobs,
+    FinishJob,
+    Job,
+    JobKind,
+    JobPriority,
+    Notice,
+    RecordLayer,
+    RecordMatches,
+    RecordNotices,
+)
+from consensus.state.commands.usage import RecordUsage, TrimUsage, UsageCount, UsageKind
 from consensus.state.machine import StateMachine
-from consensus.state.repositories import commands as repositories
-from consensus.state.scans import commands as scans
-from consensus.state.scans.commands import Job, JobKind
-from consensus.state.usage import commands as usage
-from consensus.state.view import StateReader
+from consensus.state.read.events import latest_cursor
+from consensus.state.read.view import StateReader
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.content import MIB, typed_digest
@@ -41,13 +96,13 @@ class LogWriter:
 
     def __init__(self, state: StateMachine, reader: StateReader) -> None:
         self.entries: list[Entry] = []
-        self.results: list[c.CommandResult] = []
-        self.actor = c.Actor("zoë", "192.0.2.1")
+        self.results: list[CommandResult] = []
+        self.actor = Actor("zoë", "192.0.2.1")
         self._state = state
         self._reader = reader
         self._sequence = 0
         self._append(Entry(self.last_index + 1, b"", is_noop=True))
-        self._proposer = self.append(c.Envelope(0, 0, 0, self.now_ms, c.RegisterProposer("test"))).index
+        self._proposer = self.append(Envelope(0, 0, 0, self.now_ms, RegisterProposer("test"))).index
 
     @property
     def last_index(self) -> int:
@@ -58,19 +113,19 @@ class LogWriter:
         return START_MS + 1000 * self.last_index
 
     def propose(
-        self, command: c.Command, status: c.ResultStatus = c.ResultStatus.DONE, source_time: c.SourceTime | None = None
+        self, command: Command, status: ResultStatus = ResultStatus.DONE, source_time: SourceTime | None = None
     ) -> int:
         """Append a command that must have this status, and return its index. The last three results stay stored."""
         self._sequence += 1
         session = (self._proposer, self._sequence, max(0, self._sequence - 3))
         actor = replace(self.actor, source_time=source_time)
-        result = self.append(c.Envelope(*session, self.now_ms, command, actor, "eu"))
+        result = self.append(Envelope(*session, self.now_ms, command, actor, "eu"))
         assert result.status is status, (command, result)
         return result.index
 
-    def refuse(self, command: c.Command, violation: str) -> None:
+    def refuse(self, command: Command, violation: str) -> None:
         """Append a command that must cause a violation of this kind."""
-        self.propose(command, c.ResultStatus.REJECTED)
+        self.propose(command, ResultStatus.REJECTED)
         result = self.results[-1]
         assert result.violation is not None
         assert result.violation.kind == violation, result
@@ -85,7 +140,7 @@ class LogWriter:
     def next_cursor(self) -> int:
         return self._reader.read(latest_cursor) + 1
 
-    def append(self, envelope: c.Envelope[c.Command]) -> c.CommandResult:
+    def append(self, envelope: Envelope[Command]) -> CommandResult:
         return self._append(Entry(self.last_index + 1, encode(envelope)))
 
     def change_members(self, membership: Membership) -> None:
@@ -95,36 +150,36 @@ class LogWriter:
     def repeat_last_entry(self) -> None:
         self._append(Entry(self.last_index + 1, self.entries[-1].payload))
 
-    def _append(self, entry: Entry) -> c.CommandResult:
+    def _append(self, entry: Entry) -> CommandResult:
         (result,) = self._state.apply([entry])
         self.entries.append(entry)
         self.results.append(result)
         return result
 
 
-def blob(name: str, size_bytes: int = 100, algorithm: str = "sha256") -> c.BlobDescriptor:
+def blob(name: str, size_bytes: int = 100, algorithm: str = "sha256") -> BlobDescriptor:
     parts = bytes(PART_DIGEST_BYTES * part_count(size_bytes)) if size_bytes > MIB else b""
-    return c.BlobDescriptor(typed_digest(f"{APP}/{name}".encode(), algorithm), size_bytes, parts)
+    return BlobDescriptor(typed_digest(f"{APP}/{name}".encode(), algorithm), size_bytes, parts)
 
 
-def put(content: bytes, *tags: Tag, media_type: str = OCI_MANIFEST) -> c.PutManifest:
+def put(content: bytes, *tags: Tag, media_type: str = OCI_MANIFEST) -> PutManifest:
     facts = parse_manifest(content, media_type).facts
-    return c.PutManifest(APP, typed_digest(content), len(content), content, facts, tags)
+    return PutManifest(APP, typed_digest(content), len(content), content, facts, tags)
 
 
-def image(layer: c.BlobDescriptor, **fields: Any) -> bytes:
+def image(layer: BlobDescriptor, **fields: Any) -> bytes:
     config = descriptor(str(blob("config").digest), 100, CONFIG)
     return build_manifest(config, [descriptor(str(layer.digest), layer.size_bytes, LAYER)], **fields)
 
 
 def write_commands(log: LogWriter) -> None:
     """Append every command with every field, and leave rows in every table."""
-    log.propose(c.RaiseClusterVersion(MAX_CLUSTER_VERSION))
+    log.propose(RaiseClusterVersion(MAX_CLUSTER_VERSION))
     for member in ("eu-1", "us-1"):
-        log.propose(c.AddLeaseHolder(member))
-    log.propose(c.RemoveLeaseHolder("us-1"))
+        log.propose(AddLeaseHolder(member))
+    log.propose(RemoveLeaseHolder("us-1"))
     _write_members(log)
-    log.propose(c.CheckState())
+    log.propose(CheckState())
     _write_images(log)
     _write_nested_indexes(log)
     _write_mounts(log)
@@ -141,9 +196,9 @@ def write_commands(log: LogWriter) -> None:
     _write_shares(log)
     _write_merges(log)
     _write_resources(log)
-    log.propose(c.SaveCursor("test", 5))
-    log.propose(c.TrimEvents(upto=2, policy_version=0))
-    log.append(c.Envelope(10**6, 1, 0, log.now_ms, c.AddLeaseHolder("unknown-session")))
+    log.propose(SaveCursor("test", 5))
+    log.propose(TrimEvents(upto=2, policy_version=0))
+    log.append(Envelope(10**6, 1, 0, log.now_ms, AddLeaseHolder("unknown-session")))
 
 
 def _write_repositories(log: LogWriter) -> None:
@@ -152,15 +207,15 @@ def _write_repositories(log: LogWriter) -> None:
     for name in (old, new):
         content = build_index([], annotations={"name": name.value})
         log.propose(replace(put(content, Tag("v1"), media_type=OCI_INDEX), repository=name))
-        log.propose(repositories.DescribeRepository(name, "Zoë's app", "# App"))
+        log.propose(DescribeRepository(name, "Zoë's app", "# App"))
 
     deletion = log.next_cursor()
-    log.propose(repositories.DeleteRepository(old, log.id_of(old)))
-    log.propose(repositories.RestoreRepository(old, deletion, sparse=True))
-    log.propose(repositories.DeleteRepository(new, log.id_of(new)))
+    log.propose(DeleteRepository(old, log.id_of(old)))
+    log.propose(RestoreRepository(old, deletion, sparse=True))
+    log.propose(DeleteRepository(new, log.id_of(new)))
     checks = (log.last_index, ("Quota",), log.version_of("Quota"))
-    rename = repositories.RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True)
-    log.propose(replace(rename, needs_unused_target=True), c.ResultStatus.CONFLICT)
+    rename = RenameRepository(old, log.id_of(old), new, *checks, needs_same_images=True)
+    log.propose(replace(rename, needs_unused_target=True), ResultStatus.CONFLICT)
     log.propose(replace(rename, max_cost=50_000))
 
 
@@ -168,7 +223,7 @@ def _write_project(log: LogWriter) -> None:
     """Append a project, a rule that belongs to it, and a violation of each of its limits."""
 
     def write(kind: str, name: str, **spec: object) -> None:
-        log.propose(c.WriteResources((c.ResourceWrite(kind, name, msgspec.json.encode(spec)),)))
+        log.propose(WriteResources((ResourceWrite(kind, name, msgspec.json.encode(spec)),)))
 
     project = "team"
     first = replace(put(build_index([]), STABLE, media_type=OCI_INDEX), repository=RepositoryName(f"{project}/first"))
@@ -182,7 +237,7 @@ def _write_project(log: LogWriter) -> None:
     write("Quota", project, repositories=[f"{project}/**"], max_repositories=2, max_metadata_bytes=1)
     log.refuse(second, "metadata")
     write("ImmutabilityRule", f"{project}/releases", repositories=[f"{project}/**"], tags=["*"])
-    log.refuse(c.DeleteManifest(first.repository, first.digest), "delete")
+    log.refuse(DeleteManifest(first.repository, first.digest), "delete")
     write("ClusterSettings", "default")
 
 
@@ -195,19 +250,19 @@ def _write_shares(log: LogWriter) -> None:
 
     usual_actor = log.actor
     log.actor = replace(usual_actor, is_mirror=True, share="project:charts", cheap_only=True)
-    log.propose(c.RecordBlobs(charts, EU, (blob("chart"),)))
+    log.propose(RecordBlobs(charts, EU, (blob("chart"),)))
     log.propose(replace(chart, tags=tags))
     log.propose(chart)
-    log.propose(c.DeleteManifest(charts, chart.digest), c.ResultStatus.REJECTED)
+    log.propose(DeleteManifest(charts, chart.digest), ResultStatus.REJECTED)
     log.actor = usual_actor
 
 
 def _write_imports(log: LogWriter) -> None:
     content = build_index([], annotations={"imported": "1"})
     manifest = replace(put(content, Tag("imported"), media_type=OCI_INDEX), repository=CI)
-    log.propose(manifest, source_time=c.SourceTime(c.MAX_TIME_MS, "created"))
-    log.propose(manifest, source_time=c.SourceTime(START_MS - 2, "all"))
-    log.propose(manifest, source_time=c.SourceTime(START_MS - 1, "changed"))
+    log.propose(manifest, source_time=SourceTime(MAX_TIME_MS, "created"))
+    log.propose(manifest, source_time=SourceTime(START_MS - 2, "all"))
+    log.propose(manifest, source_time=SourceTime(START_MS - 1, "changed"))
 
 
 def _write_intents(log: LogWriter) -> None:
@@ -216,39 +271,39 @@ def _write_intents(log: LogWriter) -> None:
     log.change_members(membership)
     ended, removed, kept = (digit * 32 for digit in "123")
     for intent, member in ((ended, "eu-1"), (removed, "ap-1"), (kept, "eu-1")):
-        log.propose(intents.OpenIntent(intent, CI, member, EU))
+        log.propose(OpenIntent(intent, CI, member, EU))
 
-    upload = intents.RecordPendingBlob(ended, log.last_index, CI, EU, blob("pending"))
+    upload = RecordPendingBlob(ended, log.last_index, CI, EU, blob("pending"))
     log.propose(upload)
-    log.propose(c.DeleteBlob(CI, upload.blob.digest))
-    log.propose(upload, c.ResultStatus.REJECTED)
-    log.propose(replace(upload, blob=blob("unknown"), source=CI), c.ResultStatus.NOT_FOUND)
+    log.propose(DeleteBlob(CI, upload.blob.digest))
+    log.propose(upload, ResultStatus.REJECTED)
+    log.propose(replace(upload, blob=blob("unknown"), source=CI), ResultStatus.NOT_FOUND)
     resident = RepositoryName(f"resident/{APP}")
     log.propose(_rule("ResidencyRule", repositories=[resident.value], allowed_regions=["us"]))
-    log.propose(intents.OpenIntent("4" * 32, resident, "ap-1", EU))
-    log.refuse(intents.RecordPendingBlob("4" * 32, log.last_index, resident, EU, blob("resident")), "residency")
-    log.propose(intents.EndIntents((ended,)))
+    log.propose(OpenIntent("4" * 32, resident, "ap-1", EU))
+    log.refuse(RecordPendingBlob("4" * 32, log.last_index, resident, EU, blob("resident")), "residency")
+    log.propose(EndIntents((ended,)))
     log.change_members(membership.without("ap-1"))
 
 
 def _write_usage(log: LogWriter) -> None:
-    counts = tuple(usage.UsageCount(day, kind, "demo", "a", "b", 3) for day in (1, 2) for kind in usage.UsageKind)
-    batch = usage.RecordUsage("file", 1, "eu-1", "eu", "store", START_MS, log.now_ms, counts)
+    counts = tuple(UsageCount(day, kind, "demo", "a", "b", 3) for day in (1, 2) for kind in UsageKind)
+    batch = RecordUsage("file", 1, "eu-1", "eu", "store", START_MS, log.now_ms, counts)
     log.propose(batch)
     log.propose(batch)
     log.propose(replace(batch, sequence=2))
-    log.propose(usage.TrimUsage(2, ("file",)))
+    log.propose(TrimUsage(2, ("file",)))
 
 
 def _write_webhooks(log: LogWriter) -> None:
-    log.propose(c.WriteResources((c.ResourceWrite("Webhook", "deploy", b'{"url":"https://ci.example.com/hook"}'),)))
-    log.propose(c.MoveWebhookCursor("deploy", 3))
-    delivered = c.DeliveryAttempt(log.now_ms, 4, "tag.set", "team/app:stable", 204, "", 12, "eu-1")
+    log.propose(WriteResources((ResourceWrite("Webhook", "deploy", b'{"url":"https://ci.example.com/hook"}'),)))
+    log.propose(MoveWebhookCursor("deploy", 3))
+    delivered = DeliveryAttempt(log.now_ms, 4, "tag.set", "team/app:stable", 204, "", 12, "eu-1")
     failed = replace(delivered, cursor=5, status=503, error="the receiver returned 503")
-    log.propose(c.RecordDeliveries("deploy", log.last_index, 4, (delivered, failed)))
+    log.propose(RecordDeliveries("deploy", log.last_index, 4, (delivered, failed)))
     manifest = replace(put(build_index([]), Tag("replicated"), media_type=OCI_INDEX), repository=CI)
     log.propose(manifest)
-    log.propose(c.RecordReplicated((c.TaggedImage(CI, Tag("replicated"), manifest.digest),)))
+    log.propose(RecordReplicated((TaggedImage(CI, Tag("replicated"), manifest.digest),)))
 
 
 def _write_scans(log: LogWriter) -> None:
@@ -257,15 +312,15 @@ def _write_scans(log: LogWriter) -> None:
         blob("scanned"),
     )
     log.propose(manifest)
-    log.propose(c.RecordBlobs(CI, EU, (layer,)))
+    log.propose(RecordBlobs(CI, EU, (layer,)))
     scan, external = Job(JobKind.SCAN, CI, manifest.digest), Job(JobKind.EXTERNAL, CI, manifest.digest, "trivy")
-    log.propose(scans.AssignJobs(((scan, "us-1"), (external, "us-1")), scans.JobPriority.PUSH))
-    log.propose(scans.AssignJobs(((external, "eu-1"),), scans.JobPriority.BACKLOG, replaces="us-1"))
-    log.propose(scans.RecordLayer(layer.digest, b"layer"))
-    notice = scans.Notice("scan.cataloged", "2 packages", CI, manifest.digest, "ExternalScanner/trivy")
-    log.propose(scans.FinishJob(scan, b"result", ("pkg:pypi/b@1", "pkg:pypi/a@1"), (notice,)))
-    log.propose(scans.RecordMatches((("pkg:pypi/a@1", b"matches"),), 0, is_last=True, feeds_digest="sha256:feeds"))
-    log.propose(scans.RecordNotices((scans.Notice("activity.unusual", "a reason"),)))
+    log.propose(AssignJobs(((scan, "us-1"), (external, "us-1")), JobPriority.PUSH))
+    log.propose(AssignJobs(((external, "eu-1"),), JobPriority.BACKLOG, replaces="us-1"))
+    log.propose(RecordLayer(layer.digest, b"layer"))
+    notice = Notice("scan.cataloged", "2 packages", CI, manifest.digest, "ExternalScanner/trivy")
+    log.propose(FinishJob(scan, b"result", ("pkg:pypi/b@1", "pkg:pypi/a@1"), (notice,)))
+    log.propose(RecordMatches((("pkg:pypi/a@1", b"matches"),), 0, is_last=True, feeds_digest="sha256:feeds"))
+    log.propose(RecordNotices((Notice("activity.unusual", "a reason"),)))
 
 
 def _write_members(log: LogWriter) -> None:
@@ -282,89 +337,89 @@ def _write_members(log: LogWriter) -> None:
 
 def _write_images(log: LogWriter) -> None:
     small, large = blob("small", algorithm="sha512"), blob("large", 5 * MIB)
-    log.propose(c.RecordBlobs(BASE, EU, (large,)))
-    log.propose(c.RecordBlobs(APP, EU, (blob("config"), small)))
-    log.propose(put(image(large)), c.ResultStatus.NOT_FOUND)
-    log.propose(c.MountBlob(APP, large.digest, BASE))
-    log.propose(c.RecordBlobs(APP, US, (large, blob("unlinked")), create_links=False))
+    log.propose(RecordBlobs(BASE, EU, (large,)))
+    log.propose(RecordBlobs(APP, EU, (blob("config"), small)))
+    log.propose(put(image(large)), ResultStatus.NOT_FOUND)
+    log.propose(MountBlob(APP, large.digest, BASE))
+    log.propose(RecordBlobs(APP, US, (large, blob("unlinked")), create_links=False))
     first, second = put(image(small), STABLE, LATEST), put(image(large), STABLE)
-    log.propose(first.expecting(c.ABSENT))
+    log.propose(first.expecting(ABSENT))
     log.repeat_last_entry()
-    log.propose(second.expecting(c.ABSENT), c.ResultStatus.CONFLICT)
+    log.propose(second.expecting(ABSENT), ResultStatus.CONFLICT)
     log.propose(second.expecting(first.digest))
-    log.propose(c.DeleteBlob(APP, large.digest), c.ResultStatus.REJECTED)
+    log.propose(DeleteBlob(APP, large.digest), ResultStatus.REJECTED)
 
     child = descriptor_of(image(large), OCI_MANIFEST)
     index = build_index([child, descriptor_of(b"absent", OCI_MANIFEST)])
     log.propose(replace(put(index, Tag("multi"), media_type=OCI_INDEX), sparse=True))
     signature = image(small, subject=child, artifactType="application/vnd.example.signature", annotations={"by": "zoë"})
     for part, content in enumerate((signature[:100], signature[100:])):
-        log.propose(c.StageContent(APP, typed_digest(signature), part, 2, content))
+        log.propose(StageContent(APP, typed_digest(signature), part, 2, content))
     log.propose(replace(put(signature), content=None))
-    log.propose(c.StageContent(APP, typed_digest(b"unfinished"), 0, 2, b"unfin"))
+    log.propose(StageContent(APP, typed_digest(b"unfinished"), 0, 2, b"unfin"))
 
-    log.propose(c.DeleteTag(APP, LATEST, first.digest))
-    log.propose(c.DeleteManifest(APP, first.digest))
-    moves = (c.TagMove(APP, STABLE, second.digest, first.digest), c.TagMove(APP, LATEST, None, second.digest))
-    log.propose(c.MoveTags(moves, "rollback", sparse=True))
+    log.propose(DeleteTag(APP, LATEST, first.digest))
+    log.propose(DeleteManifest(APP, first.digest))
+    moves = (TagMove(APP, STABLE, second.digest, first.digest), TagMove(APP, LATEST, None, second.digest))
+    log.propose(MoveTags(moves, "rollback", sparse=True))
     expired, restorable = (put(image(small, annotations={"name": name})) for name in ("expired", "restorable"))
     for manifest in (expired, restorable):
         log.propose(manifest)
-    log.propose(c.DeleteManifest(APP, expired.digest))
-    log.propose(c.ExpireManifests(before_ms=log.now_ms, policy_version=0))
-    log.propose(c.DeleteManifest(APP, restorable.digest))
+    log.propose(DeleteManifest(APP, expired.digest))
+    log.propose(ExpireManifests(before_ms=log.now_ms, policy_version=0))
+    log.propose(DeleteManifest(APP, restorable.digest))
 
 
 def _write_nested_indexes(log: LogWriter) -> None:
     """Append each refusal that keeps a tag pullable, in a repository that ends up empty."""
 
-    def nested(content: bytes, media_type: str, *tags: Tag) -> c.PutManifest:
+    def nested(content: bytes, media_type: str, *tags: Tag) -> PutManifest:
         return replace(put(content, *tags, media_type=media_type), repository=NESTED)
 
     leaf = nested(build_index([]), OCI_INDEX)
     inner = nested(build_index([descriptor_of(leaf.content or b"", OCI_INDEX)]), OCI_INDEX)
     outer = nested(build_index([descriptor_of(inner.content or b"", OCI_INDEX)]), OCI_INDEX, STABLE)
-    for command in (leaf, inner, c.DeleteManifest(NESTED, leaf.digest)):
+    for command in (leaf, inner, DeleteManifest(NESTED, leaf.digest)):
         log.propose(command)
-    log.propose(outer, c.ResultStatus.NOT_FOUND)
+    log.propose(outer, ResultStatus.NOT_FOUND)
     log.propose(leaf)
     *parts, staged = staged_put(NESTED, encode_command(outer))
-    log.propose(staged, c.ResultStatus.REJECTED)
+    log.propose(staged, ResultStatus.REJECTED)
     for step in (*parts, staged, inner):
         log.propose(step)
     *parts, malformed = staged_put(NESTED, b"not a command")
     for part in parts:
         log.propose(part)
-    log.propose(malformed, c.ResultStatus.REJECTED)
-    log.propose(replace(inner, facts=parse_manifest(b"", "text/x-opaque").facts), c.ResultStatus.REJECTED)
+    log.propose(malformed, ResultStatus.REJECTED)
+    log.propose(replace(inner, facts=parse_manifest(b"", "text/x-opaque").facts), ResultStatus.REJECTED)
     for manifest in (outer, inner):
-        log.propose(c.DeleteManifest(NESTED, manifest.digest))
-    log.propose(c.MoveTags((c.TagMove(NESTED, STABLE, None, outer.digest),), "rollback"))
-    log.propose(c.DeleteManifest(NESTED, leaf.digest), c.ResultStatus.REJECTED)
+        log.propose(DeleteManifest(NESTED, manifest.digest))
+    log.propose(MoveTags((TagMove(NESTED, STABLE, None, outer.digest),), "rollback"))
+    log.propose(DeleteManifest(NESTED, leaf.digest), ResultStatus.REJECTED)
     log.repeat_last_entry()
     for manifest in (outer, inner, leaf):
-        log.propose(c.DeleteManifest(NESTED, manifest.digest))
+        log.propose(DeleteManifest(NESTED, manifest.digest))
 
 
 def _write_mounts(log: LogWriter) -> None:
-    rule = c.ResourceWrite("ResidencyRule", "demo", b'{"repositories":["hr/*"],"denied_regions":["ap"]}')
-    version, digest = log.propose(c.WriteResources((rule,))), blob("config").digest
-    log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version - 1), c.ResultStatus.CONFLICT)
-    log.propose(c.MountBlobIfUnchanged(NESTED, digest, APP, version))
+    rule = ResourceWrite("ResidencyRule", "demo", b'{"repositories":["hr/*"],"denied_regions":["ap"]}')
+    version, digest = log.propose(WriteResources((rule,))), blob("config").digest
+    log.propose(MountBlobIfUnchanged(NESTED, digest, APP, version - 1), ResultStatus.CONFLICT)
+    log.propose(MountBlobIfUnchanged(NESTED, digest, APP, version))
 
 
 def _write_garbage_collection(log: LogWriter) -> None:
     deleted, swept, marked = blobs = (blob("deleted"), blob("swept"), blob("marked"))
-    index = log.propose(c.RecordBlobs(APP, EU, blobs))
-    log.propose(c.DeleteBlob(APP, deleted.digest))
-    log.propose(c.MarkBlobs(APP, (swept.digest, marked.digest, blob("config").digest), index))
-    log.propose(c.SweepBlobs(APP, (swept.digest,), log.now_ms))
-    log.propose(c.DropBlobLocations(EU, (deleted.digest, swept.digest, marked.digest), denied=False))
-    log.propose(c.DropBlobLocations(US, (blob("large").digest,), denied=True))
+    index = log.propose(RecordBlobs(APP, EU, blobs))
+    log.propose(DeleteBlob(APP, deleted.digest))
+    log.propose(MarkBlobs(APP, (swept.digest, marked.digest, blob("config").digest), index))
+    log.propose(SweepBlobs(APP, (swept.digest,), log.now_ms))
+    log.propose(DropBlobLocations(EU, (deleted.digest, swept.digest, marked.digest), denied=False))
+    log.propose(DropBlobLocations(US, (blob("large").digest,), denied=True))
 
 
-def _rule(kind: str, **spec: object) -> c.WriteResources:
-    return c.WriteResources((c.ResourceWrite(kind, "demo", msgspec.json.encode(spec)),))
+def _rule(kind: str, **spec: object) -> WriteResources:
+    return WriteResources((ResourceWrite(kind, "demo", msgspec.json.encode(spec)),))
 
 
 def _write_rules(log: LogWriter) -> None:
@@ -376,32 +431,30 @@ def _write_rules(log: LogWriter) -> None:
     log.propose(
         _rule("TagNamingRule", repositories=scope, allow=["stable", "latest"], allow_versions=True, deny=["0*"])
     )
-    log.propose(_rule("Quota", repositories=[]), c.ResultStatus.REJECTED)
+    log.propose(_rule("Quota", repositories=[]), ResultStatus.REJECTED)
     version = log.version_of(*POLICY_KINDS)
-    log.propose(c.PromoteImages((c.Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
-    outdated = c.PromoteImages((c.Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
-    log.propose(outdated, c.ResultStatus.CONFLICT)
-    log.propose(replace(outdated, plan_digest=None, unchanged={"Quota": 0}), c.ResultStatus.CONFLICT)
-    log.propose(
-        replace(outdated, plan_digest=None, scans_digest=large, uncopied_sboms=(large,)), c.ResultStatus.CONFLICT
-    )
-    too_large = c.PromoteImages((c.Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
+    log.propose(PromoteImages((Promotion(APP, small, PROD, (STABLE, LATEST)),), version, withheld=((0, large),)))
+    outdated = PromoteImages((Promotion(APP, small, PROD, (LATEST,)),), version, plan_digest=large)
+    log.propose(outdated, ResultStatus.CONFLICT)
+    log.propose(replace(outdated, plan_digest=None, unchanged={"Quota": 0}), ResultStatus.CONFLICT)
+    log.propose(replace(outdated, plan_digest=None, scans_digest=large, uncopied_sboms=(large,)), ResultStatus.CONFLICT)
+    too_large = PromoteImages((Promotion(APP, large, PROD, (LATEST,)),), version, sparse=True)
     log.refuse(too_large, "bytes")
     log.repeat_last_entry()
     for tag, violation in ((STABLE, "move"), (Tag("0.1.0"), "name"), (Tag("1.0.0"), "tags")):
         log.refuse(replace(multi, repository=PROD, tags=(tag,)), violation)
-    log.refuse(c.DeleteManifest(PROD, small), "delete")
+    log.refuse(DeleteManifest(PROD, small), "delete")
     log.propose(_rule("Quota", repositories=[*scope, BASE.value, CI.value]))
     log.propose(too_large)
-    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small),), (), delete_only=True))
-    log.propose(c.PurgeImages(PROD, (c.RemovalStep(STABLE, small), c.RemovalStep(None, small)), (), force=True))
+    log.propose(PurgeImages(PROD, (RemovalStep(STABLE, small),), (), delete_only=True))
+    log.propose(PurgeImages(PROD, (RemovalStep(STABLE, small), RemovalStep(None, small)), (), force=True))
 
 
 def _write_removals(log: LogWriter) -> None:
     """Append the removal, restoration, expiry and purge of signed images."""
     layer = blob("ci")
-    log.propose(c.RecordBlobs(CI, EU, (blob("config"), layer, blob("leaked"))))
-    steps: dict[str, tuple[c.RemovalStep, ...]] = {}
+    log.propose(RecordBlobs(CI, EU, (blob("config"), layer, blob("leaked"))))
+    steps: dict[str, tuple[RemovalStep, ...]] = {}
     for name in ("expired", "pulled", "pinned", "restored", "removed"):
         content = image(layer, annotations={"name": name})
         pushes = (
@@ -411,33 +464,33 @@ def _write_removals(log: LogWriter) -> None:
         )
         for push in (*pushes, pushes[-1]):
             log.propose(replace(push, repository=CI))
-        steps[name] = tuple(c.RemovalStep(tag, push.digest) for push in pushes for tag in (*push.tags, None))
-    log.propose(c.DeleteManifest(CI, steps["expired"][0].digest))
-    log.propose(c.ExpireManifests(before_ms=log.now_ms, policy_version=0))
+        steps[name] = tuple(RemovalStep(tag, push.digest) for push in pushes for tag in (*push.tags, None))
+    log.propose(DeleteManifest(CI, steps["expired"][0].digest))
+    log.propose(ExpireManifests(before_ms=log.now_ms, policy_version=0))
     pinned = str(steps["pinned"][0].digest)
     log.propose(_rule("Pin", repository=CI.value, digest=pinned, expires="2100-01-01T00:00:00Z", reason="in use"))
     every_step = tuple(step for each in steps.values() for step in each)
-    removal = c.RemoveImages(CI, every_step, log.last_index, log.now_ms, log.version_of("RetentionPolicy"), "retention")
-    log.propose(c.RecordPulls((c.LastPull(CI, steps["pulled"][0].digest, log.now_ms + 1),)))
-    log.propose(replace(removal, policy_version=log.last_index), c.ResultStatus.CONFLICT)
+    removal = RemoveImages(CI, every_step, log.last_index, log.now_ms, log.version_of("RetentionPolicy"), "retention")
+    log.propose(RecordPulls((LastPull(CI, steps["pulled"][0].digest, log.now_ms + 1),)))
+    log.propose(replace(removal, policy_version=log.last_index), ResultStatus.CONFLICT)
     log.propose(removal)
-    log.propose(c.RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
-    log.propose(c.PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
+    log.propose(RestoreImages(CI, (steps["expired"][0], steps["restored"][0]), "undo", sparse=True))
+    log.propose(PurgeImages(CI, steps["expired"], (layer.digest, blob("leaked").digest)))
 
 
 def _write_merges(log: LogWriter) -> None:
     current = b'{"description":"a","_credentials":[{"id":"1","type":"password"},{"id":"2","type":"key"}]}'
-    log.propose(c.WriteResources((c.ResourceWrite("User", "merged", current),)))
+    log.propose(WriteResources((ResourceWrite("User", "merged", current),)))
 
-    write = c.ResourceWrite("User", "merged", b'{"disabled":true,"_credentials":[{"id":"3","type":"password"}]}', 1)
+    write = ResourceWrite("User", "merged", b'{"disabled":true,"_credentials":[{"id":"3","type":"password"}]}', 1)
     merge = ResourceMerge(0, "", b'{"origin":null}', "1", ("disabled",), ("password",))
-    for status in (c.ResultStatus.DONE, c.ResultStatus.CONFLICT):
-        log.propose(c.WriteResources((write,), merges=(merge,)), status)
+    for status in (ResultStatus.DONE, ResultStatus.CONFLICT):
+        log.propose(WriteResources((write,), changes_access=True, merges=(merge,)), status)
 
 
 def _write_resources(log: LogWriter) -> None:
     spec = b'{"repositories":["**"],"regions":["eu"]}'
-    kept, removed = (c.ResourceWrite("ReplicationRule", f"{name}-{log.last_index}", spec, 0, "ci") for name in "ab")
-    index = log.propose(c.WriteResources((kept, removed)))
-    log.propose(c.WriteResources((kept,)), c.ResultStatus.CONFLICT)
-    log.propose(c.WriteResources((replace(removed, spec=None, expected=index),), {"ReplicationRule": index}))
+    kept, removed = (ResourceWrite("ReplicationRule", f"{name}-{log.last_index}", spec, 0, "ci") for name in "ab")
+    index = log.propose(WriteResources((kept, removed)))
+    log.propose(WriteResources((kept,)), ResultStatus.CONFLICT)
+    log.propose(WriteResources((replace(removed, spec=None, expected=index),), {"ReplicationRule": index}))

@@ -12,8 +12,12 @@ from consensus.db.reader import open_reader
 from consensus.log.port import Entry
 from consensus.model.manifest import OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import commands as c
-from consensus.state.codec import encode
+from consensus.state.commands.base import Command, CommandResult, Envelope, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.codec import encode
+from consensus.state.commands.images import RemovalStep, RemoveImages
+from consensus.state.commands.manifests import PutManifest
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import REPOSITORY, STORES, StateNode
 from tests.support.content import typed_digest
@@ -36,10 +40,10 @@ def signature_tag(name: str) -> str:
     return f"sha256-{digest(name).hex}.sig"
 
 
-def steps(*words: str) -> tuple[c.RemovalStep, ...]:
+def steps(*words: str) -> tuple[RemovalStep, ...]:
     """Return a step for each `MANIFEST` or `TAG=MANIFEST`."""
     parts = [word.rpartition("=") for word in words]
-    return tuple(c.RemovalStep(Tag(tag) if tag else None, digest(name)) for tag, _, name in parts)
+    return tuple(RemovalStep(Tag(tag) if tag else None, digest(name)) for tag, _, name in parts)
 
 
 def manifest(
@@ -50,7 +54,7 @@ def manifest(
     children: Sequence[str] = (),
     subject: str = "",
     media_type: str = "",
-) -> c.PutManifest:
+) -> PutManifest:
     """Return a command that pushes a manifest, which is an index if it has children."""
     facts = ManifestFacts(
         media_type or (OCI_INDEX if children else OCI_MANIFEST),
@@ -60,12 +64,12 @@ def manifest(
         tuple(map(digest, children)),
         (("name", name),) if subject else (),
     )
-    return c.PutManifest(RepositoryName(into), digest(name), len(name), name.encode(), facts, tuple(map(Tag, tags)))
+    return PutManifest(RepositoryName(into), digest(name), len(name), name.encode(), facts, tuple(map(Tag, tags)))
 
 
-def resource(kind: str, name: str = "rule", **spec: object) -> c.WriteResources:
+def resource(kind: str, name: str = "rule", **spec: object) -> WriteResources:
     """Return a command that puts a resource, or deletes it if the spec is empty."""
-    return c.WriteResources((c.ResourceWrite(kind, name, msgspec.json.encode(spec) if spec else None),))
+    return WriteResources((ResourceWrite(kind, name, msgspec.json.encode(spec) if spec else None),))
 
 
 class ImageNode(StateNode):
@@ -76,33 +80,33 @@ class ImageNode(StateNode):
         self.connection = open_reader(directory)
         self.now_ms = 1
 
-    def propose(self, command: c.Command) -> c.CommandResult:
+    def propose(self, command: Command) -> CommandResult:
         """Apply a command, and return its result."""
         index = self.state.applied + 1
-        return self.state.apply([Entry(index, encode(c.Envelope(1, index, index - 1, self.now_ms, command)))])[0]
+        return self.state.apply([Entry(index, encode(Envelope(1, index, index - 1, self.now_ms, command)))])[0]
 
-    def run(self, *commands: c.Command) -> None:
+    def run(self, *commands: Command) -> None:
         """Apply commands that must succeed. The blobs of each manifest are recorded first."""
         for command in commands:
-            if isinstance(command, c.PutManifest) and command.facts.blobs:
-                blobs = tuple(c.BlobDescriptor(each, BLOB_BYTES) for each in command.facts.blobs)
-                self.run(c.RecordBlobs(command.repository, STORES[0], blobs))
+            if isinstance(command, PutManifest) and command.facts.blobs:
+                blobs = tuple(BlobDescriptor(each, BLOB_BYTES) for each in command.facts.blobs)
+                self.run(RecordBlobs(command.repository, STORES[0], blobs))
             result = self.propose(command)
-            assert result.status is c.ResultStatus.DONE, result
+            assert result.status is ResultStatus.DONE, result
 
-    def refuse(self, command: c.Command) -> c.CommandResult:
+    def refuse(self, command: Command) -> CommandResult:
         """Apply a command that must fail and change nothing, and return its result."""
         before = invariants.visible_rows(self.connection)
         result = self.propose(command)
-        assert result.status is not c.ResultStatus.DONE
+        assert result.status is not ResultStatus.DONE
         assert invariants.visible_rows(self.connection) == before
         return result
 
-    def removal(self, *words: str) -> c.RemoveImages:
+    def removal(self, *words: str) -> RemoveImages:
         """Return a command with the given steps that was planned on the current state."""
-        return c.RemoveImages(REPOSITORY, steps(*words), self.state.applied, self.now_ms, 0, "retention")
+        return RemoveImages(REPOSITORY, steps(*words), self.state.applied, self.now_ms, 0, "retention")
 
-    def count_statements(self, command: c.Command) -> int:
+    def count_statements(self, command: Command) -> int:
         """Apply a command, and return the number of SQL statements that it ran, as a measure of its work."""
         statements: list[str] = []
         self.state._connection.set_trace_callback(statements.append)

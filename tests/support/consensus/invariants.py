@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from consensus.model import globs
 from consensus.model.names import Digest
-from consensus.state.codec import decode_result
+from consensus.state.commands.codec import decode_result
 
 _VIOLATION_QUERIES = {
     "a referenced blob is linked to the repository": """

@@ -20,7 +20,7 @@ from consensus.raft.engine import RaftLog
 from consensus.raft.identity import RaftIdentity, load_identity
 from consensus.replica import Replica
 from consensus.snapshots.sync import SnapshotSync
-from consensus.state.commands import CommandResult
+from consensus.state.commands.base import CommandResult
 from consensus.state.machine import StateMachine
 from consensus.system import clock
 from consensus.transport.grpc import DeferredHandlers, GrpcTransport

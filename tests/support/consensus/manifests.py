@@ -8,7 +8,8 @@ from typing import Any
 from chaos.harness.images import descriptor, digest_of
 from consensus.model.manifest import OCI_MANIFEST, parse_manifest
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state.commands import BlobDescriptor, PutManifest, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.manifests import PutManifest
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 

@@ -13,7 +13,7 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 
 REGIONS = ("ap", "eu", "sa", "us")
 REPOSITORIES = ("hr/app", "hr/payroll", "team/app", "tools")

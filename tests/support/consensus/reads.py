@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 
 
 class SingleReads:

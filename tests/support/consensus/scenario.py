@@ -52,32 +52,29 @@ from consensus.errors import VersionUnsupported
 from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    ABSENT,
-    AddLeaseHolder,
+from consensus.state.commands.base import Command, CommandResult, Envelope
+from consensus.state.commands.blobs import (
     BlobDescriptor,
-    Command,
-    CommandResult,
     DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
     DropBlobLocations,
-    Envelope,
-    ExpireManifests,
     MarkBlobs,
     MountBlob,
     MountBlobIfUnchanged,
-    PutManifest,
     RecordBlobs,
-    RegisterProposer,
-    RemoveLeaseHolder,
-    ResourceWrite,
-    StageContent,
     SweepBlobs,
-    TagPrecondition,
-    WriteResources,
 )
+from consensus.state.commands.cluster import AddLeaseHolder, RegisterProposer, RemoveLeaseHolder
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import (
+    ABSENT,
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    PutManifest,
+    StageContent,
+    TagPrecondition,
+)
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
 from tests.support.consensus import invariants
 from tests.support.consensus.state_node import create_state

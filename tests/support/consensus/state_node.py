@@ -17,11 +17,14 @@ from consensus.db.snapshot import VerifiedSnapshot
 from consensus.db.upgrades import upgrade_schema
 from consensus.log.port import Entry
 from consensus.model.names import Digest, RepositoryName, StoreId, Tag
-from consensus.state.codec import encode
-from consensus.state.commands import Command, Envelope, PutManifest, RecordBlobs, RegisterProposer, ResultStatus
-from consensus.state.lookup_cache import CachedLookup, LookupCache
+from consensus.state.commands.base import Command, Envelope, ResultStatus
+from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import PutManifest
 from consensus.state.machine import StateMachine
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.lookup_cache import CachedLookup, LookupCache
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION, MAX_CLUSTER_VERSION
 from tests.support.consensus.strategies import BLOBS, DIGESTS, FACTS, OPAQUE

@@ -13,17 +13,11 @@ from consensus.log.port import Entry
 from consensus.model.manifest import ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.snapshots.store import SnapshotStore
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    BlobDescriptor,
-    Command,
-    DeleteManifest,
-    DeleteTag,
-    Envelope,
-    PutManifest,
-    RecordBlobs,
-    RegisterProposer,
-)
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import DeleteManifest, DeleteTag, PutManifest
 from consensus.state.machine import StateMachine
 from tests.support.consensus.state_node import write_state
 from tests.support.content import typed_digest

@@ -14,47 +14,47 @@ from consensus.model.history import HISTORY_POLICY_KIND
 from consensus.model.manifest import MAX_INTEGER, OCI_INDEX, OCI_MANIFEST, ManifestFacts
 from consensus.model.names import RepositoryName, StoreId, Tag
 from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, PIN_KIND, QUOTA_KIND
-from consensus.state.codec import encode, encode_command, split_manifest
-from consensus.state.commands import (
-    ABSENT,
-    MAX_TIME_MS,
-    SYSTEM,
-    Actor,
-    AddLeaseHolder,
+from consensus.state.commands.base import MAX_TIME_MS, SYSTEM, Actor, Command, Envelope
+from consensus.state.commands.blobs import (
     BlobDescriptor,
-    Command,
     DeleteBlob,
-    DeleteManifest,
-    DeleteTag,
     DropBlobLocations,
-    Envelope,
-    ExpireManifests,
-    LastPull,
     MarkBlobs,
     MountBlob,
     MountBlobIfUnchanged,
-    MoveTags,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.cluster import AddLeaseHolder, RaiseClusterVersion, RegisterProposer, RemoveLeaseHolder
+from consensus.state.commands.codec import encode, encode_command, split_manifest
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.images import (
+    LastPull,
     PromoteImages,
     Promotion,
     PurgeImages,
-    PutManifest,
-    RaiseClusterVersion,
-    RecordBlobs,
     RecordPulls,
-    RegisterProposer,
     RemovalStep,
     RemoveImages,
-    RemoveLeaseHolder,
-    ResourceWrite,
     RestoreImages,
-    SaveCursor,
-    StageContent,
-    SweepBlobs,
-    TagMove,
-    TrimEvents,
-    WriteResources,
 )
-from consensus.state.repositories import commands as repositories
+from consensus.state.commands.manifests import (
+    ABSENT,
+    DeleteManifest,
+    DeleteTag,
+    ExpireManifests,
+    MoveTags,
+    PutManifest,
+    StageContent,
+    TagMove,
+)
+from consensus.state.commands.repositories import (
+    DeleteRepository,
+    DescribeRepository,
+    RenameRepository,
+    RestoreRepository,
+)
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.version import MAX_CLUSTER_VERSION
 from tests.support.consensus.commands import staged_put
 from tests.support.consensus.policies import policies, write_policy
@@ -249,10 +249,10 @@ def repository_changes(draw: st.DrawFn) -> tuple[Command, ...]:
     name, other = draw(st.permutations([RepositoryName("r"), RepositoryName("s")]))
     first_cursor = draw(st.integers(1, 15))
     steps: list[list[Command]] = [
-        [repositories.DescribeRepository(other, "Zoë's", draw(st.sampled_from([None, "", "# Title"])))],
-        [repositories.DeleteRepository(other, number) for number in (1, 2)],
-        [repositories.RenameRepository(name, number, other) for number in (1, 2)],
-        [repositories.RestoreRepository(other, cursor) for cursor in range(first_cursor, first_cursor + 4)],
+        [DescribeRepository(other, "Zoë's", draw(st.sampled_from([None, "", "# Title"])))],
+        [DeleteRepository(other, number) for number in (1, 2)],
+        [RenameRepository(name, number, other) for number in (1, 2)],
+        [RestoreRepository(other, cursor) for cursor in range(first_cursor, first_cursor + 4)],
     ]
     return tuple(command for step in steps if draw(st.integers(0, 3)) < 3 for command in step)
 

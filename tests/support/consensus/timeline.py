@@ -9,20 +9,12 @@ from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build
 from consensus.log.port import Entry
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import RepositoryName, StoreId, Tag
-from consensus.state import events
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    Actor,
-    BlobDescriptor,
-    Command,
-    CommandResult,
-    Envelope,
-    PutManifest,
-    RecordBlobs,
-    ResourceWrite,
-    ResultStatus,
-    WriteResources,
-)
+from consensus.state.commands.base import Actor, Command, CommandResult, Envelope, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.commands.codec import encode
+from consensus.state.commands.manifests import PutManifest
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read import events
 from tests.support.consensus.state_node import StateNode
 from tests.support.content import typed_digest
 

@@ -15,7 +15,7 @@ from aiohttp import test_utils, web
 from chaos.harness.client import upload_path
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import Job, JobKind
+from consensus.state.commands.scans import Job, JobKind
 from node.api.management.app import with_management
 from node.api.oci.app import create_app
 from node.api.oci.context import AccessControl

@@ -25,9 +25,9 @@ from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.parts import PartHasher
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.api.node_health import Health
 from node.api.oci.app import create_app
 from node.config.schema import Config

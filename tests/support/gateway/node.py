@@ -27,7 +27,7 @@ from consensus.model.names import StoreId
 from consensus.proposer import DEFAULT_DEADLINE_SECONDS, Proposer
 from consensus.replica import Replica
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.access import UNRESTRICTED, Caller, NoAuthentication
 from node.api.node_health import Health
 from node.api.oci.app import OciApp, create_app

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from consensus.model.policy import POLICY_KINDS, ReplicationPolicy
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
-from consensus.state.view import StateReader
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import StateReader
 from tests.support.consensus.policies import write_policy
 
 

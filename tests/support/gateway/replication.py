@@ -12,7 +12,7 @@ import httpx
 from chaos.harness import oci
 from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.policy import DurabilityRule, ReplicationPolicy
-from consensus.state.commands import ResultStatus
+from consensus.state.commands.base import ResultStatus
 from node.api.management.app import ManagementApp
 from node.features.loaded import OPERATIONS
 from tests.support.content import typed_digest

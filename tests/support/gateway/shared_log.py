@@ -20,16 +20,10 @@ from consensus.model.members import Member, Membership
 from consensus.model.names import StoreId
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.cluster import MEMBERSHIP_KIND
-from consensus.state.commands import (
-    SYSTEM,
-    Actor,
-    Command,
-    CommandResult,
-    ResourceWrite,
-    WriteResources,
-)
-from consensus.state.view import StateReader
+from consensus.state.commands.base import SYSTEM, Actor, Command, CommandResult
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import MEMBERSHIP_KIND
+from consensus.state.read.view import StateReader
 from node.api.oci.app import create_app
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.registry.intents.holder import CommitRequest, commit_pending

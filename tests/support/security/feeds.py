@@ -15,9 +15,9 @@ import msgspec
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
-from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Actor
+from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority, Notice
+from consensus.state.read.view import ReadTxn
 from node.features.security.advisories import feeds, matching
 from node.features.security.inspection.model import CATALOG_REVISION, Cataloger, ConvertRequest, PackageMatches
 from node.features.security.scanning.coverage import are_matched

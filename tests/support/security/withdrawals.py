@@ -2,8 +2,8 @@
 
 import msgspec
 
-from consensus.state.commands import WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import WriteResources
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import Claim, VexStatement
 from node.features.security.scanning.kinds import Signers
 from node.features.security.scanning.signatures import signer_ids

@@ -11,8 +11,8 @@ from pathlib import Path
 from consensus.model.names import Digest
 from consensus.proposer import Proposer
 from consensus.replica import Replica
-from consensus.state.commands import BlobDescriptor, RecordBlobs
-from consensus.state.view import StateReader
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember

@@ -8,8 +8,18 @@ from pathlib import Path
 from random import Random
 
 from consensus.log.port import Entry
-from consensus.state import commands
-from consensus.state.codec import encode
+from consensus.state.commands.base import Command, Envelope
+from consensus.state.commands.blobs import (
+    BlobDescriptor,
+    DeleteBlob,
+    DropBlobLocations,
+    MarkBlobs,
+    MountBlob,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.codec import encode
+from consensus.state.commands.images import PurgeImages
 from tests.support.consensus.state_node import NAMES, STORES, StateNode, snapshot_of
 from tests.support.content import typed_digest
 
@@ -35,26 +45,26 @@ def _catch_up_by_snapshot(node: StateNode, random: Random, directory: Path) -> N
         node.state.install(snapshot_of(leader.state, directory / "new-snapshot"))
 
 
-def _apply(node: StateNode, command: commands.Command) -> None:
+def _apply(node: StateNode, command: Command) -> None:
     index = node.state.applied + 1
-    node.state.apply([Entry(index, encode(commands.Envelope(1, index, index - 1, index, command)))])
+    node.state.apply([Entry(index, encode(Envelope(1, index, index - 1, index, command)))])
 
 
-def _random_command(random: Random) -> commands.Command:
+def _random_command(random: Random) -> Command:
     content = random.choice(CONTENTS)
     digest = typed_digest(content)
     all_digests = tuple(map(typed_digest, CONTENTS))
     repository = random.choice(NAMES[:2])
     store = random.choice(STORES)
-    record = commands.RecordBlobs(repository, store, (commands.BlobDescriptor(digest, len(content)),))
-    choices: list[commands.Command] = [
+    record = RecordBlobs(repository, store, (BlobDescriptor(digest, len(content)),))
+    choices: list[Command] = [
         record,
         record,
-        commands.MountBlob(repository, digest, None),
-        commands.DeleteBlob(repository, digest),
-        commands.PurgeImages(repository, (), (digest,)),
-        commands.MarkBlobs(repository, all_digests, 10**6),
-        commands.SweepBlobs(repository, (digest,), 10**6),
-        commands.DropBlobLocations(store, (digest,), denied=random.random() < 0.5),
+        MountBlob(repository, digest, None),
+        DeleteBlob(repository, digest),
+        PurgeImages(repository, (), (digest,)),
+        MarkBlobs(repository, all_digests, 10**6),
+        SweepBlobs(repository, (digest,), 10**6),
+        DropBlobLocations(store, (digest,), denied=random.random() < 0.5),
     ]
     return random.choice(choices)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.parts import PartHasher
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from consensus.system import clock, entropy
 from replication.stores import (
     NO_OWNER,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from consensus.model.parts import PartHasher
-from consensus.state.commands import BlobDescriptor
+from consensus.state.commands.blobs import BlobDescriptor
 from tests.support.content import MIB, noise, typed_digest
 from tests.support.storage.suite import Stores
 

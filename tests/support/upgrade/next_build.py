@@ -51,23 +51,28 @@ def upgrade_schema(connection, current, target):
 
 _COMMAND = f"""
 class AddNote(Command, frozen=True):
-    since: ClassVar[int] = {NEXT_VERSION}
+    since = {NEXT_VERSION}
+    cost = COSTLY
+    limits = Limit.DISK_SPACE
 
     text: Label
 """
 
 _HANDLER = """
+from consensus.state.commands.cluster import AddNote
+
+
 def add_note(ctx, command):
     ctx.write("INSERT INTO test_notes VALUES (?, ?)", ctx.index, command.text)
     return ctx.done(ctx.index, created=True)
 
 
-HANDLERS[commands.AddNote] = add_note
+HANDLERS[AddNote] = add_note
 """
 
 _FEATURE = f'''
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import AddNote
+from consensus.state.commands.cluster import AddNote
 from node.access import Action
 from node.features.declaration import Feature, ServerParts
 from node.management.operation import operation
@@ -108,7 +113,7 @@ def create_next_build(root: Path) -> Path:
     _replace(version, f'RELEASE = "{RELEASE}"', f'RELEASE = "{NEXT_RELEASE}"')
     _replace(version, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}", f"MAX_CLUSTER_VERSION = {NEXT_VERSION}")
     _append(root / "consensus/db/upgrades.py", _UPGRADE)
-    _append(root / "consensus/state/commands.py", _COMMAND)
+    _append(root / "consensus/state/commands/cluster.py", _COMMAND)
     _append(root / "consensus/state/machine.py", _HANDLER)
     (root / "node/features/content/notes").mkdir()
     (root / "node/features/content/notes/feature.py").write_text(_FEATURE)

@@ -7,9 +7,9 @@ from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.tag_order import UNDATED
-from consensus.state import catalog
-from consensus.state.repositories.names import successor
-from consensus.state.view import ReadTxn
+from consensus.state.read import catalog
+from consensus.state.read.repository_names import successor
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import NotFound
 from node.management.operation import operation

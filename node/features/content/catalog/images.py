@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.tag_order import UNDATED
-from consensus.state.catalog import ListedTag
-from consensus.state.view import ReadTxn
+from consensus.state.read.catalog import ListedTag
+from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action, ReadGrant
 from node.errors import Conflict, NotFound

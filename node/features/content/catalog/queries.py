@@ -11,8 +11,8 @@ import msgspec
 
 from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest
-from consensus.state.catalog import MAX_LISTED_TAGS, TAG_SET_INDEX, ListedManifest, ListedRepository, ListedTag
-from consensus.state.view import ReadTxn
+from consensus.state.read.catalog import MAX_LISTED_TAGS, TAG_SET_INDEX, ListedManifest, ListedRepository, ListedTag
+from consensus.state.read.view import ReadTxn
 
 _REPOSITORY = "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE id = ?"
 _REPOSITORY_SORT_COLUMNS = {"updated": "updated_ms", "size": "size_bytes"}

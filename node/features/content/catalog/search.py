@@ -9,7 +9,7 @@ from typing import Annotated, Literal, TypeVar
 from msgspec import Meta
 
 from consensus.model.projects import OptionalProject
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.features.content.catalog import queries
 from node.features.content.catalog.api import RepositorySummary, TagSummary, repository_summary, tag_summary

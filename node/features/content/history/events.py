@@ -19,8 +19,8 @@ from consensus.model.names import RepositoryName, Tag
 from consensus.model.projects import project_of_resource, repositories_of
 from consensus.model.shares import is_limited
 from consensus.proposer import current_actor
-from consensus.state import events
-from consensus.state.view import ReadTxn
+from consensus.state.read import events
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from node.access import ALL_REPOSITORIES, AccessDenied, Action, Caller, RateLimited

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 def count_deleted_manifests(txn: ReadTxn, after_ms: int, upto_ms: int) -> dict[str, int]:

@@ -19,11 +19,12 @@ from consensus.errors import CursorExpired, InvalidCommand
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import TagChange
-from consensus.state import catalog, events
-from consensus.state.codec import encode_command
-from consensus.state.commands import MoveTags, ResultReason, ResultStatus, TagMove
-from consensus.state.history import RestorePlan, plan_restore
-from consensus.state.view import ReadTxn
+from consensus.state.apply.history import RestorePlan, plan_restore
+from consensus.state.commands.base import ResultReason, ResultStatus
+from consensus.state.commands.codec import encode_command
+from consensus.state.commands.manifests import MoveTags, TagMove
+from consensus.state.read import catalog, events
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, Gone, InvalidRequest, NotFound, Problem, RuleViolated, TooLarge

@@ -1,7 +1,7 @@
 """The controller that trims old events, by age and by count.
 
 Events in the rollback window are never trimmed. The shares that make too many of them are slowed down instead (see
-`consensus.state.rules.history_usage`).
+`consensus.state.read.rules.history_usage`).
 
 Trimming waits for controllers that have not handled an event yet, but only up to a limit, so that a stuck
 one cannot fill the disk. Beyond that limit it misses events, and this is logged and counted.
@@ -16,9 +16,10 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.history import DAY_SECONDS, HISTORY_POLICY_KIND, HistoryPolicy
-from consensus.state import events
-from consensus.state.commands import TrimEvents
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.events import TrimEvents
+from consensus.state.read import events
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
 from node.resources.kinds import KindGroup, ResourceKind, Review

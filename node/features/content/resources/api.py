@@ -16,8 +16,8 @@ from msgspec import Meta
 
 from consensus.model.projects import OptionalProject, qualified_name
 from consensus.model.spec import ResourceName
-from consensus.state import resources
-from consensus.state.view import ReadTxn
+from consensus.state.read import resources
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, NotFound
 from node.features.content.resources.visibility import VisibleResources

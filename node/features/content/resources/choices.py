@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from functools import partial
 
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, repositories_of, split_name
-from consensus.state.events import EventType
-from consensus.state.resources import get_resource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.events import EventType
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from node.access import ANONYMOUS, Action, Caller
 from node.auth.kinds import AUTHENTICATED, CLUSTER_ACTIONS, GROUP, ROBOT, ROLE_BINDING
 from node.auth.state import AccessState

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from consensus.model import globs
 from consensus.model.projects import NO_PROJECT, PROJECT_KIND, project_of, project_of_resource, repositories_of
+from consensus.model.resource_index import StoredResource
 from consensus.model.rules import SETTINGS_KIND
-from consensus.state.resources import Section, StoredResource, list_resources, list_section
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import Section, list_resources, list_section
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.schemas.resources import ResourceDocument
 

@@ -8,7 +8,7 @@ from operator import attrgetter
 
 from consensus.model.projects import repositories_of
 from consensus.model.rules import QUOTA_KIND
-from consensus.state.events import EventType
+from consensus.state.read.events import EventType
 from node.features.external.harbor.accounts import AccountConverter
 from node.features.external.harbor.admission import add_admission_policies
 from node.features.external.harbor.draft import Draft, Unconvertible

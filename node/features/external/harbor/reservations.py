@@ -11,9 +11,10 @@ from msgspec import Meta
 from consensus.model.globs import END
 from consensus.model.names import Digest
 from consensus.model.projects import ProjectName, repositories_of
-from consensus.state.catalog import manifests_added_since
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.catalog import manifests_added_since
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict
 from node.management.operation import operation

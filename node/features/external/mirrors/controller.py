@@ -14,9 +14,10 @@ from functools import partial
 from typing import NamedTuple
 
 from consensus.model.projects import NO_PROJECT
-from consensus.state.cluster import get_membership
-from consensus.state.resources import StoredResource, changed_projects, mod_index_for
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.resources import changed_projects, mod_index_for
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.features.external.mirrors.kinds import MIRROR, Mirror

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from node.features.external.mirrors.kinds import MIRROR, Mirror
 from node.registry.checks import is_region_allowed
 from node.resources.comparison import Comparison, Effect, ImpactCheck

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
-from consensus.state import events
-from consensus.state.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
-from consensus.state.view import ReadTxn
+from consensus.state.apply.tags import MIRRORED_DETAIL, MIRRORED_SUFFIX
+from consensus.state.read import events
+from consensus.state.read.view import ReadTxn
 from node.features.external.mirrors import queries
 from node.features.external.mirrors.kinds import Mirror
 from node.registry.images import queries as image_queries

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from consensus.model.names import RepositoryName, Tag
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 def tag_counts(txn: ReadTxn) -> dict[str, int]:

@@ -18,8 +18,8 @@ from typing import Literal, NamedTuple
 from consensus.errors import ConsensusError, InvalidName
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.projects import project_of
-from consensus.state import events
-from consensus.state.resources import StoredResource
+from consensus.model.resource_index import StoredResource
+from consensus.state.read import events
 from consensus.system import clock
 from consensus.system.backoff import Backoff
 from consensus.system.tasks import run_all

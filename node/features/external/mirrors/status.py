@@ -10,8 +10,9 @@ from typing import Literal
 
 import msgspec
 
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.proposer import current_actor
-from consensus.state.view import ManifestView, ReadTxn
+from consensus.state.read.view import ManifestView, ReadTxn
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember

@@ -22,7 +22,7 @@ from consensus.errors import ConsensusError, InvalidManifest, LogBusy
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.projects import project_of
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock, entropy
 from consensus.system.turns import may_take_more
 from node.errors import (

@@ -14,8 +14,9 @@ from consensus.model import globs
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.members import Member
 from consensus.model.names import RepositoryName, Tag
-from consensus.state.cluster import get_membership
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.features.external.client.spec import (
     SECRET_SCOPE,
     UPSTREAM_ACTOR,

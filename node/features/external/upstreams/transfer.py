@@ -20,7 +20,7 @@ from consensus.errors import DECODE_ERRORS, InvalidManifest
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, Reference, RepositoryName, Tag
 from consensus.model.rules import COSIGN_SUFFIXES, attachment_subject
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.fair_queue import FairQueue
 from consensus.system.tasks import task_group

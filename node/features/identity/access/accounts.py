@@ -12,10 +12,11 @@ from msgspec import Meta
 
 from consensus.model.merges import ResourceMerge
 from consensus.model.projects import repositories_of
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from node.access import ALL_REPOSITORIES, Action, Forbidden
 from node.auth.credentials import Credential, Spec, credentials_of, new_password, update_resource, with_credentials
 from node.auth.principal import Principal
@@ -116,7 +117,8 @@ async def delete_user(services: Services, deletion: UserDeletion) -> AccountChan
     """
     account = await find_account(services, f"user:{deletion.user}")
     if account.kind == EXTERNAL_USER:
-        await services.proposer.propose(WriteResources((ResourceWrite(account.kind, account.resource, None),)))
+        write = ResourceWrite(account.kind, account.resource, None)
+        await services.proposer.propose(WriteResources((write,), changes_access=True))
     else:
         await services.resources.delete(account.kind, account.resource, None, dry_run=False, caller=services.caller)
 

@@ -7,9 +7,10 @@ import logging
 
 import msgspec
 
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from node.auth.credentials import new_password, with_credentials
 from node.auth.kinds import ROLE_BINDING, USER, RoleBinding, User
 from node.config.loader import read_initial_password

@@ -7,9 +7,9 @@ from os.path import commonprefix
 import msgspec
 
 from consensus.model.projects import PROJECT_KIND, split_name
-from consensus.state.commands import ResourceWrite
-from consensus.state.resources import StoredResource
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.view import ReadTxn
 from node.auth.kinds import GROUP, ROLE_BINDING, USER
 from node.auth.principal import ACCOUNT_TYPES
 from node.auth.state import EXTERNAL_USER

@@ -8,8 +8,8 @@ from ipaddress import ip_network
 
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, project_of, split_name
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from node.access import ANONYMOUS, Action
 from node.auth.kinds import AUTHENTICATED, GROUP, ROBOT, ROLE, ROLE_BINDING, USER
 from node.auth.providers.kinds import LDAP_PROVIDER, OIDC_PROVIDER, WORKLOAD_IDENTITY

@@ -11,7 +11,7 @@ from consensus.model.globs import RepositoryGlob
 from consensus.model.history import DAY_SECONDS
 from consensus.model.projects import qualified_name, split_name
 from consensus.model.spec import ResourceName
-from consensus.state.commands import MAX_TIME_MS
+from consensus.state.commands.base import MAX_TIME_MS
 from consensus.system import clock
 from node.access import Action, Forbidden
 from node.auth.credentials import Credential, new_key

@@ -16,9 +16,10 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.history import DAY_SECONDS
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import StoredResource, get_resource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.credentials import credentials_of
 from node.auth.key_uses import KeyUses

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.events import Event, anchor, latest_cursor, tag_history
-from consensus.state.scans.commands import Notice, RecordNotices
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Notice, RecordNotices
+from consensus.state.read.events import Event, anchor, latest_cursor, tag_history
+from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file, clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient

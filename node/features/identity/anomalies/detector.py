@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.shares import account_group
-from consensus.state.events import Event
+from consensus.state.read.events import Event
 from consensus.system.turns import in_turns, may_take_more
 from node.features.identity.anomalies.summary import ActivitySummary
 

@@ -14,9 +14,9 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from consensus.state.commands import MAX_TIME_MS
-from consensus.state.events import chain_hash
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.read.events import chain_hash
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call

@@ -18,12 +18,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from consensus.db.files import read_meta
 from consensus.errors import DECODE_ERRORS
+from consensus.model.resource_index import StoredResource
 from consensus.proposer import Proposer
-from consensus.state.cluster import stored_membership
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.events import event_times
-from consensus.state.resources import StoredResource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import stored_membership
+from consensus.state.read.events import event_times
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import ChainBroken, Conflict, SecretUnavailable

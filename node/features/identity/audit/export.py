@@ -15,9 +15,9 @@ from functools import partial
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.commands import SaveCursor
-from consensus.state.events import controller_cursor
-from consensus.state.view import ReadTxn
+from consensus.state.commands.events import SaveCursor
+from consensus.state.read.events import controller_cursor
+from consensus.state.read.view import ReadTxn
 from consensus.system import atomic_file
 from node.config.schema import Config
 from node.features.identity.audit.chain import to_milliseconds

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.commands import MAX_TIME_MS
+from consensus.state.commands.base import MAX_TIME_MS
 from consensus.system import clock
 from node.management.controllers import Controller, ControllerContext
 from node.schemas.base import Schema

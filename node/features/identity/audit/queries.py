@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from consensus.state.commands import MAX_TIME_MS
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.read.view import ReadTxn
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp
 

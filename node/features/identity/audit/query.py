@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from consensus.errors import DECODE_ERRORS
 from consensus.model import globs
-from consensus.state.commands import MAX_TIME_MS, TimeMs
-from consensus.state.events import visible_detail
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS, TimeMs
+from consensus.state.read.events import visible_detail
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.calls import MemberContext, peer_call

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from consensus.model import globs
 from consensus.model.projects import PROJECT_KIND, ProjectName, project_of, repositories_of
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
-from consensus.state import catalog
-from consensus.state.resources import Section, StoredResource, get_resource, list_resources, list_section
-from consensus.state.view import ReadTxn
+from consensus.state.read import catalog
+from consensus.state.read.resources import Section, get_resource, list_resources, list_section
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.auth.kinds import (
     BUILT_IN_ROLES,

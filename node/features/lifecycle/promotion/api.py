@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.proposer import current_actor
-from consensus.state.commands import Promotion, RecordBlobs, ResultReason, ResultStatus
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultReason, ResultStatus
+from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.images import Promotion
+from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotDurable, NotFound, Problem

@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state.commands import PromoteImages, Promotion, ResultReason
-from consensus.state.images.promotion import (
+from consensus.state.apply.promotion import (
     MAX_PROMOTED_ROWS,
     PromotionPlan,
     PromotionRefused,
@@ -22,8 +21,10 @@ from consensus.state.images.promotion import (
     digest_of_scans,
     plan_promotions,
 )
-from consensus.state.resources import Section, section_mod_index
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultReason
+from consensus.state.commands.images import PromoteImages, Promotion
+from consensus.state.read.resources import Section, section_mod_index
+from consensus.state.read.view import ReadTxn
 from node.errors import Conflict, ManagementError, TooLarge
 from node.features.lifecycle.promotion import queries
 from node.features.security.admission.kinds import AdmissionPolicy, admission_policies

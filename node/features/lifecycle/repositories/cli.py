@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from consensus.model import globs
 from consensus.model.names import RepositoryName
-from consensus.state.repositories.commands import MAX_README_CHARACTERS
+from consensus.state.commands.repositories import MAX_README_CHARACTERS
 from node.client.api import SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import can_ask, yes_option

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import project_of
-from consensus.state.rules.history_usage import read_policy
-from consensus.state.view import ReadTxn
+from consensus.state.read.rules.history_usage import read_policy
+from consensus.state.read.view import ReadTxn
 from node.config.schema import Config
 from node.errors import Conflict
 from node.units import format_count, format_duration

@@ -13,11 +13,11 @@ from msgspec import Meta
 from consensus.model.manifest import MAX_INTEGER
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS_BY_REPOSITORY
-from consensus.state import events
-from consensus.state.commands import Command, CommandResult, ResultStatus
-from consensus.state.repositories.commands import DeleteRepository, RestoreRepository
-from consensus.state.repositories.descriptions import read_texts
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.repositories import DeleteRepository, RestoreRepository
+from consensus.state.read import events
+from consensus.state.read.catalog import read_texts
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, NotFound, RuleViolated

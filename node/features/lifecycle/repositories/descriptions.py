@@ -8,14 +8,10 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.names import RepositoryName
-from consensus.state.commands import ResultStatus
-from consensus.state.repositories.commands import (
-    MAX_DESCRIPTION_CHARACTERS,
-    MAX_README_CHARACTERS,
-    DescribeRepository,
-)
-from consensus.state.repositories.descriptions import read_texts
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.repositories import MAX_DESCRIPTION_CHARACTERS, MAX_README_CHARACTERS, DescribeRepository
+from consensus.state.read.catalog import read_texts
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
 from node.features.content.catalog.api import require_present

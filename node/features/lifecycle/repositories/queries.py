@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 _PAGE_SIZE = 2000
 

@@ -18,18 +18,19 @@ from consensus.model.policy import ReplicationPolicy
 from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PINS_BY_REPOSITORY, Violation, attachment_subject
 from consensus.proposer import current_actor
-from consensus.state.commands import ResultStatus
-from consensus.state.repositories.commands import RenameRepository
-from consensus.state.repositories.names import MAX_RENAMES, name_periods
-from consensus.state.repositories.rename import (
+from consensus.state.apply.quotas import counting
+from consensus.state.apply.repositories.rename import (
     MAX_MOVED_ROWS,
     has_former_content,
     moved_rows,
     rename_cost,
     tag_violation,
 )
-from consensus.state.rules import quotas
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.repositories import RenameRepository
+from consensus.state.read.repository_names import MAX_RENAMES, name_periods
+from consensus.state.read.rules import quotas
+from consensus.state.read.view import ReadTxn
 from node import errors
 from node.access import Action, Caller, Forbidden
 from node.auth.kinds import REPOSITORY_ACTIONS, ROLE
@@ -248,7 +249,7 @@ def _check_quotas(txn: ReadTxn, command: RenameRepository, counts: queries.Repos
     rules = txn.rules()
     limits = limits_of(txn, command.target.value, account)
     is_new_name = not queries.counts(txn, command.target.value).id
-    for name in sorted(quotas.counting(rules, command.target.value) - quotas.counting(rules, command.repository.value)):
+    for name in sorted(counting(rules, command.target.value) - counting(rules, command.repository.value)):
         before = txn.inspect(partial(quotas.usage, name=name))
         after = before._replace(
             size_bytes=before.size_bytes + queries.uncounted_bytes(txn, counts.id, name),

@@ -14,8 +14,8 @@ from consensus.model import globs
 from consensus.model.policy import DURABILITY_KIND, RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND, RETENTION_KIND
-from consensus.state.resources import Section, list_section
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import Section, list_section
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller, Forbidden
 from node.auth.kinds import ROBOT, ROLE_BINDING
 from node.features.security.inspection.model import VexStatement

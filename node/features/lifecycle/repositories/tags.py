@@ -9,8 +9,9 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
-from consensus.state.commands import MoveTags, ResultStatus, TagMove
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.manifests import MoveTags, TagMove
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, RuleViolated
 from node.features.content.catalog.api import require_repository

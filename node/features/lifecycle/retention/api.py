@@ -10,9 +10,10 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import events
-from consensus.state.commands import RemovalStep, RestoreImages, ResultReason, ResultStatus
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultReason, ResultStatus
+from consensus.state.commands.images import RemovalStep, RestoreImages
+from consensus.state.read import events
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.errors import Conflict, NotFound

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from consensus.model.rules import attachment_subject
-from consensus.state.reachability import is_ordinary_image
-from consensus.state.view import ReadTxn
+from consensus.state.read.reachability import is_ordinary_image
+from consensus.state.read.view import ReadTxn
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.queries import StoredManifest, StoredTag
 from node.registry.images.queries import ChildEdge, child_edges

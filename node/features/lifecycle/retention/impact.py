@@ -9,8 +9,8 @@ from typing import NamedTuple
 from consensus.model.names import Digest
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.rules import IMMUTABILITY_KIND, PIN_KIND, RETENTION_KIND
-from consensus.state.catalog import ListedRepository
-from consensus.state.view import ReadTxn
+from consensus.state.read.catalog import ListedRepository
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions

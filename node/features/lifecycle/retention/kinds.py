@@ -13,7 +13,7 @@ from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import split_name
 from consensus.model.rules import PIN_KIND, RETENTION_KIND, Pin, RuleIndex, ScopedSpec, TagGlobs
 from consensus.model.spec import CLUSTER_WIDE_ONLY, choices_from
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.resources.kinds import KindGroup, ResourceKind, Review
 
 _Count = Annotated[int, Meta(ge=1, le=1_000_000)] | None

@@ -16,9 +16,10 @@ from consensus.model.history import DAY_SECONDS
 from consensus.model.names import Digest, RepositoryName, parse_reference
 from consensus.model.projects import project_of
 from consensus.model.rules import AUTOMATIC_PIN_PREFIX, PIN_KIND, Pin, automatic_pin_name
-from consensus.state.commands import MAX_TIME_MS, ResourceWrite, WriteResources
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import Conflict, NotFound

@@ -19,8 +19,8 @@ import msgspec
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.rules import PINS, RETENTION_KIND, pinned_until_ms
-from consensus.state.repositories.names import name_times
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.read.repository_names import name_times
+from consensus.state.read.view import ReadTxn, StateReader
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.decisions import Circumstances, Decisions
 from node.features.lifecycle.retention.graph import ImageGraph, Item

@@ -21,9 +21,9 @@ from typing import NamedTuple, TypeVar
 
 from consensus.errors import StateRejected
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import LastPull, RecordPulls
-from consensus.state.repositories.names import renamed_since
-from consensus.state.view import ReadTxn, StateReader
+from consensus.state.commands.images import LastPull, RecordPulls
+from consensus.state.read.repository_names import renamed_since
+from consensus.state.read.view import ReadTxn, StateReader
 from consensus.system import clock
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember

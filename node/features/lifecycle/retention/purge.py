@@ -17,10 +17,10 @@ from msgspec import Meta
 
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import PurgeImages, RemovalStep
-from consensus.state.gc_queries import blobs_purged_with, unlinked_and_unknown_blobs
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.images import PurgeImages, RemovalStep
+from consensus.state.read.gc_queries import blobs_purged_with, unlinked_and_unknown_blobs
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system.tasks import run_all
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster.client import UnreachableMember

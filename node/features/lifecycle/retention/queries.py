@@ -14,12 +14,12 @@ import msgspec
 
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
+from consensus.model.resource_index import StoredResource
 from consensus.model.rules import PIN_KIND, Pin
-from consensus.state.catalog import TAG_SET_INDEX
-from consensus.state.commands import MAX_TIME_MS
-from consensus.state.repositories.names import current_name, name_periods
-from consensus.state.resources import StoredResource
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import MAX_TIME_MS
+from consensus.state.read.catalog import TAG_SET_INDEX
+from consensus.state.read.repository_names import current_name, name_periods
+from consensus.state.read.view import ReadTxn
 
 _BLOB_REFERENCES = "(SELECT * FROM manifest_blobs UNION ALL SELECT * FROM deleted_manifest_blobs)"
 
@@ -191,14 +191,14 @@ def deleted_ms(txn: ReadTxn, repository: int, digest: bytes) -> int | None:
         "SELECT d.time_ms FROM contents c CROSS JOIN deleted_manifests d ON d.content = c.id AND d.repository = ?"
         " WHERE c.digest = ?"
     )
-    rows = txn.rows(query, repository, digest)
+    rows = txn.unobserved_rows(query, repository, digest)
     return rows[0][0] if rows else None
 
 
 def is_in_any_repository(txn: ReadTxn, digest: bytes) -> bool:
     """Return whether any repository has a manifest."""
     query = "SELECT 1 FROM contents c CROSS JOIN manifests m ON m.content = c.id WHERE c.digest = ? LIMIT 1"
-    return bool(txn.rows(query, digest))
+    return bool(txn.unobserved_rows(query, digest))
 
 
 def released_bytes(txn: ReadTxn, repository: int, contents: list[int]) -> int:
@@ -207,7 +207,7 @@ def released_bytes(txn: ReadTxn, repository: int, contents: list[int]) -> int:
         "SELECT total(size_bytes) FROM blobs WHERE id IN (SELECT blob FROM manifest_blobs WHERE repository = ?"
         " GROUP BY blob HAVING min(content IN (SELECT value FROM json_each(?))))"
     )
-    ((size_bytes,),) = txn.rows(query, repository, msgspec.json.encode(contents).decode())
+    ((size_bytes,),) = txn.unobserved_rows(query, repository, msgspec.json.encode(contents).decode())
     return int(size_bytes)
 
 
@@ -310,7 +310,7 @@ def last_entry_since(txn: ReadTxn, time_ms: int) -> int:
 
 def tracked_since_ms(txn: ReadTxn) -> int:
     """Return the stored time since which pulls and untagging are recorded."""
-    ((time_ms,),) = txn.rows("SELECT tracked_since_ms FROM meta")
+    ((time_ms,),) = txn.unobserved_rows("SELECT tracked_since_ms FROM meta")
     return int(time_ms)
 
 

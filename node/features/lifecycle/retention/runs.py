@@ -18,10 +18,12 @@ from msgspec.structs import replace
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.proposer import Proposer, current_actor
-from consensus.state import events
-from consensus.state.commands import RemovalStep, RemoveImages, ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import get_resource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.images import RemovalStep, RemoveImages
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read import events
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention import queries
 from node.features.lifecycle.retention.kinds import retention_policies

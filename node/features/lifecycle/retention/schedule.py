@@ -16,8 +16,8 @@ from typing import NamedTuple
 
 from consensus.model.projects import NO_PROJECT, split_name
 from consensus.model.rules import RETENTION_KIND
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from node.features.lifecycle.retention import runs

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from functools import cached_property
 from typing import NamedTuple
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.retention import queries
 

@@ -23,8 +23,8 @@ from consensus.model.rules import (
     TagChange,
     attachment_subject,
 )
-from consensus.state.rules import quotas
-from consensus.state.view import ReadTxn
+from consensus.state.read.rules import quotas
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import describe_naming_rule
 from node.features.lifecycle.rules import queries

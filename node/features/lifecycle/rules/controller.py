@@ -7,7 +7,7 @@ import heapq
 from collections.abc import Iterator, Sequence
 from operator import attrgetter
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.rules import metrics, queries
 from node.features.lifecycle.rules.api import QuotaStatus, quota_statuses

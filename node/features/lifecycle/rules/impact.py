@@ -10,9 +10,9 @@ from consensus.model.names import Digest
 from consensus.model.project_limits import QuotaLimits
 from consensus.model.projects import PROJECT_KIND, project_of
 from consensus.model.rules import IMMUTABILITY_KIND, NAMING_KIND, QUOTA_KIND, SETTINGS_KIND, TagChange
-from consensus.state.resources import get_resource
-from consensus.state.rules import quotas
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import get_resource
+from consensus.state.read.rules import quotas
+from consensus.state.read.view import ReadTxn
 from node.features.lifecycle.rules import queries
 from node.registry.rules import limit_source
 from node.resources.comparison import Comparison, Effect, ImpactCheck

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 
 from consensus.model.project_limits import is_project_quota
-from consensus.state.rules.quotas import Usage
-from consensus.state.view import ReadTxn
+from consensus.state.read.rules.quotas import Usage
+from consensus.state.read.view import ReadTxn
 
 
 def project_quota_names(txn: ReadTxn) -> list[str]:

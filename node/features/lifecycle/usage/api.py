@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.projects import PROJECT_PATTERN, project_of, repositories_of
-from consensus.state.usage.commands import DAY_MS, UsageKind
+from consensus.state.commands.usage import DAY_MS, UsageKind
 from consensus.system import clock
 from node.access import Action, Caller, Forbidden
 from node.errors import Conflict, InvalidRequest, NotFound

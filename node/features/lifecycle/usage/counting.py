@@ -23,9 +23,9 @@ from urllib.parse import parse_qsl
 from consensus.errors import InvalidName, StateRejected
 from consensus.model.names import Digest
 from consensus.model.projects import project_of
-from consensus.state.usage.commands import DAY_MS, UsageCount, UsageKind
-from consensus.state.usage.handlers import MAX_DAILY_NAMES
-from consensus.state.view import ReadTxn
+from consensus.state.apply.usage import MAX_DAILY_NAMES
+from consensus.state.commands.usage import DAY_MS, UsageCount, UsageKind
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.usage_file import UsageFile

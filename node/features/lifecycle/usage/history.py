@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from consensus.state.usage.commands import DAY_MS, MAX_COUNTS, TrimUsage
+from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, TrimUsage
 from consensus.system import clock
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.queries import UsageSource

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from consensus.state.usage.commands import DAY_MS, UsageKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import DAY_MS, UsageKind
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.queries import Days

@@ -7,9 +7,9 @@ from typing import NamedTuple
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import Digest
 from consensus.model.projects import PROJECT_KIND, project_of
-from consensus.state.resources import get_resource
-from consensus.state.usage.commands import UsageKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import UsageKind
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 
 # The days from ?1 to ?2. Listing them lets SQLite seek to the rest of the primary key on each day.
 _DAYS = (
@@ -72,18 +72,18 @@ def usage_sources(txn: ReadTxn) -> list[UsageSource]:
 
 def last_batch_index(txn: ReadTxn) -> int:
     """Return the log index of the last batch of counts, or 0."""
-    return int(txn.rows("SELECT coalesce(max(last_index), 0) FROM usage_sources")[0][0])
+    return int(txn.unobserved_rows("SELECT coalesce(max(last_index), 0) FROM usage_sources")[0][0])
 
 
 def has_counts_before(txn: ReadTxn, day: int) -> bool:
     """Return whether any count is from an earlier day."""
-    return bool(txn.rows("SELECT 1 FROM usage_counts WHERE day < ? LIMIT 1", day))
+    return bool(txn.unobserved_rows("SELECT 1 FROM usage_counts WHERE day < ? LIMIT 1", day))
 
 
 def projects_with_usage(txn: ReadTxn, days: Days) -> list[str]:
     """Return the sorted names of the projects that have any count in a period."""
     query = f"SELECT DISTINCT project FROM {_COUNTS} ORDER BY project"  # noqa: S608
-    return [project for (project,) in txn.rows(query, *days, UsageKind.PROJECT_PULLS)]
+    return [project for (project,) in txn.unobserved_rows(query, *days, UsageKind.PROJECT_PULLS)]
 
 
 def is_known_project(txn: ReadTxn, days: Days, project: str) -> bool:
@@ -92,12 +92,12 @@ def is_known_project(txn: ReadTxn, days: Days, project: str) -> bool:
         return True
     # "0" is the character that follows "/".
     query = "SELECT 1 FROM repositories WHERE name = ?1 OR (name > ?1 || '/' AND name < ?1 || '0') LIMIT 1"
-    return bool(txn.rows(query, project) or total_amounts(txn, days, UsageKind.PROJECT_PULLS, project))
+    return bool(txn.unobserved_rows(query, project) or total_amounts(txn, days, UsageKind.PROJECT_PULLS, project))
 
 
 def is_known_repository(txn: ReadTxn, days: Days, repository: str) -> bool:
     """Return whether a repository exists, or has pulls in a period."""
-    if txn.rows("SELECT 1 FROM repositories WHERE name = ?", repository):
+    if txn.unobserved_rows("SELECT 1 FROM repositories WHERE name = ?", repository):
         return True
     project = project_of(repository)
     return bool(pulls_after(txn, days, UsageKind.IMAGE_PULLS, project, repository=repository, after=None, limit=1))
@@ -106,13 +106,13 @@ def is_known_repository(txn: ReadTxn, days: Days, repository: str) -> bool:
 def daily_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[DailyAmount]:
     """Return a project's counts of one kind, oldest first."""
     query = f"SELECT day, subject, detail, amount FROM {_COUNTS} AND project = ?4 ORDER BY day"  # noqa: S608
-    return [DailyAmount(*row) for row in txn.rows(query, *days, kind, project)]
+    return [DailyAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project)]
 
 
 def total_amounts(txn: ReadTxn, days: Days, kind: UsageKind, project: str) -> list[TotalAmount]:
     """Return the sums of a project's counts of one kind, sorted by subject and detail."""
     query = f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 GROUP BY 1, 2 ORDER BY 1, 2"  # noqa: S608
-    return [TotalAmount(*row) for row in txn.rows(query, *days, kind, project)]
+    return [TotalAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project)]
 
 
 def most_pulled(txn: ReadTxn, days: Days, kind: UsageKind, project: str, limit: int) -> list[TotalAmount]:
@@ -121,7 +121,7 @@ def most_pulled(txn: ReadTxn, days: Days, kind: UsageKind, project: str, limit: 
         f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4"  # noqa: S608
         " GROUP BY 1, 2 ORDER BY 3 DESC, 1, 2 LIMIT ?5"
     )
-    return [TotalAmount(*row) for row in txn.rows(query, *days, kind, project, limit)]
+    return [TotalAmount(*row) for row in txn.unobserved_rows(query, *days, kind, project, limit)]
 
 
 def pulls_after(
@@ -143,20 +143,20 @@ def pulls_after(
         f"SELECT subject, detail, sum(amount) FROM {_COUNTS} AND project = ?4 {only_repository}"  # noqa: S608
         " AND (?5 IS NULL OR (subject, detail) > (?5, ?6)) GROUP BY 1, 2 ORDER BY 1, 2 LIMIT ?7"
     )
-    rows = txn.rows(query, *days, kind, project, *(after or (None, None)), limit, repository)
+    rows = txn.unobserved_rows(query, *days, kind, project, *(after or (None, None)), limit, repository)
     return [TotalAmount(*row) for row in rows]
 
 
 def stored_on_day(txn: ReadTxn, day: int, store: str) -> dict[str, int]:
     """Return the bytes that were last recorded for a store on a day, by project."""
     query = "SELECT project, amount FROM usage_counts WHERE day = ? AND kind = ? AND detail = ?"
-    return dict(txn.rows(query, day, UsageKind.STORED_BYTES, store))
+    return dict(txn.unobserved_rows(query, day, UsageKind.STORED_BYTES, store))
 
 
 def totals_by_project(txn: ReadTxn, day: int, kind: UsageKind) -> dict[str, int]:
     """Return the sum of each project's counts of one kind on a day."""
     query = "SELECT project, sum(amount) FROM usage_counts WHERE day = ? AND kind = ? AND project <> '' GROUP BY 1"
-    return dict(txn.rows(query, day, kind))
+    return dict(txn.unobserved_rows(query, day, kind))
 
 
 def is_index_or_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
@@ -165,7 +165,7 @@ def is_index_or_referrer(txn: ReadTxn, repository: str, digest: Digest) -> bool:
         "SELECT 1 FROM manifests WHERE content = (SELECT id FROM contents WHERE digest = ?)"
         " AND repository = (SELECT id FROM repositories WHERE name = ?) AND (media_type IN (?, ?) OR subject NOT NULL)"
     )
-    return bool(txn.rows(query, digest.packed, repository, OCI_INDEX, DOCKER_LIST))
+    return bool(txn.unobserved_rows(query, digest.packed, repository, OCI_INDEX, DOCKER_LIST))
 
 
 def repositories_of_blob(txn: ReadTxn, digest: Digest) -> list[str]:
@@ -174,19 +174,19 @@ def repositories_of_blob(txn: ReadTxn, digest: Digest) -> list[str]:
         "SELECT r.name FROM blobs b CROSS JOIN links l ON l.blob = b.id"
         " CROSS JOIN repositories r ON r.id = l.repository WHERE b.digest = ?"
     )
-    return [name for (name,) in txn.rows(query, digest.packed)]
+    return [name for (name,) in txn.unobserved_rows(query, digest.packed)]
 
 
 def has_more_links_than(txn: ReadTxn, count: int) -> bool:
     """Return whether the repositories together have more than `count` blobs."""
-    return bool(txn.rows("SELECT 1 FROM links LIMIT 1 OFFSET ?", count))
+    return bool(txn.unobserved_rows("SELECT 1 FROM links LIMIT 1 OFFSET ?", count))
 
 
 def links_after(txn: ReadTxn, store: str, after_blob: int, limit: int) -> tuple[list[BlobLink], int | None]:
     """Return the links of the next `limit` linked blobs, and the id of the last one, which is None at the end."""
     last_query = "SELECT max(blob) FROM (SELECT DISTINCT blob FROM links WHERE blob > ? ORDER BY blob LIMIT ?)"
-    ((last_blob,),) = txn.rows(last_query, after_blob, limit)
-    rows = txn.rows(
+    ((last_blob,),) = txn.unobserved_rows(last_query, after_blob, limit)
+    rows = txn.unobserved_rows(
         "SELECT b.digest, b.size_bytes, EXISTS (SELECT 1 FROM blob_locations WHERE blob = b.id"
         " AND store = (SELECT id FROM stores WHERE name = ?1)), r.name"
         " FROM links l CROSS JOIN blobs b ON b.id = l.blob CROSS JOIN repositories r ON r.id = l.repository"

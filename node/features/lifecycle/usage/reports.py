@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterator
 from datetime import date, timedelta
 
 from consensus.model.projects import NO_PROJECT
-from consensus.state.usage.commands import DAY_MS, UsageKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import DAY_MS, UsageKind
+from consensus.state.read.view import ReadTxn
 from node.features.lifecycle.usage import queries
 from node.features.lifecycle.usage.history import current_sources
 from node.features.lifecycle.usage.queries import Days, UsageSource

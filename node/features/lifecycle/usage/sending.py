@@ -13,8 +13,8 @@ from pathlib import Path
 
 from consensus.errors import ConsensusError
 from consensus.proposer import Proposer, current_actor
-from consensus.state.commands import Actor
-from consensus.state.usage.commands import MAX_COUNTS, RecordUsage
+from consensus.state.commands.base import Actor
+from consensus.state.commands.usage import MAX_COUNTS, RecordUsage
 from consensus.system import clock
 from node.cluster.calls import peer_call
 from node.cluster.client import UnreachableMember

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state.usage.commands import DAY_MS, MAX_AMOUNT, UsageCount, UsageKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.usage import DAY_MS, MAX_AMOUNT, UsageCount, UsageKind
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
 from node.cluster.this_member import ThisMember

@@ -15,8 +15,8 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.projects import project_of
-from consensus.state.usage.commands import MAX_COUNTS, UsageCount, UsageKind
-from consensus.state.usage.handlers import add_counts
+from consensus.state.apply.usage import add_counts
+from consensus.state.commands.usage import MAX_COUNTS, UsageCount, UsageKind
 from consensus.system import clock, entropy
 
 USAGE_FILE = "usage.sqlite"

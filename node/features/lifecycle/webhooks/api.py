@@ -11,12 +11,13 @@ from msgspec import Meta
 
 from consensus.model.globs import END
 from consensus.model.projects import qualified_name, split_name
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceName
-from consensus.state import events
-from consensus.state.commands import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries
-from consensus.state.notifications.webhooks import WebhookProgress, delivery_log, progress_of_webhook
-from consensus.state.resources import Section, StoredResource, get_resource, list_section
-from consensus.state.view import ReadTxn
+from consensus.state.commands.events import DeliveryAttempt, MoveWebhookCursor, RecordDeliveries
+from consensus.state.read import events
+from consensus.state.read.resources import Section, get_resource, list_section
+from consensus.state.read.view import ReadTxn
+from consensus.state.read.webhooks import WebhookProgress, delivery_log, progress_of_webhook
 from consensus.system import clock, entropy
 from node.access import Action
 from node.errors import Gone, InvalidRequest, NotFound, Problem

@@ -23,11 +23,12 @@ from http import HTTPStatus
 
 from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.projects import PROJECT_KIND, split_name
-from consensus.state import events
-from consensus.state.commands import DeliveryAttempt, RecordDeliveries
-from consensus.state.notifications.webhooks import WebhookProgress, progress_of_webhook, webhook_progress
-from consensus.state.resources import StoredResource, get_resource
-from consensus.state.view import ReadTxn
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.events import DeliveryAttempt, RecordDeliveries
+from consensus.state.read import events
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
+from consensus.state.read.webhooks import WebhookProgress, progress_of_webhook, webhook_progress
 from consensus.system import clock
 from consensus.system.backoff import Backoff, with_jitter
 from consensus.system.tasks import run_all, task_group

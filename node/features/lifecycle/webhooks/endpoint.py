@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from consensus.model.projects import split_name
-from consensus.state.commands import DeliveryAttempt
-from consensus.state.resources import StoredResource
+from consensus.model.resource_index import StoredResource
+from consensus.state.commands.events import DeliveryAttempt
 from consensus.system import clock
 from consensus.version import RELEASE
 from node.config.schema import Config

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
-from consensus.state.events import Event, EventType
+from consensus.state.read.events import Event, EventType
 
 FormatName = Literal["cloudevents", "slack", "teams", "harbor", "argo", "flux"]
 

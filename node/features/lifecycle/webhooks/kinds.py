@@ -18,7 +18,7 @@ from consensus.model import globs
 from consensus.model.globs import END, Glob, RepositoryGlob
 from consensus.model.projects import repositories_of
 from consensus.model.spec import ResourceSpec, choices_from
-from consensus.state.notifications.webhooks import WEBHOOK_KIND
+from consensus.state.read.webhooks import WEBHOOK_KIND
 from consensus.system.tls import verifying_context
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName
 from node.outbound import is_valid_url

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 from consensus.errors import InvalidName
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
-from consensus.state.events import Event, EventType, visible_detail
-from consensus.state.view import ReadTxn
+from consensus.state.read.events import Event, EventType, visible_detail
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.auth.kinds import PROJECT
 from node.cluster.this_member import ThisMember

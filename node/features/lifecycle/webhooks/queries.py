@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from consensus.db.damage import verified_manifest
 from consensus.model.names import Digest
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 class FilteredFields(NamedTuple):
@@ -35,13 +35,13 @@ def events_after(txn: ReadTxn, cursor: int, limit: int) -> list[FilteredFields]:
 
 def latest_generation(txn: ReadTxn) -> int:
     """Return the log index at which a webhook was last created or replayed, among those that exist."""
-    ((generation,),) = txn.rows("SELECT max(generation) FROM webhooks")
+    ((generation,),) = txn.unobserved_rows("SELECT max(generation) FROM webhooks")
     return generation or 0
 
 
 def has_project_webhooks(txn: ReadTxn) -> bool:
     """Return whether any webhook belongs to a project."""
-    return bool(txn.rows("SELECT 1 FROM webhooks WHERE instr(name, '/') LIMIT 1"))
+    return bool(txn.unobserved_rows("SELECT 1 FROM webhooks WHERE instr(name, '/') LIMIT 1"))
 
 
 def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> EventManifest | None:
@@ -51,7 +51,7 @@ def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> Even
         " OR EXISTS (SELECT 1 FROM tags INDEXED BY tags_by_content WHERE repository = ?1 AND content = c.id)"
         " FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE c.digest = ?2"
     )
-    rows = txn.rows(query, repository, digest.packed)
+    rows = txn.unobserved_rows(query, repository, digest.packed)
     if not rows:
         return None
 
@@ -63,5 +63,5 @@ def event_manifest(txn: ReadTxn, repository: int | None, digest: Digest) -> Even
 
 def cluster_id(txn: ReadTxn) -> str:
     """Return the id of the cluster that owns the state."""
-    ((owner,),) = txn.rows("SELECT cluster_id FROM meta")
+    ((owner,),) = txn.unobserved_rows("SELECT cluster_id FROM meta")
     return str(owner)

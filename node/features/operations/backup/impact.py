@@ -7,8 +7,8 @@ from collections.abc import Iterable
 import msgspec
 
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from node.features.operations.backup.schedule import BACKUP_SCHEDULE, BackupSchedule
 from node.registry.checks import is_region_allowed
 from node.resources.comparison import Comparison, Effect, ImpactCheck

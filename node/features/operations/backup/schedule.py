@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from consensus.errors import ConsensusError, LogUnavailable
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.policy import RegionName
+from consensus.model.resource_index import StoredResource
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import StoredResource, get_resource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import SecretUnavailable

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.access import ReadGrant, SystemCaller
 from node.cluster.client import ClusterClient
 from node.cluster.membership import open_member_view

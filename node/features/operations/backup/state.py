@@ -24,9 +24,9 @@ from consensus.db.reader import DatabaseReader
 from consensus.db.upgrades import upgrade_schema
 from consensus.errors import InvalidName, ManifestDamaged, StateRejected, VersionUnsupported
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.cluster import stored_membership
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.cluster import stored_membership
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import INITIAL_CLUSTER_VERSION
 from node.errors import RegionDenied

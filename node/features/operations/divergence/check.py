@@ -11,7 +11,8 @@ from collections.abc import Collection, Sequence
 from typing import Literal
 
 from consensus.db.check import read_check
-from consensus.state.commands import CheckState, Index
+from consensus.state.commands.base import Index
+from consensus.state.commands.cluster import CheckState
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember

@@ -161,8 +161,8 @@ async def _salvage(
     config: Config, source: Path, server: str | None, *, replay: bool, as_new_pushes: bool
 ) -> tuple[str, list[Write]]:
     """Return the URL of the member that was used, and the writes."""
-    from consensus.state.cluster import get_membership
-    from consensus.state.view import StateReader
+    from consensus.state.read.cluster import get_membership
+    from consensus.state.read.view import StateReader
     from node.features.operations.divergence.salvage import Salvage
     from node.metadata import offline
     from node.runtime.identity import NodeIdentity

@@ -19,9 +19,9 @@ from consensus.db.check import DAMAGED_PREFIX, StateCheck, read_check
 from consensus.db.damage import read_damage
 from consensus.db.hash import LOG_HASH_STRIDE, LOG_HASHES_KEPT, log_hash_at
 from consensus.errors import HaltKind
-from consensus.state.cluster import get_membership
-from consensus.state.commands import Index
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Index
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember

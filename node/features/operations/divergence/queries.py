@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from consensus.model.names import Digest
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 def event_hash(txn: ReadTxn, cursor: int) -> bytes | None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from consensus.state.events import Event, EventType
-from consensus.state.repositories.names import RENAMED_TO
+from consensus.state.read.events import Event, EventType
+from consensus.state.read.repository_names import RENAMED_TO
 from node.features.content.history.events import EventRecord
 
 

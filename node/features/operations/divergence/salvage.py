@@ -21,12 +21,12 @@ from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import PROJECT_KIND, repositories_of, split_name
-from consensus.state import events
-from consensus.state.events import Event, EventType
-from consensus.state.repositories.descriptions import RepositoryTexts, read_texts
-from consensus.state.resources import get_resource
-from consensus.state.scans.commands import NoticeType
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import NoticeType
+from consensus.state.read import events
+from consensus.state.read.catalog import RepositoryTexts, read_texts
+from consensus.state.read.events import Event, EventType
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from node.auth.kinds import ROBOT, USER
 from node.auth.state import EXTERNAL_USER
 from node.features.content.history.events import EventPage, EventRecord

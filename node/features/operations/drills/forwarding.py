@@ -7,7 +7,7 @@ from functools import partial
 
 from consensus.errors import LogError
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock
 from node.access import AccessDenied, Action, InvalidCredentials
 from node.auth.principal import Login, Principal

@@ -18,7 +18,7 @@ import msgspec
 
 from consensus.errors import LogError
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor
+from consensus.state.commands.base import Actor
 from consensus.system import clock
 from node.config.loader import environment
 from node.errors import Conflict, ManagementError, StateUnconfirmed

@@ -9,9 +9,10 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import get_resource, list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from node.cluster.drains import DRAIN_KIND, Drain
 from node.errors import Conflict, NotFound

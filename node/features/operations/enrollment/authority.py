@@ -22,10 +22,11 @@ from msgspec.structs import replace
 
 from consensus.model.members import Membership
 from consensus.proposer import Proposer
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call

@@ -14,7 +14,7 @@ from cryptography import x509
 
 from consensus.errors import ConsensusError
 from consensus.proposer import Proposer
-from consensus.state.cluster import get_membership
+from consensus.state.read.cluster import get_membership
 from consensus.system.backoff import Backoff
 from consensus.system.directories import remove_file
 from node.config.schema import Config

@@ -23,10 +23,11 @@ from msgspec.structs import replace
 from consensus.errors import DECODE_ERRORS
 from consensus.model.bootstrap import bootstrap_refusal
 from consensus.model.members import MAX_MEMBERS, JoinRole, Member, MemberName, Membership, change_refusal
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock, entropy
 from node.access import Action
 from node.config.addresses import member_addresses, member_entry

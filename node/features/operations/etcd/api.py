@@ -8,7 +8,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.members import MAX_ETCD_ENDPOINTS, EtcdEndpoint, EtcdPrefix, EtcdTarget, Membership
-from consensus.state.cluster import get_membership
+from consensus.state.read.cluster import get_membership
 from consensus.system import entropy
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call

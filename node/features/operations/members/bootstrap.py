@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from consensus.model.members import Membership
-from consensus.state.cluster import get_membership
-from consensus.state.view import ReadTxn
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from node.config.loader import bootstrap_list
 from node.features.operations.members.members import change_membership
 from node.management.controllers import Controller, ControllerContext

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from consensus.state.cluster import MEMBERSHIP_KIND
+    from consensus.state.read.cluster import MEMBERSHIP_KIND
     from node.features.operations.members import api, bootstrap, members, proxy_check, removal, status, upgrade
     from node.resources.kinds import InternalKind
 

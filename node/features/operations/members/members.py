@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from consensus.errors import LogPartitioned, LogUnavailable, MembershipRefused
 from consensus.model.members import Member, Membership
 from consensus.proposer import current_actor
-from consensus.state.cluster import get_membership
+from consensus.state.read.cluster import get_membership
 from consensus.system import clock
 from node.access import Action
 from node.config.addresses import member_addresses

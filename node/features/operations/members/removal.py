@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from consensus.model.bootstrap import bootstrap_refusal, removed_node_warnings
 from consensus.model.members import Member, Membership
-from consensus.state.cluster import get_membership
-from consensus.state.commands import RemoveLeaseHolder
-from consensus.state.intents.queries import intents_of
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.cluster import RemoveLeaseHolder
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.intents import intents_of
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth import signing_keys

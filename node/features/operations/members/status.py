@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable, StateRejected
 from consensus.model.members import EngineName, Member
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ALL_REPOSITORIES, Action
 from node.cluster import calls

@@ -13,8 +13,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.spec import ResourceSpec
-from consensus.state.commands import RaiseClusterVersion
-from consensus.state.view import ReadTxn
+from consensus.state.commands.cluster import RaiseClusterVersion
+from consensus.state.read.view import ReadTxn
 from consensus.version import MAX_CLUSTER_VERSION, RELEASE
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call

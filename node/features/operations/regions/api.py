@@ -13,10 +13,11 @@ import msgspec
 from msgspec import Meta
 
 from consensus.errors import LogUnavailable
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
-from consensus.state.intents.queries import intents_on
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.intents import intents_on
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster.client import UnreachableMember

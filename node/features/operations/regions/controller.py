@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 
 from consensus.errors import LogUnavailable
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.drains import DRAIN_KIND, Drain, active_drains, stored_drains

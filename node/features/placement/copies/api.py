@@ -12,8 +12,8 @@ from typing import Literal
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.reachability import MAX_TAGS, tags_of_ancestors
-from consensus.state.view import ReadTxn
+from consensus.state.read.reachability import MAX_TAGS, tags_of_ancestors
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.cluster import calls

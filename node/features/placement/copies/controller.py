@@ -12,8 +12,8 @@ import math
 from functools import partial
 
 from consensus.model.policy import POLICY_KINDS
-from consensus.state.cluster import get_membership
-from consensus.state.events import EventType, latest_cursor
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.events import EventType, latest_cursor
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.drains import DRAIN_KIND

@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from consensus.system import clock
 from consensus.system.tasks import run_all, task_group
 from consensus.system.turns import in_turns

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.gc_queries import BlobCursor
-from consensus.state.view import ReadTxn
+from consensus.state.read.gc_queries import BlobCursor
+from consensus.state.read.view import ReadTxn
 from node.config.schema import Config
 from node.features.placement.copies.queries import BlobGroup, all_pages, changed_pages, read_page
 from node.metadata.background_reads import BackgroundReader

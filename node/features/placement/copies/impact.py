@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from consensus.model import globs
 from consensus.model.policy import POLICY_KINDS
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.cluster.settings import SETTINGS_KIND, current_settings
 from node.features.placement.copies.plan import COPY_RULE, decode_rules
 from node.resources.comparison import Comparison, Effect, ImpactCheck

@@ -17,7 +17,7 @@ from consensus.model.names import Digest
 from consensus.model.policy import MAX_REGIONS, MAX_RULES, ReplicationPolicy, Repositories
 from consensus.model.projects import NO_PROJECT
 from consensus.model.spec import ResourceSpec
-from consensus.state.view import ResourceRows
+from consensus.state.read.rows import ResourceRows
 from node.resources.kinds import KindGroup, ResourceKind
 from replication.placement.rules import durability_of, filtered_regions, likely_regions, non_quorum_regions
 

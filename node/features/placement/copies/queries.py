@@ -7,7 +7,7 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from consensus.model.names import Digest
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.placement.copies.plan import Blob
 from node.metadata.background_reads import BackgroundReader, throttle
@@ -93,13 +93,13 @@ def last_blob_change(txn: ReadTxn) -> tuple[int | None, int | None]:
 
 def blob_ids(txn: ReadTxn, digests: Sequence[Digest]) -> list[int]:
     """Return the row ids of those of the blobs that the state knows."""
-    rows = txn.rows_in("SELECT id FROM blobs WHERE digest IN", [digest.packed for digest in digests])
+    rows = txn.unobserved_rows_in("SELECT id FROM blobs WHERE digest IN", [digest.packed for digest in digests])
     return [blob_id for (blob_id,) in rows]
 
 
 def sizes_and_times(txn: ReadTxn, ids: Sequence[int]) -> dict[Digest, tuple[int, int]]:
     """Return the size in bytes and the time of the push of each blob with one of these row ids."""
-    rows = txn.rows_in("SELECT digest, size_bytes, pushed_ms FROM blobs WHERE id IN", ids)
+    rows = txn.unobserved_rows_in("SELECT digest, size_bytes, pushed_ms FROM blobs WHERE id IN", ids)
     return {Digest.from_bytes(packed): (size_bytes, pushed_ms) for packed, size_bytes, pushed_ms in rows}
 
 
@@ -127,7 +127,7 @@ def load_blobs(
     """Return the blobs with these row ids that belong to a repository and whose stores satisfy `is_wanted`."""
     blobs = []
     is_wanted = cache(is_wanted)
-    for blob_id, packed, size_bytes, names in txn.rows_in(_BLOBS, ids):
+    for blob_id, packed, size_bytes, names in txn.unobserved_rows_in(_BLOBS, ids):
         digest = Digest.from_bytes(packed)
         stores = _split(names)
         if is_wanted(stores) and (repositories := txn.repositories_with(digest, MAX_REPOSITORIES)):

@@ -8,9 +8,9 @@ from functools import partial
 import msgspec
 
 from consensus.model.members import Member
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import ClusterClient
 from node.cluster.drains import active_drains

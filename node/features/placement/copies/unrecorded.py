@@ -10,7 +10,7 @@ import asyncio
 from collections import defaultdict
 from functools import partial
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.cluster.inventory_db import advertised_by
 from node.config.schema import Config
 from node.features.placement.copies.counts import BlobCounts, GroupCount

@@ -1,6 +1,6 @@
 """The part of garbage collection that each node runs: deleting from its store the blobs that belong to no repository.
 
-The module `controller` removes unreferenced blobs from their repositories, and `consensus.state.gc` explains the steps.
+The module `controller` removes unreferenced blobs from their repositories (see `consensus.state.apply.gc`).
 
 Only a blob whose removal the log has recorded is deleted. Others are counted (see `gc.unknown`). A file
 that was recently stored, or recently confirmed by a push, is kept because that push may not be in the log yet.
@@ -19,8 +19,8 @@ from pathlib import Path
 
 from consensus.errors import CursorUnknown, LogError
 from consensus.model.names import Digest
-from consensus.state.events import EventType
-from consensus.state.gc_queries import grace_seconds, orphaned_blobs, unlinked_and_unknown_blobs
+from consensus.state.read.events import EventType
+from consensus.state.read.gc_queries import grace_seconds, orphaned_blobs, unlinked_and_unknown_blobs
 from consensus.system import atomic_file, clock
 from consensus.system.tasks import task_group
 from node.cluster.settings import current_settings

@@ -1,4 +1,4 @@
-"""The controller that removes unreferenced blobs from their repositories. `consensus.state.gc` explains the steps.
+"""The controller that removes unreferenced blobs from their repositories (see `consensus.state.apply.gc`).
 
 All of this depends on clocks, so a leader whose clock disagrees with the other members collects nothing.
 """
@@ -11,15 +11,10 @@ from collections.abc import Iterable
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import ExpireManifests, MarkBlobs, SweepBlobs
-from consensus.state.events import expiry_cutoff
-from consensus.state.gc_queries import (
-    START,
-    LinkCursor,
-    grace_seconds,
-    has_expired_manifests,
-    marked_blobs,
-)
+from consensus.state.commands.blobs import MarkBlobs, SweepBlobs
+from consensus.state.commands.manifests import ExpireManifests
+from consensus.state.read.events import expiry_cutoff
+from consensus.state.read.gc_queries import START, LinkCursor, grace_seconds, has_expired_manifests, marked_blobs
 from consensus.system import clock
 from node.cluster.settings import SETTINGS_KINDS, SettingValues, applied_settings, current_settings, initial_settings
 from node.features.content.history.trimming import history_policy

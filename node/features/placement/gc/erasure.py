@@ -11,9 +11,9 @@ from pathlib import Path
 from consensus.errors import LogError
 from consensus.model.names import Digest, StoreId
 from consensus.proposer import Proposer
-from consensus.state.commands import DropBlobLocations
-from consensus.state.gc_queries import recorded_sizes, unlinked_and_unknown_blobs
-from consensus.state.view import ReadTxn
+from consensus.state.commands.blobs import DropBlobLocations
+from consensus.state.read.gc_queries import recorded_sizes, unlinked_and_unknown_blobs
+from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.calls import PeerCall, Q, R, peer_call
 from node.cluster.client import UnreachableMember

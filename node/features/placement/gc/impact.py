@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from consensus.state.gc_queries import START, LinkCursor
+from consensus.state.read.gc_queries import START, LinkCursor
 from consensus.system import clock
 from node.access import Action
 from node.cluster.settings import SETTINGS_KIND, current_settings

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from functools import partial
 
-from consensus.state.gc_queries import START, LinkCursor, linked_blobs
+from consensus.state.read.gc_queries import START, LinkCursor, linked_blobs
 from consensus.system import clock
 from node.access import Action
 from node.cluster.settings import current_settings

@@ -1,12 +1,12 @@
-"""The query that finds the blobs to mark. `consensus.state.gc_queries` has those that other packages share."""
+"""The query that finds the blobs to mark. `consensus.state.read.gc_queries` has those that other packages share."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.gc_queries import LinkCursor
-from consensus.state.view import ReadTxn
+from consensus.state.read.gc_queries import LinkCursor
+from consensus.state.read.view import ReadTxn
 
 _PAGE = "SELECT repository, blob, mod_index FROM links WHERE (repository, blob) > (?, ?) ORDER BY repository, blob"
 _UNREFERENCED = (

@@ -17,7 +17,7 @@ from msgspec import Meta
 
 from consensus.errors import LogError
 from consensus.model.names import Digest
-from consensus.state.gc_queries import grace_seconds, unlinked_and_unknown_blobs
+from consensus.state.read.gc_queries import grace_seconds, unlinked_and_unknown_blobs
 from consensus.system import clock
 from node.access import Action
 from node.cluster.calls import peer_call

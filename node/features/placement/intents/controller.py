@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from consensus.state.intents.queries import newest_intent_index
+from consensus.state.read.intents import newest_intent_index
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.management.controllers import Controller, ControllerContext

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import POLICY_KINDS, ManifestSelectors, ReplicationPolicy
-from consensus.state.catalog import ListedRepository
+from consensus.state.read.catalog import ListedRepository
 from node.resources.comparison import Comparison, Effect, ImpactCheck
 from replication.placement import rules
 

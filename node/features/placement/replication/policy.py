@@ -24,8 +24,9 @@ from consensus.model.policy import (
     build_policy,
 )
 from consensus.model.projects import NO_PROJECT, split_name
-from consensus.state import catalog
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.read import catalog
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.cluster import calls
 from node.cluster.client import UnreachableMember
 from node.features.placement.replication.placement import patterns_without_region, policy_warnings, warning_lines

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.rules import attachment_subject
-from consensus.state.commands import TaggedImage
-from consensus.state.notifications.replicated import region_mark
-from consensus.state.view import ReadTxn
+from consensus.state.apply.replicated import region_mark
+from consensus.state.commands.images import TaggedImage
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 
 _TRACKED_SINCE = "SELECT tracked_since_ms FROM meta"
@@ -41,16 +41,16 @@ def unreported_images(txn: ReadTxn, region: str, after: int, limit: int) -> tupl
 
     Returns the images of those that the region has not reported, and the next value of `after`.
     """
-    ((end,),) = txn.rows(_SCAN_END, after, limit)
+    ((end,),) = txn.unobserved_rows(_SCAN_END, after, limit)
     if not end:
         return [], after
-    rows = txn.rows(_SCAN, after, end, region_mark(region), *_tracked_since(txn))
+    rows = txn.unobserved_rows(_SCAN, after, end, region_mark(region), *_tracked_since(txn))
     return [ImageId(*row) for row in rows], end
 
 
 def unreported_tags(txn: ReadTxn, region: str, image: ImageId) -> list[TaggedImage]:
     """Return the tags of an image that the region has not reported, except for those of attachments."""
-    rows = txn.rows(_TAGS, *image, region_mark(region), *_tracked_since(txn))
+    rows = txn.unobserved_rows(_TAGS, *image, region_mark(region), *_tracked_since(txn))
     return [
         TaggedImage(RepositoryName(name), Tag(tag), Digest.from_bytes(packed))
         for name, tag, packed in rows
@@ -60,7 +60,7 @@ def unreported_tags(txn: ReadTxn, region: str, image: ImageId) -> list[TaggedIma
 
 def blobs_to_pull(txn: ReadTxn, image: ImageId, limit: int) -> list[Digest] | None:
     """Return the blobs of a manifest and its descendants, or None if there are more than `limit` blobs or manifests."""
-    rows = txn.rows(_BLOBS, *image, limit + 1)
+    rows = txn.unobserved_rows(_BLOBS, *image, limit + 1)
     if len(rows) > limit:
         return None
     return list({Digest.from_bytes(packed) for (packed,) in rows if packed})
@@ -68,9 +68,9 @@ def blobs_to_pull(txn: ReadTxn, image: ImageId, limit: int) -> list[Digest] | No
 
 def _tracked_since(txn: ReadTxn) -> tuple[int, int]:
     """Return the Unix milliseconds and the log index that exclude the tags from before a restore."""
-    ((time_ms,),) = txn.rows(_TRACKED_SINCE)
+    ((time_ms,),) = txn.unobserved_rows(_TRACKED_SINCE)
     if not clock.is_future(time_ms, clock.cluster_ms()):
         return time_ms, 0
     # The clock was fast. A restore records its store as the first one, at the last index of the backup.
-    rows = txn.rows(_FIRST_STORE_INDEX)
+    rows = txn.unobserved_rows(_FIRST_STORE_INDEX)
     return 0, rows[0][0] if rows else 0

@@ -23,8 +23,8 @@ from typing import NamedTuple
 from consensus.errors import ConsensusError
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import ReplicationRule
-from consensus.state.commands import RecordReplicated, TaggedImage
-from consensus.state.view import ReadTxn
+from consensus.state.commands.images import RecordReplicated, TaggedImage
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.inventory_db import InventoryReader
 from node.errors import RegistryError

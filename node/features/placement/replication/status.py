@@ -15,7 +15,7 @@ from consensus.model.names import Digest, Reference, RepositoryName
 from consensus.model.policy import CurrentPolicy, ReplicationPolicy
 from consensus.model.projects import NO_PROJECT
 from consensus.model.residency import NONE_DENIED, DeniedRegions
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster import calls
 from node.cluster.client import PresenceReply, UnreachableMember

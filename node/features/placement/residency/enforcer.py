@@ -20,9 +20,9 @@ from functools import partial
 from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.policy import ReplicationPolicy
-from consensus.state.commands import BlobDescriptor, DropBlobLocations, RecordBlobs
-from consensus.state.gc_queries import grace_seconds
-from consensus.state.view import ReadTxn
+from consensus.state.commands.blobs import BlobDescriptor, DropBlobLocations, RecordBlobs
+from consensus.state.read.gc_queries import grace_seconds
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.cluster.candidates import candidates
 from node.cluster.client import UnreachableMember

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache, partial
 
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state.catalog import ListedRepository
+from consensus.state.read.catalog import ListedRepository
 from node.access import Action
 from node.features.placement.residency.queries import repository_names, shared_blobs
 from node.registry.checks import is_region_allowed

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.names import StoreId
-from consensus.state.gc_queries import BlobInStore, last_with_prefix
-from consensus.state.view import ReadTxn
+from consensus.state.read.gc_queries import BlobInStore, last_with_prefix
+from consensus.state.read.view import ReadTxn
 from replication.placement.rules import denied_regions
 
 _ONLY_IN_REPOSITORIES = (

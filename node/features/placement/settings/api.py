@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.cluster.calls import peer_call
 from node.cluster.client import ClusterClient, UnreachableMember

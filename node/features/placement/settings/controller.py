@@ -8,8 +8,8 @@ from functools import partial
 
 import msgspec
 
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
 from consensus.system.backoff import Backoff
 from node.cluster.settings import (
     INITIAL_SETTINGS_KIND,

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from consensus.model.names import Digest, Reference, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import UNRESTRICTED, Action, Caller
 from node.errors import ImageRefused, ManifestUnknown, NotFound, RegionDenied, TooLarge

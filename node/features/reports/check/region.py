@@ -13,8 +13,8 @@ from msgspec import Meta
 
 from consensus.model.names import Digest, StoreId
 from consensus.model.policy import BandwidthLimit
-from consensus.state.resources import list_resources
-from consensus.state.view import ReadTxn
+from consensus.state.read.resources import list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import InvalidCredentials, RateLimited
 from node.auth.principal import Login, Principal

@@ -14,7 +14,7 @@ from consensus.model import globs
 from consensus.model.names import RepositoryName
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import project_of, qualified_name
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.config.unit_fields import convert_with_units

@@ -19,9 +19,9 @@ from consensus.errors import LogError
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import project_of
 from consensus.proposer import Proposer
-from consensus.state.resources import mod_index_for
-from consensus.state.scans.commands import Job, JobPriority
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Job, JobPriority
+from consensus.state.read.resources import mod_index_for
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.coalesce import result_of
 from node.cluster.this_member import ThisMember

@@ -10,8 +10,8 @@ from typing import NamedTuple
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.project_limits import ADVISORY_REPOSITORY
-from consensus.state import catalog
-from consensus.state.catalog import ListedRepository
+from consensus.state.read import catalog
+from consensus.state.read.catalog import ListedRepository
 from consensus.system import clock
 from node.features.security.admission.kinds import admission_policies
 from node.features.security.admission.verdict import (

@@ -10,7 +10,7 @@ from consensus.model.globs import ends_in_single_star
 from consensus.model.projects import split_name
 from consensus.model.rules import RuleIndex, ScopedSpec
 from consensus.model.spec import CLUSTER_WIDE_ONLY, ResourceSpec
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.features.security.admission.expression import compile_expression, unknown_fields
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.scanning.catalogers import cluster_cataloger

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 
 
 class LastChanges(NamedTuple):
@@ -42,7 +42,7 @@ def original_push(txn: ReadTxn, repository: RepositoryName, digest: Digest) -> P
 def last_changes(txn: ReadTxn, repository: RepositoryName) -> LastChanges:
     """Return the last changes, or zeros for an unknown repository. The caller must `observe` the index that it uses."""
     query = "SELECT changed_index, (SELECT mod_index FROM matching WHERE one = 1) FROM repositories WHERE name = ?"
-    rows = txn.rows(query, repository.value)
+    rows = txn.unobserved_rows(query, repository.value)
     return LastChanges(*rows[0]) if rows else LastChanges()
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import ImageRefused
 from node.features.security.admission.kinds import admission_policies

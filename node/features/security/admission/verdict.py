@@ -14,8 +14,8 @@ import msgspec
 from consensus.model import globs
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, split_name
-from consensus.state.scans.commands import Job
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Job
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import TooLarge
 from node.features.security.admission.expression import SIGNATURE_FIELDS, ExpressionFailed, evaluate

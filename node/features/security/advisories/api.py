@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 from msgspec import Meta
 from msgspec.structs import replace
 
-from consensus.state.resources import get_resource, list_resources
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.errors import Conflict, InvalidRequest, NotFound, RegionDenied
 from node.features.security.advisories import feeds

@@ -4,7 +4,7 @@ from node.features.declaration import CliCommand, Feature, ServerParts
 
 
 def _server_parts() -> ServerParts:
-    from consensus.state.scans.commands import FEED_KIND
+    from consensus.state.commands.scans import FEED_KIND
     from node.features.security.advisories import api, feeds, matching, metrics, notices, pages, sources
     from node.resources.kinds import InternalKind
 

@@ -11,10 +11,11 @@ from consensus.model.globs import END
 from consensus.model.names import Digest, RepositoryName, Tag
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.proposer import Proposer
-from consensus.state.commands import DeleteManifest, ResourceWrite, WriteResources
-from consensus.state.resources import get_resource, list_resources
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.view import ReadTxn
+from consensus.state.commands.manifests import DeleteManifest
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import get_resource, list_resources
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.errors import InvalidRequest
 from node.features.security.inspection.model import FEED_REVISION

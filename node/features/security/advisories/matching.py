@@ -11,10 +11,10 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest
-from consensus.state.commands import ResultStatus
-from consensus.state.scans.commands import FEED_KIND, MAX_BODY_BYTES, Notice, RecordMatches, RecordNotices
-from consensus.state.scans.queries import MatchedFeeds, has_unmatched_packages, matched_feeds
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.scans import FEED_KIND, MAX_BODY_BYTES, Notice, RecordMatches, RecordNotices
+from consensus.state.read.scans import MatchedFeeds, has_unmatched_packages, matched_feeds
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
 from consensus.system.tasks import task_group

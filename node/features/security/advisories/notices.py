@@ -5,9 +5,9 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import Notice, RecordNotices
-from consensus.state.scans.queries import has_results
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Notice, RecordNotices
+from consensus.state.read.scans import has_results
+from consensus.state.read.view import ReadTxn
 from node.features.security.advisories import queries
 from node.features.security.inspection.model import SEVERITIES, Advisory
 from node.features.security.scanning.coverage import CoverageGap, feed_gaps, package_gap

@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import PackageMatches
 from node.features.security.scanning.results import ScanResult
 

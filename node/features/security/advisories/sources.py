@@ -12,10 +12,10 @@ from msgspec.structs import replace
 
 from consensus.model.globs import END
 from consensus.model.spec import ResourceSpec
-from consensus.state.resources import list_resources
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.scans.queries import repository_changed_index
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import list_resources
+from consensus.state.read.scans import repository_changed_index
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.backoff import backoff_seconds
 from node.errors import RegistryError

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from consensus.errors import DECODE_ERRORS
-from consensus.state.scans.commands import MAX_BODY_BYTES
+from consensus.state.commands.scans import MAX_BODY_BYTES
 from node.config.schema import Config
 from node.features.security.inspection.model import SEVERITIES, Severity
 from node.features.security.inspection.sandbox import InspectionFailed

@@ -7,8 +7,8 @@ from typing import Annotated
 from msgspec import Meta
 
 from consensus.model.names import Digest, RepositoryName, parse_reference
-from consensus.state.scans.commands import JobPriority
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import JobPriority
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.errors import Conflict, ManifestUnknown, NotFound, TooLarge

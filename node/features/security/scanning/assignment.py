@@ -7,9 +7,9 @@ from hashlib import sha256
 from typing import NamedTuple
 
 from consensus.proposer import Proposer
-from consensus.state.cluster import get_membership
-from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import AssignJobs, Job, JobKind, JobPriority
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.view import ReadTxn
 from node.cluster.stores import member_stores
 from node.features.security.scanning import queries
 from node.features.security.scanning.catalogers import may_scan

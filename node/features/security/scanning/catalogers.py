@@ -15,9 +15,10 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import RepositoryName
-from consensus.state.cluster import get_membership
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.access import Action
 from node.cluster.calls import MemberContext, peer_call
 from node.cluster.client import ClusterClient, UnreachableMember

@@ -12,10 +12,11 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from consensus.state.resources import list_resources
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.scans.queries import MatchedFeeds, matched_feeds
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.resources import list_resources
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.scans import MatchedFeeds, matched_feeds
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.version import MAX_CLUSTER_VERSION
 from node.features.security.inspection.advisories.lookup import THIRD_PARTY, ecosystem_of, is_third_party

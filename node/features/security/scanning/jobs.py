@@ -15,10 +15,18 @@ from msgspec.structs import replace
 from consensus.errors import InvalidCommand, InvalidName
 from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state.commands import DeleteManifest
-from consensus.state.scans import commands
-from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority, Notice, NoticeType, RecordLayer
-from consensus.state.view import ReadTxn
+from consensus.state.commands.manifests import DeleteManifest
+from consensus.state.commands.scans import (
+    MAX_BODY_BYTES,
+    FinishJob,
+    Job,
+    JobKind,
+    JobPriority,
+    Notice,
+    NoticeType,
+    RecordLayer,
+)
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import ReadGrant
 from node.errors import BlobUnknown, RegionDenied, RuleViolated
@@ -449,7 +457,7 @@ class JobRun:
         )
         if previous:
             report = _with_found_times(report, previous, clock.cluster_ms())
-        if len(msgspec.msgpack.encode(report)) > commands.MAX_BODY_BYTES:
+        if len(msgspec.msgpack.encode(report)) > MAX_BODY_BYTES:
             without_summaries = tuple(replace(finding, summary="") for finding in report.findings)
             report = replace(report, findings=without_summaries)
 

@@ -13,7 +13,7 @@ from consensus.errors import DECODE_ERRORS
 from consensus.model.globs import END, RepositoryGlob
 from consensus.model.rules import ScopedSpec
 from consensus.model.spec import ResourceSpec, choices_from
-from consensus.state.view import ResourceRows
+from consensus.state.read.rows import ResourceRows
 from consensus.system import clock
 from node.features.security.inspection.model import KeylessSigner, NotationSigner, Pem, VexStatement
 from node.features.security.inspection.signatures.trust import (

@@ -1,6 +1,6 @@
 """The metrics of the `scanning` feature."""
 
-from consensus.state.scans.commands import JobKind
+from consensus.state.commands.scans import JobKind
 from node.telemetry.feature_metrics import Counter, Gauge
 
 FINISHED_JOBS = Counter(

@@ -16,13 +16,13 @@ from typing import NamedTuple
 from consensus.errors import LogFull
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.projects import NO_PROJECT, project_of
-from consensus.state import events
-from consensus.state.cluster import get_membership
-from consensus.state.commands import DeleteManifest
-from consensus.state.resources import changed_projects, mod_index_for
-from consensus.state.scans.commands import FEED_KIND, Job, JobKind, JobPriority
-from consensus.state.scans.queries import has_jobs, has_results, matched_feeds
-from consensus.state.view import ReadTxn
+from consensus.state.commands.manifests import DeleteManifest
+from consensus.state.commands.scans import FEED_KIND, Job, JobKind, JobPriority
+from consensus.state.read import events
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.resources import changed_projects, mod_index_for
+from consensus.state.read.scans import has_jobs, has_results, matched_feeds
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import run_all
 from node.cluster.client import ClusterClient, UnreachableMember

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import Job, JobKind, JobPriority
-from consensus.state.scans.handlers import job_key
-from consensus.state.view import ReadTxn
+from consensus.state.apply.scans import job_key
+from consensus.state.commands.scans import Job, JobKind, JobPriority
+from consensus.state.read.view import ReadTxn
 
 # The project of a row of `jobs`. This must be the expression of the index `jobs_by_project`.
 _PROJECT = "substr(repository, 1, instr(repository || '/', '/') - 1)"
@@ -57,14 +57,14 @@ class JobQueue(NamedTuple):
 
 def has_resources(txn: ReadTxn, kind: str) -> bool:
     """Return whether any resource of a kind exists. This does not `observe` an index."""
-    return bool(txn.rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
+    return bool(txn.unobserved_rows("SELECT 1 FROM resources WHERE kind = ? LIMIT 1", kind))
 
 
 def resource_names(txn: ReadTxn, kind: str, prefix: str) -> list[str]:
     """Return the names of the resources of a kind that start with a prefix."""
     txn.kind_mod_index(kind)
     query = "SELECT name FROM resources WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'"
-    return [name for (name,) in txn.rows(query, kind, prefix)]
+    return [name for (name,) in txn.unobserved_rows(query, kind, prefix)]
 
 
 def manifests_before(txn: ReadTxn, cursor: ManifestCursor, limit: int) -> list[SweptManifest]:

@@ -11,8 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from consensus.model.names import Digest
-from consensus.state.scans.commands import Job, JobKind, JobPriority
-from consensus.state.scans.queries import matched_feeds
+from consensus.state.commands.scans import Job, JobKind, JobPriority
+from consensus.state.read.scans import matched_feeds
 from node.errors import TooLarge
 from node.features.security.inspection.advisories.lookup import is_third_party
 from node.features.security.inspection.model import SEVERITIES, Advisory, PackageMatches, Severity

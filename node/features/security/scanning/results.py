@@ -8,8 +8,8 @@ from typing import Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from consensus.state.scans.commands import Job, JobKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Job, JobKind
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import Cataloger, PackageList, PackageMatches, Severity, Verification
 from node.features.security.scanning import queries
 from node.features.security.scanning.queries import PackageRow

@@ -13,8 +13,9 @@ from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.projects import NO_PROJECT, project_of
 from consensus.model.resource_index import ResourceIndex
 from consensus.model.rules import RuleIndex
-from consensus.state.scans.commands import FEED_KIND
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.scans import FEED_KIND
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning import kinds, queries
 from node.features.security.scanning.kinds import ExternalScanner, ScanPolicy, VexSource, VulnerabilityException

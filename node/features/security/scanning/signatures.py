@@ -17,8 +17,8 @@ import msgspec
 from consensus.model.names import Digest
 from consensus.model.projects import NO_PROJECT
 from consensus.model.resource_index import ResourceIndex, StoredResource
-from consensus.state.scans.commands import Job, JobKind
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import Job, JobKind
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import Claim, TrustedSigners
 from node.features.security.scanning.kinds import VEX_SOURCE, Signers
 from node.features.security.scanning.results import SignatureResult, stored_result, verification_job

@@ -17,11 +17,11 @@ from typing import NamedTuple
 
 from consensus.errors import ConsensusError
 from consensus.model.projects import project_of
-from consensus.state.cluster import get_membership
-from consensus.state.rules import quotas
-from consensus.state.scans.commands import FinishJob, Job, JobKind, JobPriority
-from consensus.state.scans.queries import has_jobs
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import FinishJob, Job, JobKind, JobPriority
+from consensus.state.read.cluster import get_membership
+from consensus.state.read.rules import quotas
+from consensus.state.read.scans import has_jobs
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from consensus.system.tasks import task_group
 from consensus.system.turns import Turns

@@ -4,9 +4,19 @@ import pytest
 
 from consensus.model.names import RepositoryName
 from consensus.model.rules import QUOTA_KIND, SETTINGS_KIND
-from consensus.state import commands as c
-from consensus.state.gc import UNLINKED_KEEP_MS
-from consensus.state.rules import quotas
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import (
+    BlobDescriptor,
+    DeleteBlob,
+    DropBlobLocations,
+    MarkBlobs,
+    RecordBlobs,
+    SweepBlobs,
+)
+from consensus.state.commands.images import RemoveImages, RestoreImages
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests
+from consensus.state.read.gc_queries import UNLINKED_KEEP_MS
+from consensus.state.read.rules import quotas
 from tests.support.consensus import invariants
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, steps
 from tests.support.consensus.state_node import STORES
@@ -15,15 +25,15 @@ APP = RepositoryName("team/app")
 COPY = RepositoryName("team/copy")
 OTHER = RepositoryName("other/app")
 LAYER = digest("layer")
-DELETE = c.DeleteManifest(APP, digest("a"))
-ERASE = c.DropBlobLocations(STORES[0], (LAYER,), denied=False)
+DELETE = DeleteManifest(APP, digest("a"))
+ERASE = DropBlobLocations(STORES[0], (LAYER,), denied=False)
 
 
-def upload(repository: RepositoryName, store: int = 0) -> c.RecordBlobs:
-    return c.RecordBlobs(repository, STORES[store], (c.BlobDescriptor(LAYER, BLOB_BYTES),))
+def upload(repository: RepositoryName, store: int = 0) -> RecordBlobs:
+    return RecordBlobs(repository, STORES[store], (BlobDescriptor(LAYER, BLOB_BYTES),))
 
 
-def deleted_after(images: ImageNode, *commands: c.Command) -> int:
+def deleted_after(images: ImageNode, *commands: Command) -> int:
     """Apply commands, and return the deleted bytes of the project, which must equal those of its Quota."""
     images.run(*commands)
     invariants.check(images.connection)
@@ -40,43 +50,43 @@ def _quota(images: ImageNode) -> None:
 @pytest.mark.parametrize("by_retention", [False, True])
 def test_layer_counts_through_every_step_of_garbage_collection(images: ImageNode, by_retention: bool) -> None:
     assert deleted_after(images, manifest("a", into=APP.value, blobs=["layer"])) == 0
-    removal = c.RemoveImages(APP, steps("a"), images.state.applied, 10**6, 0, "retention")
+    removal = RemoveImages(APP, steps("a"), images.state.applied, 10**6, 0, "retention")
     assert deleted_after(images, removal if by_retention else DELETE) == BLOB_BYTES
     assert not quotas.is_counted(images.connection, "rule", LAYER)
-    assert deleted_after(images, c.ExpireManifests(10**6, 0)) == BLOB_BYTES
-    mark = c.MarkBlobs(APP, (LAYER,), images.state.applied)
-    assert deleted_after(images, mark, c.SweepBlobs(APP, (LAYER,), 10**6)) == BLOB_BYTES
+    assert deleted_after(images, ExpireManifests(10**6, 0)) == BLOB_BYTES
+    mark = MarkBlobs(APP, (LAYER,), images.state.applied)
+    assert deleted_after(images, mark, SweepBlobs(APP, (LAYER,), 10**6)) == BLOB_BYTES
     assert deleted_after(images, ERASE) == 0
 
 
 def test_restored_layer_counts_as_used_again(images: ImageNode) -> None:
     images.run(manifest("a", into=APP.value, blobs=["layer"]))
     before = quotas.usage(images.connection, "rule")
-    assert deleted_after(images, DELETE, c.RestoreImages(APP, steps("a"), "undo")) == 0
+    assert deleted_after(images, DELETE, RestoreImages(APP, steps("a"), "undo")) == 0
     assert quotas.usage(images.connection, "rule") == before
 
 
 def test_layer_counts_once_and_only_when_no_image_of_the_quota_has_it(images: ImageNode) -> None:
     images.run(manifest("a", into=APP.value, blobs=["layer"]), manifest("b", into=COPY.value, blobs=["layer"]))
     assert deleted_after(images, DELETE) == 0
-    assert deleted_after(images, c.DeleteManifest(COPY, digest("b"))) == BLOB_BYTES
-    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == BLOB_BYTES
-    assert deleted_after(images, c.DeleteBlob(COPY, LAYER)) == BLOB_BYTES
+    assert deleted_after(images, DeleteManifest(COPY, digest("b"))) == BLOB_BYTES
+    assert deleted_after(images, DeleteBlob(APP, LAYER)) == BLOB_BYTES
+    assert deleted_after(images, DeleteBlob(COPY, LAYER)) == BLOB_BYTES
 
 
 def test_blob_without_a_manifest_counts_until_the_first_store_erases_it(images: ImageNode) -> None:
     assert deleted_after(images, upload(APP), upload(APP, store=1)) == 0
-    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == BLOB_BYTES
+    assert deleted_after(images, DeleteBlob(APP, LAYER)) == BLOB_BYTES
     assert deleted_after(images, ERASE) == 0
 
 
 def test_layer_that_only_another_project_keeps_does_not_count(images: ImageNode) -> None:
     assert deleted_after(images, upload(OTHER), manifest("a", into=APP.value, blobs=["layer"]), DELETE) == BLOB_BYTES
-    assert deleted_after(images, c.DeleteBlob(APP, LAYER)) == 0
+    assert deleted_after(images, DeleteBlob(APP, LAYER)) == 0
 
 
 def test_blob_that_is_uploaded_again_before_it_is_erased_stops_counting(images: ImageNode) -> None:
-    assert deleted_after(images, upload(APP), c.DeleteBlob(APP, LAYER), upload(OTHER)) == 0
+    assert deleted_after(images, upload(APP), DeleteBlob(APP, LAYER), upload(OTHER)) == 0
 
 
 def test_refused_blob_counts_until_it_is_erased(images: ImageNode) -> None:
@@ -96,28 +106,28 @@ def metadata_bytes(images: ImageNode) -> int:
 
 
 def test_row_of_a_collected_blob_is_charged_until_it_is_deleted(images: ImageNode) -> None:
-    images.run(upload(APP), c.DeleteBlob(APP, LAYER), ERASE, c.ExpireManifests(UNLINKED_KEEP_MS - 1, 0))
+    images.run(upload(APP), DeleteBlob(APP, LAYER), ERASE, ExpireManifests(UNLINKED_KEEP_MS - 1, 0))
     assert (rows(images, "blobs"), metadata_bytes(images)) == (1, 512 + 128)
-    images.run(c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    images.run(ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
     assert (rows(images, "blobs"), metadata_bytes(images)) == (0, 512)
     assert deleted_after(images, upload(APP)) == 0
 
 
 def test_row_of_a_blob_stays_while_a_store_has_the_blob(images: ImageNode) -> None:
-    images.run(upload(APP), upload(APP, store=1), c.DeleteBlob(APP, LAYER), ERASE)
-    images.run(c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    images.run(upload(APP), upload(APP, store=1), DeleteBlob(APP, LAYER), ERASE)
+    images.run(ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
     assert rows(images, "blobs") == 1
-    images.run(c.DropBlobLocations(STORES[1], (LAYER,), denied=False), c.ExpireManifests(3 * UNLINKED_KEEP_MS, 0))
+    images.run(DropBlobLocations(STORES[1], (LAYER,), denied=False), ExpireManifests(3 * UNLINKED_KEEP_MS, 0))
     assert rows(images, "blobs") == 0
 
 
 def test_row_of_a_blob_that_is_pushed_again_stays(images: ImageNode) -> None:
-    images.run(upload(APP), c.DeleteBlob(APP, LAYER), ERASE, upload(OTHER), c.ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
+    images.run(upload(APP), DeleteBlob(APP, LAYER), ERASE, upload(OTHER), ExpireManifests(2 * UNLINKED_KEEP_MS, 0))
     assert (rows(images, "blobs"), metadata_bytes(images)) == (1, 512)
 
 
 def test_row_of_a_subject_is_deleted_with_its_last_referrer(images: ImageNode) -> None:
     images.run(manifest("a", into=APP.value, subject="absent"), manifest("b", into=APP.value, subject="absent"), DELETE)
     assert rows(images, "subjects") == 1
-    images.run(c.DeleteManifest(APP, digest("b")))
+    images.run(DeleteManifest(APP, digest("b")))
     assert rows(images, "subjects") == 0

@@ -7,16 +7,18 @@ from consensus.log.port import Entry
 from consensus.model.members import Member, Membership
 from consensus.model.names import RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
-from consensus.state import commands as c
-from consensus.state.codec import encode
-from consensus.state.intents.commands import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.commands.base import Envelope, ResultReason
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob
+from consensus.state.commands.codec import encode
+from consensus.state.commands.images import PurgeImages
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource
 from tests.support.consensus.state_node import STORES
 
 APP = RepositoryName("team/app")
 SOURCE = RepositoryName("team/source")
 INTENT = "1" * 32
-LAYER = c.BlobDescriptor(digest("layer"), BLOB_BYTES)
+LAYER = BlobDescriptor(digest("layer"), BLOB_BYTES)
 HOLDER = Member("ap-1", "2" * 16, "ap")
 MEMBERSHIP = Membership("c" * 32, 1, (Member("eu-1", "1" * 16, "eu", voter=True), HOLDER))
 
@@ -38,28 +40,28 @@ def upload(images: ImageNode) -> RecordPendingBlob:
 
 
 def test_record_can_be_repeated_until_its_blob_is_deleted(images: ImageNode, upload: RecordPendingBlob) -> None:
-    images.run(upload, upload, c.DeleteBlob(APP, LAYER.digest))
-    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+    images.run(upload, upload, DeleteBlob(APP, LAYER.digest))
+    assert images.refuse(upload).reason is ResultReason.SUPERSEDED
     images.run(replace(upload, after_index=images.state.applied))
     assert count(images, "links") == 1
 
 
 def test_purge_supersedes_the_record_of_a_blob_that_has_no_link(images: ImageNode, upload: RecordPendingBlob) -> None:
-    images.run(c.PurgeImages(APP, (), (LAYER.digest,)))
-    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+    images.run(PurgeImages(APP, (), (LAYER.digest,)))
+    assert images.refuse(upload).reason is ResultReason.SUPERSEDED
 
 
 def test_fences_end_with_the_last_intent(images: ImageNode, upload: RecordPendingBlob) -> None:
     other = OpenIntent("2" * 32, APP, "eu-1", STORES[1])
-    images.run(other, upload, c.DeleteBlob(APP, LAYER.digest), EndIntents((other.intent,)))
+    images.run(other, upload, DeleteBlob(APP, LAYER.digest), EndIntents((other.intent,)))
     assert count(images, "intent_fences") == 1
     images.run(EndIntents((INTENT,)))
     assert count(images, "intent_fences") == 0
-    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+    assert images.refuse(upload).reason is ResultReason.SUPERSEDED
 
 
 def test_intent_covers_only_its_repository(images: ImageNode, upload: RecordPendingBlob) -> None:
-    assert images.refuse(replace(upload, repository=SOURCE)).reason is c.ResultReason.SUPERSEDED
+    assert images.refuse(replace(upload, repository=SOURCE)).reason is ResultReason.SUPERSEDED
 
 
 def test_removing_a_member_ends_its_intents(images: ImageNode, upload: RecordPendingBlob) -> None:
@@ -70,12 +72,12 @@ def test_removing_a_member_ends_its_intents(images: ImageNode, upload: RecordPen
     change_members(images, MEMBERSHIP.without(HOLDER.name))
     images.run(OpenIntent("3" * 32, APP, HOLDER.name, STORES[0]))
     assert count(images, "write_intents") == 0
-    assert images.refuse(upload).reason is c.ResultReason.SUPERSEDED
+    assert images.refuse(upload).reason is ResultReason.SUPERSEDED
 
 
 def test_mount_needs_its_source(images: ImageNode, upload: RecordPendingBlob) -> None:
     images.run(manifest("b", into="other/app", blobs=["layer"]))
-    assert images.refuse(replace(upload, source=SOURCE)).reason is c.ResultReason.BLOB_UNKNOWN
+    assert images.refuse(replace(upload, source=SOURCE)).reason is ResultReason.BLOB_UNKNOWN
 
 
 @pytest.mark.parametrize(("region", "links"), [("ap", 0), ("us", 1)])
@@ -84,5 +86,5 @@ def test_upload_in_a_denied_region_is_recorded_in_no_repository(
 ) -> None:
     images.run(resource(RESIDENCY_KIND, repositories=["team/**"], denied_regions=["ap"]))
     index = images.state.applied + 1
-    images.state.apply([Entry(index, encode(c.Envelope(1, index, index - 1, 1, upload, region=region)))])
+    images.state.apply([Entry(index, encode(Envelope(1, index, index - 1, 1, upload, region=region)))])
     assert (count(images, "links"), count(images, "blob_locations")) == (links, 1)

@@ -5,28 +5,31 @@ import pytest
 from consensus.model import project_limits
 from consensus.model.names import RepositoryName
 from consensus.model.rules import SETTINGS_KIND, Violation
-from consensus.state import commands as c
-from consensus.state import manifests
-from consensus.state.rules import quotas
-from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority, RecordLayer
+from consensus.state.apply import manifests
+from consensus.state.commands.base import Command
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, MountBlob, RecordBlobs
+from consensus.state.commands.images import PromoteImages, Promotion, RestoreImages
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, StageContent, TagMove
+from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority, RecordLayer
+from consensus.state.read.rules import quotas
 from tests.support.consensus.images import ImageNode, digest, manifest, resource, steps
 from tests.support.consensus.state_node import STORES, V1
 
 APP = RepositoryName("team/app")
 NEW = RepositoryName("team/new")
-ADDITIONS: dict[str, c.Command] = {
-    "mount": c.MountBlob(NEW, digest("layer"), APP),
+ADDITIONS: dict[str, Command] = {
+    "mount": MountBlob(NEW, digest("layer"), APP),
     "manifest": manifest("new", into=APP.value),
-    "promotion": c.PromoteImages((c.Promotion(APP, digest("a"), NEW, ()),), 0),
-    "rollback": c.MoveTags((c.TagMove(APP, V1, digest("a"), digest("old")),), "rollback"),
-    "restore": c.RestoreImages(APP, steps("old"), "undo"),
+    "promotion": PromoteImages((Promotion(APP, digest("a"), NEW, ()),), 0),
+    "rollback": MoveTags((TagMove(APP, V1, digest("a"), digest("old")),), "rollback"),
+    "restore": RestoreImages(APP, steps("old"), "undo"),
 }
 
 
 def fill(images: ImageNode) -> None:
     images.run(manifest("a", "v1", into=APP.value, blobs=["layer"]), manifest("old", "v0", into=APP.value))
     images.run(manifest("index", into=APP.value, children=["a"]), manifest("signature", into=APP.value, subject="a"))
-    images.run(c.DeleteManifest(APP, digest("old")))
+    images.run(DeleteManifest(APP, digest("old")))
 
 
 @pytest.mark.parametrize("way", ADDITIONS)
@@ -47,7 +50,7 @@ def test_advisories_need_no_project(images: ImageNode) -> None:
 
 def test_refused_blob_is_recorded_for_garbage_collection_but_in_no_repository(images: ImageNode) -> None:
     images.run(resource(SETTINGS_KIND, "default", default_quota={"max_repositories": 0}))
-    result = images.propose(c.RecordBlobs(APP, STORES[0], (c.BlobDescriptor(digest("layer"), 5),)))
+    result = images.propose(RecordBlobs(APP, STORES[0], (BlobDescriptor(digest("layer"), 5),)))
     assert result.violation == Violation("repositories", "team/**", usage=0, needed=1, limit=0)
     counts = "SELECT (SELECT count(*) FROM blob_locations), (SELECT count(*) FROM links), count(*) FROM repositories"
     assert images.connection.execute(counts).fetchone() == (1, 0, 0)
@@ -62,7 +65,7 @@ def test_scan_results_count_once_and_until_their_image_is_gone(images: ImageNode
         images.run(RecordLayer(digest("layer"), bytes(2000)))
     assert quotas.project_usage(images.connection, "team").metadata_bytes == before + 3064
 
-    images.run(c.DeleteManifest(APP, digest("a")), c.ExpireManifests(10**6, 0), c.DeleteBlob(APP, digest("layer")))
+    images.run(DeleteManifest(APP, digest("a")), ExpireManifests(10**6, 0), DeleteBlob(APP, digest("layer")))
     assert quotas.project_usage(images.connection, "team") == quotas.Usage(metadata_bytes=640, deleted_bytes=100)
 
 
@@ -70,7 +73,7 @@ def test_staged_parts_displace_only_those_of_the_largest_project(
     images: ImageNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(manifests, "MAX_STAGED_PARTS", 4)
-    images.run(c.StageContent(RepositoryName("quiet/app"), digest("a"), 0, 2, b"a"))
-    images.run(*(c.StageContent(RepositoryName(f"team/{number}"), digest("b"), 0, 2, b"b") for number in range(9)))
+    images.run(StageContent(RepositoryName("quiet/app"), digest("a"), 0, 2, b"a"))
+    images.run(*(StageContent(RepositoryName(f"team/{number}"), digest("b"), 0, 2, b"b") for number in range(9)))
     staged = [name for (name,) in images.connection.execute("SELECT repository FROM staged ORDER BY entry")]
     assert staged == ["quiet/app", "team/6", "team/7", "team/8"]

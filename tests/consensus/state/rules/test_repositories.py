@@ -11,20 +11,24 @@ from msgspec.structs import replace
 
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.rules import PINS_BY_REPOSITORY, automatic_pin_name
-from consensus.state import commands as c
-from consensus.state import events, history
-from consensus.state.lookup_cache import LookupCache
-from consensus.state.repositories import deletion, rename
-from consensus.state.repositories.commands import (
+from consensus.state.apply import history
+from consensus.state.apply.repositories import deletion, rename
+from consensus.state.commands.base import Command, ResultReason, ResultStatus
+from consensus.state.commands.blobs import BlobDescriptor, MarkBlobs, RecordBlobs, SweepBlobs
+from consensus.state.commands.images import LastPull, RecordPulls
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests
+from consensus.state.commands.repositories import (
     DeleteRepository,
     DescribeRepository,
     RenameRepository,
     RestoreRepository,
 )
-from consensus.state.repositories.descriptions import read_texts
-from consensus.state.rules.quotas import project_usage
-from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
-from consensus.state.view import ReadTxn
+from consensus.state.commands.scans import AssignJobs, Job, JobKind, JobPriority
+from consensus.state.read import events
+from consensus.state.read.catalog import read_texts
+from consensus.state.read.lookup_cache import LookupCache
+from consensus.state.read.rules.quotas import project_usage
+from consensus.state.read.view import ReadTxn
 from tests.support.consensus import invariants
 from tests.support.consensus.images import BLOB_BYTES, ImageNode, digest, manifest, resource, signature_tag
 from tests.support.consensus.state_node import STORES
@@ -90,7 +94,7 @@ def test_history_follows_the_repository_and_not_its_old_name(node: ImageNode) ->
 
 
 def test_usage_moves_to_the_other_project_with_the_deleted_blobs(node: ImageNode) -> None:
-    node.run(manifest("gone", blobs=["gone layer"]), c.DeleteManifest(OLD, digest("gone")))
+    node.run(manifest("gone", blobs=["gone layer"]), DeleteManifest(OLD, digest("gone")))
     before = project_usage(node.connection, "r")
     node.run(checked_rename(node))
     assert before.deleted_bytes == BLOB_BYTES
@@ -107,7 +111,7 @@ def test_usage_moves_to_the_other_project_with_the_deleted_blobs(node: ImageNode
         (resource("ClusterSettings", "default", require_project=True), "project"),
     ],
 )
-def test_rules_apply_to_a_push_that_overtakes_the_rename(node: ImageNode, rule: c.Command, violation: str) -> None:
+def test_rules_apply_to_a_push_that_overtakes_the_rename(node: ImageNode, rule: Command, violation: str) -> None:
     command = checked_rename(node)
     node.run(manifest("late", "late"), resource("Pin", "pin", **PIN), rule)
     result = node.refuse(command)
@@ -124,15 +128,15 @@ def test_rules_apply_to_a_push_that_overtakes_the_rename(node: ImageNode, rule: 
         RenameRepository(OLD, 1, RepositoryName("third")),
     ],
 )
-def test_rename_conflicts_with_a_change_to_what_was_checked(node: ImageNode, change: c.Command) -> None:
+def test_rename_conflicts_with_a_change_to_what_was_checked(node: ImageNode, change: Command) -> None:
     command = replace(checked_rename(node), policy_kinds=("ResidencyRule",), needs_same_images=True)
     node.run(change)
-    assert node.refuse(command).status is c.ResultStatus.CONFLICT
+    assert node.refuse(command).status is ResultStatus.CONFLICT
 
 
 def test_size_limits_only_a_rename_to_other_quotas(node: ImageNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rename, "MAX_MOVED_ROWS", 3)
-    assert node.refuse(checked_rename(node)).reason is c.ResultReason.TOO_MANY_REFERENCES
+    assert node.refuse(checked_rename(node)).reason is ResultReason.TOO_MANY_REFERENCES
     node.run(replace(checked_rename(node), target=RepositoryName("r/app")))
 
 
@@ -143,7 +147,7 @@ def test_deleted_repository_stays_restorable_when_a_rename_takes_its_name(node: 
     assert not node.manifests("r", "deleted_manifests")
 
     blobs = (digest("base"), digest("own"))
-    node.run(c.MarkBlobs(NEW, blobs, 999), c.SweepBlobs(NEW, blobs, 999), RestoreRepository(NEW, last_deletion(node)))
+    node.run(MarkBlobs(NEW, blobs, 999), SweepBlobs(NEW, blobs, 999), RestoreRepository(NEW, last_deletion(node)))
     assert node.tags("s") == TAGS | {"v0": "former"}
 
 
@@ -151,8 +155,8 @@ def test_pins_jobs_and_late_records_follow(node: ImageNode) -> None:
     job = Job(JobKind.SCAN, OLD, digest("image"))
     node.run(resource("Pin", automatic_pin_name("system", "r", PIN["digest"]), **PIN))
     node.run(AssignJobs(((job, "eu"),), JobPriority.PUSH), checked_rename(node))
-    copy = c.RecordBlobs(OLD, STORES[1], (c.BlobDescriptor(digest("layer"), BLOB_BYTES),), create_links=False)
-    node.run(copy, c.RecordPulls((c.LastPull(OLD, digest("image"), 7), c.LastPull(OLD, digest("index"), 10**9))))
+    copy = RecordBlobs(OLD, STORES[1], (BlobDescriptor(digest("layer"), BLOB_BYTES),), create_links=False)
+    node.run(copy, RecordPulls((LastPull(OLD, digest("image"), 7), LastPull(OLD, digest("index"), 10**9))))
 
     with node.views.snapshot() as txn:
         assert list(txn.indexed(PINS_BY_REPOSITORY).group("s")) == [automatic_pin_name("system", "s", PIN["digest"])]
@@ -168,7 +172,7 @@ def test_retention_plan_does_not_apply_to_the_next_repository_with_the_name(node
 
 
 def test_tags_stay_pullable_between_batches(node: ImageNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    def run_batches(command: c.Command, count: int) -> None:
+    def run_batches(command: Command, count: int) -> None:
         for remaining in reversed(range(count)):
             assert node.propose(command).created == (remaining == 0)
             assert not invariants.incomplete_tags(node.connection)
@@ -185,7 +189,7 @@ def test_tags_stay_pullable_between_batches(node: ImageNode, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("rule", [resource("ImmutabilityRule", repositories=["r"]), resource("Pin", "pin", **PIN)])
-def test_rule_or_pin_that_overtakes_a_deletion_stops_it(node: ImageNode, rule: c.Command) -> None:
+def test_rule_or_pin_that_overtakes_a_deletion_stops_it(node: ImageNode, rule: Command) -> None:
     node.run(rule)
     node.refuse(DeleteRepository(OLD, 1))
 
@@ -194,7 +198,7 @@ def test_deletion_expires_with_its_texts_and_belongs_to_one_repository(node: Ima
     node.run(manifest("other", into="s"), DeleteRepository(OLD, 1))
     number = last_deletion(node)
     node.refuse(RestoreRepository(NEW, number))
-    node.run(c.ExpireManifests(999, 0))
+    node.run(ExpireManifests(999, 0))
     node.refuse(RestoreRepository(OLD, number))
 
 
@@ -208,7 +212,7 @@ def test_index_with_separately_deleted_children_is_restored_in_batches(
     node.run(*map(manifest, children), manifest("wide", children=children), manifest("inner", signature))
     node.run(*(manifest(name, subject="child-0") for name in referrers))
     before = node.manifests(), node.tags()
-    node.run(*(c.DeleteManifest(OLD, digest(name)) for name in children))
+    node.run(*(DeleteManifest(OLD, digest(name)) for name in children))
     node.run(node.removal(*referrers, f"{signature}=inner", "inner"))
     assert node.manifests() == MANIFESTS | {"wide"}
     node.run(DeleteRepository(OLD, 1))
@@ -244,15 +248,15 @@ def test_readme_counts_as_metadata(node: ImageNode) -> None:
 
 
 def test_rename_does_not_delay_the_collection_of_the_garbage_at_the_new_name(node: ImageNode) -> None:
-    def upload(repository: RepositoryName, *names: str) -> c.RecordBlobs:
-        return c.RecordBlobs(repository, STORES[0], tuple(c.BlobDescriptor(digest(name), BLOB_BYTES) for name in names))
+    def upload(repository: RepositoryName, *names: str) -> RecordBlobs:
+        return RecordBlobs(repository, STORES[0], tuple(BlobDescriptor(digest(name), BLOB_BYTES) for name in names))
 
     names = ["garbage", "layer", "uploaded to the old name", "uploaded again"]
     blobs = tuple(map(digest, names))
     node.run(upload(NEW, *names))
-    node.run(c.MarkBlobs(NEW, blobs, node.state.applied))
+    node.run(MarkBlobs(NEW, blobs, node.state.applied))
     node.run(upload(OLD, "uploaded to the old name"), upload(NEW, "uploaded again"))
-    node.run(checked_rename(node), c.SweepBlobs(NEW, blobs, before_ms=node.now_ms))
+    node.run(checked_rename(node), SweepBlobs(NEW, blobs, before_ms=node.now_ms))
 
     with node.views.snapshot() as txn:
         assert [name for name in names if not txn.blob(NEW, digest(name))] == ["garbage"]

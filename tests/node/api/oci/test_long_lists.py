@@ -17,7 +17,7 @@ import httpx
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import MoveTags, TagMove
+from consensus.state.commands.manifests import MoveTags, TagMove
 from node.access import ALL_REPOSITORIES, Action, Caller
 from node.errors import StateUnconfirmed
 from node.http.request import Message

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Digest
-from consensus.state.commands import ABSENT
+from consensus.state.commands.manifests import ABSENT
 from node.api.oci.preconditions import MAX_ENTITY_TAGS, entity_tag, is_fresh, parse_condition, require_match
 from node.errors import ConditionFailed
 from node.http.errors import MalformedRequest

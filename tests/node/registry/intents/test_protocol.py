@@ -15,8 +15,10 @@ from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
 from consensus.model.policy import RESIDENCY_KIND
 from consensus.model.rules import QUOTA_KIND
-from consensus.state.commands import DeleteBlob, PurgeImages, PutManifest
-from consensus.state.intents.queries import intents_on
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.images import PurgeImages
+from consensus.state.commands.manifests import PutManifest
+from consensus.state.read.intents import intents_on
 from node.features.placement.gc.erasure import BlobEraser
 from node.features.placement.intents import controller
 from node.features.placement.intents.controller import IntentController

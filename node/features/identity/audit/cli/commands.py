@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from consensus.model import globs
-from consensus.state.events import EventType
+from consensus.state.read.events import EventType
 from node.client.api import NOT_READY, SLOW_TIMEOUT_SECONDS, ApiClient
 from node.client.connection import pass_client
 from node.client.options import parse_principal, parse_time

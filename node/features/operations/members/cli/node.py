@@ -32,7 +32,7 @@ def hash_state(path: Path | None, as_json: bool) -> None:
     Example:
       meridian admin hash --config meridian.toml
     """
-    from consensus.state.view import StateReader
+    from consensus.state.read.view import StateReader
 
     try:
         with closing(StateReader(load_config(path).data / "state")) as reader:

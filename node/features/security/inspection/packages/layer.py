@@ -12,7 +12,7 @@ from typing import IO
 
 import msgspec
 
-from consensus.state.scans.commands import MAX_BODY_BYTES
+from consensus.state.commands.scans import MAX_BODY_BYTES
 from node.features.security.inspection.model import Cataloger, LayerRequest
 from node.features.security.inspection.packages import checksums, formats, links
 from node.features.security.inspection.packages.archive import LayerEntry, LayerReader

@@ -9,7 +9,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from consensus.state.scans.commands import MAX_PACKAGES
+from consensus.state.commands.scans import MAX_PACKAGES
 from node.features.security.inspection.sandbox import InspectionFailed
 
 MAX_URL_LENGTH = 504

@@ -14,7 +14,7 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.access import Action, Caller
 from node.errors import Conflict, InvalidRequest, Problem
 from node.features.content.catalog.search import visible_repositories

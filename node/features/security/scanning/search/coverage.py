@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from consensus.errors import ManifestDamaged
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.advisories.lookup import ecosystem_of
 from node.features.security.inspection.model import NO_PACKAGES, Cataloger
 from node.features.security.scanning.catalogers import is_outdated

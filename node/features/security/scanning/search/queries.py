@@ -9,7 +9,7 @@ import msgspec
 
 from consensus.model.manifest import DOCKER_LIST, OCI_INDEX
 from consensus.model.names import RepositoryName
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.features.security.scanning.queries import PackageRow
 
 _VALUES = "SELECT value FROM json_each(?)"

@@ -7,7 +7,8 @@ from functools import partial
 
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest
-from consensus.state.commands import ResourceWrite, ResultStatus, WriteResources
+from consensus.state.commands.base import ResultStatus
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.features.security.inspection.model import Claim
 from node.features.security.scanning.suppression import withdrawals
 from node.management.controllers import ControllerContext

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from consensus.errors import InvalidName
 from consensus.model.names import Digest
-from consensus.state.commands import ResourceWrite
-from consensus.state.resources import get_resource
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite
+from consensus.state.read.resources import get_resource
+from consensus.state.read.view import ReadTxn
 from node.features.security.inspection.model import Claim, VexStatement
 from node.features.security.scanning import queries
 from node.features.security.scanning.kinds import Signers, VexSource

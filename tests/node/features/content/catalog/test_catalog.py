@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
-from consensus.state.catalog import MAX_LISTED_TAGS
+from consensus.state.read.catalog import MAX_LISTED_TAGS
 from consensus.system import clock
 from node.telemetry.logs import timestamp
 from tests.support.gateway.node import descriptor_for_digest, image, index

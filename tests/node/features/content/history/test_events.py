@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from consensus.state.commands import TrimEvents
+from consensus.state.commands.events import TrimEvents
 from node.features.content.history import events
 from node.features.content.history.events import EventQuery, stream_events
 from tests.support.management import ManagedNode, problems
@@ -87,7 +87,7 @@ async def test_recent_events_are_filtered_and_paged_newest_first(
     for number in range(14):
         await api.node.push_image("other" if number % 13 else "team/app", f"v{number}", str(number))
     newest_first = (await api.get("/events"))["items"][::-1]
-    monkeypatch.setattr("consensus.state.events.MAX_SCANNED", scanned)
+    monkeypatch.setattr("consensus.state.read.events.MAX_SCANNED", scanned)
     for limit in (1, 5, len(newest_first)):
         assert await api.items("/events/recent", limit=limit) == newest_first
     found = await api.items("/events/recent", repositories="team/*", types="tag.*", actor=newest_first[0]["actor"])

@@ -12,16 +12,9 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, digest_of
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import (
-    Command,
-    CommandResult,
-    DeleteManifest,
-    ExpireManifests,
-    MoveTags,
-    PutManifest,
-    TagMove,
-    TrimEvents,
-)
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.events import TrimEvents
+from consensus.state.commands.manifests import DeleteManifest, ExpireManifests, MoveTags, PutManifest, TagMove
 from consensus.system import clock
 from node.features.content.history import rollback
 from node.metadata.outcomes import propose

@@ -11,8 +11,9 @@ from typing import Any, cast
 import pytest
 
 from consensus.model.history import HISTORY_POLICY_KIND, HistoryPolicy
-from consensus.state.commands import Command, SaveCursor, TrimEvents
-from consensus.state.view import ReadTxn
+from consensus.state.commands.base import Command
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.features.content.history import trimming
 from node.features.content.history.trimming import Trim, plan_trim, trim_events

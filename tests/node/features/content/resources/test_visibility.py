@@ -9,8 +9,8 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.view import ReadTxn
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.view import ReadTxn
 from node.features.content.resources.visibility import RULE_KINDS, can_match_project
 from tests.support.identity.team import Team
 from tests.support.identity.team import team as team
@@ -111,7 +111,7 @@ async def test_listing_reads_no_resources_of_other_projects(team: Team, monkeypa
         await team.node.admin.post("/projects", name=name, maintainers=["user:bob"])
     await team.run("carol", "project list")  # This compiles the role bindings.
 
-    rows = ReadTxn.rows
+    rows = ReadTxn.unobserved_rows
     seen = []
 
     def record(txn: ReadTxn, query: str, *values: object) -> list[Any]:

@@ -14,7 +14,7 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.model import globs
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
 from node.auth.kinds import CLUSTER_ACTIONS

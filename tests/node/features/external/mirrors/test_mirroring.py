@@ -17,8 +17,8 @@ import pytest
 
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state import events
-from consensus.state.commands import TrimEvents
+from consensus.state.commands.events import TrimEvents
+from consensus.state.read import events
 from node.access import Caller
 from node.errors import ImageRefused
 from node.features.external.client.client import RegistryClient

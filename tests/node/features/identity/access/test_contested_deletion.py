@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.resources import get_resource
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import get_resource
 from tests.support.access import SecuredNode
 from tests.support.management import document
 

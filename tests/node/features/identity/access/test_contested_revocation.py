@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, WriteResources
+from consensus.state.commands.base import Command
+from consensus.state.commands.resources import WriteResources
 from tests.support.access import Credentials, SecuredNode, Sender
 from tests.support.console.client import Browser
 from tests.support.identity.projects import new_key, project_with_lead

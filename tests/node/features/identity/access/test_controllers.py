@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from consensus.state.resources import StoredResource, list_resources
+from consensus.model.resource_index import StoredResource
+from consensus.state.read.resources import list_resources
 from node.auth import key_uses, signing_keys
 from node.auth.providers.identity import ExternalIdentity
 from node.auth.state import EXTERNAL_USER

@@ -11,7 +11,7 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.proposer import Proposer
-from consensus.state.commands import Command, CommandResult
+from consensus.state.commands.base import Command, CommandResult
 from tests.support.access import Credentials, SecuredNode, headers_of
 from tests.support.management import Json, document
 

@@ -10,7 +10,8 @@ import pytest
 
 from chaos.harness.access import binding
 from consensus.proposer import Proposer
-from consensus.state.commands import Command, CommandResult, WriteResources
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.resources import WriteResources
 from tests.support.access import SecuredNode, headers_of, secured_node
 from tests.support.identity.projects import in_project, new_key, project_with_lead
 from tests.support.management import document

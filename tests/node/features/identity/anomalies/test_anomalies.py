@@ -13,8 +13,8 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from consensus.state.events import Event
-from consensus.state.scans.commands import Notice, RecordNotices
+from consensus.state.commands.scans import Notice, RecordNotices
+from consensus.state.read.events import Event
 from node.features.identity.anomalies import controller, detector, summary
 from node.features.identity.anomalies.detector import DAY_MS, HOUR_MS, WEEK_MS, ActivityDetector, PrincipalProfile
 from node.features.identity.anomalies.summary import ActivityCursor, ActivitySummary, recent_activity, summarize

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from consensus.state.scans.commands import Notice, RecordNotices
+from consensus.state.commands.scans import Notice, RecordNotices
 from tests.support.access import SecuredNode
 from tests.support.management import document
 

@@ -16,8 +16,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 
-from consensus.state.commands import SaveCursor
-from consensus.state.events import controller_cursor
+from consensus.state.commands.events import SaveCursor
+from consensus.state.read.events import controller_cursor
 from node.features.identity.audit import export, files
 from node.management.controllers import ControllerContext
 from node.telemetry.audit import AuditType, audit_files

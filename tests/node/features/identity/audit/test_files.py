@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from consensus.state.commands import MAX_TIME_MS
+from consensus.state.commands.base import MAX_TIME_MS
 from node.features.identity.audit import files
 from node.telemetry.audit import AuditRecord
 from node.telemetry.logs import timestamp

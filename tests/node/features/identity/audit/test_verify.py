@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 from consensus.db import files
-from consensus.state import events
-from consensus.state.commands import TrimEvents
-from consensus.state.resources import list_resources
+from consensus.state.commands.events import TrimEvents
+from consensus.state.read import events
+from consensus.state.read.resources import list_resources
 from consensus.system import clock
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember

@@ -11,7 +11,8 @@ import pytest
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, digest_of
 from consensus.model.policy import ReplicationPolicy, ReplicationRule
-from consensus.state.commands import Command, CommandResult, PromoteImages
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.images import PromoteImages
 from replication.placement import scan, tag_events
 from tests.support.access import secured_node
 from tests.support.console.client import Browser, Document

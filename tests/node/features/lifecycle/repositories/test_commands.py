@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from chaos.harness.images import digest_of
-from consensus.state import history as restores
-from consensus.state.commands import TrimEvents
-from consensus.state.repositories import deletion as batches
+from consensus.state.apply import history as restores
+from consensus.state.apply.repositories import deletion as batches
+from consensus.state.commands.events import TrimEvents
 from consensus.system import clock
 from node.features.lifecycle.repositories import deletion, rename
 from tests.support.console.client import Browser, console_node

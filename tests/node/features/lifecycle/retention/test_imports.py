@@ -14,7 +14,8 @@ import pytest
 from chaos.harness import images
 from consensus.model.names import RepositoryName, Tag
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor, MoveTags, TagMove
+from consensus.state.commands.base import Actor
+from consensus.state.commands.manifests import MoveTags, TagMove
 from consensus.system import clock
 from node.features.external.client.bulk import BulkCopy, CopyReport
 from node.features.external.client.client import RemoteManifest

@@ -14,7 +14,8 @@ from chaos.harness.images import digest_of
 from consensus.errors import LogUnavailable
 from consensus.model.names import Digest, RepositoryName
 from consensus.proposer import Proposer
-from consensus.state.commands import Command, CommandResult, RecordBlobs
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.blobs import RecordBlobs
 from consensus.system import clock
 from node.features.lifecycle.retention import pins, purge
 from node.storage.base import ERASE_DELAY_SECONDS

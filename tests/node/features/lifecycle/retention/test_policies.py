@@ -8,8 +8,11 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult, ExpireManifests, RemoveImages, TrimEvents
-from consensus.state.gc_queries import has_expired_manifests
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.events import TrimEvents
+from consensus.state.commands.images import RemoveImages
+from consensus.state.commands.manifests import ExpireManifests
+from consensus.state.read.gc_queries import has_expired_manifests
 from consensus.system import clock
 from node.features.lifecycle.retention import planner, runs
 from tests.support.access import advance_wall_clock, secured_node

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult, RemoveImages
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.images import RemoveImages
 from node.features.lifecycle.retention import pins, runs, schedule
 from node.features.lifecycle.retention.kinds import PIN, RetentionPolicy, ignored_principals
 from tests.support.access import advance_wall_clock, secured_node

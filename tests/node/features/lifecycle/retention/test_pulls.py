@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import LastPull, RecordPulls
-from consensus.state.usage.commands import DAY_MS, RecordUsage, UsageCount, UsageKind
+from consensus.state.commands.images import LastPull, RecordPulls
+from consensus.state.commands.usage import DAY_MS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock
 from node.features.lifecycle.retention import pulls
 from node.features.lifecycle.retention.decisions import CANARY_TYPE

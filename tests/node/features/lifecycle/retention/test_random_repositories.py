@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult, RemoveImages
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.images import RemoveImages
 from node.features.lifecycle.retention import planner
 from tests.support.access import advance_wall_clock
 from tests.support.lifecycle.retention import Repo, policy, signature_tag

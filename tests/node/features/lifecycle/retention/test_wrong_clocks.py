@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import LastPull, RecordPulls
+from consensus.state.commands.images import LastPull, RecordPulls
 from consensus.system import clock
 from node.features.content.catalog.queries import Listing, find_tags
 from tests.support.access import advance_wall_clock

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import ExpireManifests, RemovalStep, RemoveImages, RestoreImages
+from consensus.state.commands.images import RemovalStep, RemoveImages, RestoreImages
+from consensus.state.commands.manifests import ExpireManifests
 from consensus.system import clock
 from node.features.security.inspection.model import Evidence
 from tests.support.management import document, managed_node

@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import MoveTags, TagMove
+from consensus.state.commands.manifests import MoveTags, TagMove
 from node.api.management.app import with_management
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from consensus.state.usage import handlers
-from consensus.state.usage.commands import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount, UsageKind
+from consensus.state.apply import usage as handlers
+from consensus.state.commands.usage import DAY_MS, MAX_COUNTS, RecordUsage, UsageCount, UsageKind
 from consensus.system import clock
 from node.features.lifecycle.usage import counting, history, metrics, queries, sending, stored
 from node.features.lifecycle.usage.counting import LinkTraffic, UsageRecorder, traffic_of

@@ -11,10 +11,11 @@ from typing import Any, get_args
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import DeliveryAttempt, RecordDeliveries, ResourceWrite, TrimEvents, WriteResources
-from consensus.state.notifications.webhooks import webhook_progress
-from consensus.state.resources import list_resources
-from consensus.state.scans.commands import Notice, NoticeType, RecordNotices
+from consensus.state.commands.events import DeliveryAttempt, RecordDeliveries, TrimEvents
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import Notice, NoticeType, RecordNotices
+from consensus.state.read.resources import list_resources
+from consensus.state.read.webhooks import webhook_progress
 from node.access import Caller
 from node.features.content.history.trimming import plan_trim
 from node.features.lifecycle.webhooks import controller

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
-from consensus.state import events
-from consensus.state.commands import ResourceWrite, TrimEvents, WriteResources
-from consensus.state.events import EVENT_PROJECT
-from consensus.state.notifications.webhooks import webhook_progress
+from consensus.state.commands.events import TrimEvents
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read import events
+from consensus.state.read.events import EVENT_PROJECT
+from consensus.state.read.webhooks import webhook_progress
 from node.features.lifecycle.webhooks import controller
 from tests.support.access import SecuredNode, secured_node
 from tests.support.console.client import Browser
@@ -144,7 +145,7 @@ async def test_idle_webhook_neither_reads_nor_writes(
     assert (await node.services.read(webhook_progress))["team-b/deploy"] == before
 
     query = f"EXPLAIN QUERY PLAN SELECT * FROM events WHERE {EVENT_PROJECT} = 'a' AND cursor > 1 ORDER BY cursor"  # noqa: S608
-    ((*_, step),) = await node.services.read(lambda txn: txn.rows(query))
+    ((*_, step),) = await node.services.read(lambda txn: txn.unobserved_rows(query))
     assert "events_by_project (<expr>=? AND rowid>?)" in step
 
 

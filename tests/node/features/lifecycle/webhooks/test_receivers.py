@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from consensus.state.events import Event
+from consensus.state.read.events import Event
 from node.features.lifecycle.webhooks.formats import FORMATS, FormatName, Notification
 from tests.support.lifecycle.receiver import ReceivedRequest, WebhookReceiver
 from tests.support.lifecycle.webhooks import delivering, put_manifest, set_tags, webhook
@@ -137,7 +137,7 @@ async def test_credential_in_the_url_is_used_but_never_shown(
 
     created = await api.apply(original)
     shown = await api.get("/resources/Webhook/deploy")
-    stored = await api.services.read(lambda txn: txn.rows("SELECT spec FROM resources"))
+    stored = await api.services.read(lambda txn: txn.unobserved_rows("SELECT spec FROM resources"))
     assert TOKEN not in json.dumps([created, shown]) + repr(stored)
 
     for repeated in original, document("Webhook", "deploy", shown["spec"]):

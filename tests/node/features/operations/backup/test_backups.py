@@ -25,20 +25,15 @@ from consensus.log.port import Entry
 from consensus.model.manifest import OCI_MANIFEST
 from consensus.model.names import Digest, RepositoryName, StoreId
 from consensus.model.rules import Violation
-from consensus.state.codec import encode
-from consensus.state.commands import (
-    BlobDescriptor,
-    DeleteBlob,
-    Envelope,
-    RecordBlobs,
-    RegisterProposer,
-    ResourceWrite,
-    WriteResources,
-)
+from consensus.state.commands.base import Envelope
+from consensus.state.commands.blobs import BlobDescriptor, DeleteBlob, RecordBlobs
+from consensus.state.commands.cluster import RegisterProposer
+from consensus.state.commands.codec import encode
+from consensus.state.commands.repositories import RenameRepository
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.state.machine import StateMachine
-from consensus.state.repositories.commands import RenameRepository
-from consensus.state.rules import quotas
-from consensus.state.view import StateReader
+from consensus.state.read.rules import quotas
+from consensus.state.read.view import StateReader
 from consensus.system import clock
 from node.config.schema import Config, NodeConfig, StorageConfig
 from node.features.loaded import KIND_CATALOG
@@ -156,7 +151,10 @@ async def test_restore_has_the_data_but_not_the_old_cluster(registry: Registry) 
     with closing(StateReader(data / "state")) as reader, reader.snapshot() as txn:
         assert reader.cluster_id == identity.cluster_id == restored.cluster_id != created.manifest.cluster_id
         assert txn.applied == registry.node.state.applied
-        assert txn.rows("SELECT kind FROM resources ORDER BY kind") == [("BackupSchedule",), ("ExternalUser",)]
+        assert txn.unobserved_rows("SELECT kind FROM resources ORDER BY kind") == [
+            ("BackupSchedule",),
+            ("ExternalUser",),
+        ]
         assert [txn.blob_locations(each) for each in blobs] == [[identity.store_id]] * 2
     with pytest.raises(BackupError, match="already holds a node's data"):
         await registry.restore()
@@ -183,7 +181,7 @@ async def test_restore_has_the_projects_and_names_their_lost_secrets(registry: R
 
     await registry.restore()
     with closing(StateReader(registry.root / "new/state")) as reader, reader.snapshot() as txn:
-        assert txn.rows("SELECT name FROM resources ORDER BY kind") == [("pay",), ("pay/deploy",)]
+        assert txn.unobserved_rows("SELECT name FROM resources ORDER BY kind") == [("pay",), ("pay/deploy",)]
 
 
 @pytest.mark.e2e

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from consensus.db.check import CHECK_FILE, StateCheck
 from consensus.db.damage import Damage, report_damage, withdraw_damage
 from consensus.state.machine import StateMachine
-from consensus.state.view import StateReader
+from consensus.state.read.view import StateReader
 from node.cluster.client import UnreachableMember
 from node.features.operations.divergence import compare
 from node.features.operations.divergence.check import summarize

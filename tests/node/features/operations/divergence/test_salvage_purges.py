@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import httpx
 
-from consensus.state.commands import PurgeImages
+from consensus.state.commands.images import PurgeImages
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.divergence.salvage import Salvage
 from tests.support.consensus.images import ImageNode, digest, manifest, steps

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from consensus.model.names import RepositoryName, Tag, parse_reference
-from consensus.state import events
-from consensus.state.commands import DeleteTag
-from consensus.state.repositories.commands import DescribeRepository, RenameRepository
+from consensus.state.commands.manifests import DeleteTag
+from consensus.state.commands.repositories import DescribeRepository, RenameRepository
+from consensus.state.read import events
 from node.access import UNRESTRICTED
 from node.features.content.history.events import _to_record
 from node.features.loaded import KIND_CATALOG

@@ -13,8 +13,8 @@ from starlette.responses import Response
 
 from chaos.harness.images import digest_of
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import ResourceWrite, WriteResources
-from consensus.state.scans.commands import Notice, RecordNotices
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.commands.scans import Notice, RecordNotices
 from node.api.management.app import with_management
 from node.api.peer.salvage import SALVAGE_HEADER, with_salvage
 from node.features.loaded import KIND_CATALOG

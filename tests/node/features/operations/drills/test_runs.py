@@ -13,7 +13,8 @@ import msgspec
 import pytest
 
 from consensus.proposer import current_actor
-from consensus.state.commands import Actor, ResourceWrite, WriteResources
+from consensus.state.commands.base import Actor
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.system import clock
 from node.access import SystemCaller
 from node.auth.principal import Principal

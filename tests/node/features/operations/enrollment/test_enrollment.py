@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from consensus.errors import LogUnavailable
 from consensus.model.members import Member, Membership
-from consensus.state.resources import list_resources
+from consensus.state.read.resources import list_resources
 from consensus.system import clock
 from node.config.schema import ClusterConfig, LimitsConfig
 from node.errors import Conflict, InvalidRequest, ManagementError

@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of, digest_of
 from consensus.model.names import Digest
-from consensus.state.commands import BlobDescriptor, RecordBlobs
-from consensus.state.queries import OWN_BLOBS
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
+from consensus.state.read.queries import OWN_BLOBS
 from node.cluster.inventory_db import Inventory
 from node.features.placement.copies import api, cli, queries
 from node.features.placement.copies.counts import BlobCounts
@@ -53,7 +53,9 @@ async def test_lost_images_are_listed_with_the_tags_of_their_indexes(
         image = {"repository": "team/app", "tags": ["v1"], "digest": digest_of(manifest), "state": "lost"}
         assert report["images"] == [image | {"members": []}]
         values = ("team/app", Digest.parse(digest_of(index)).packed, 10)
-        assert sorted(size for _, size in node.services.state.read(lambda txn: txn.rows(OWN_BLOBS, *values))) == [2, 4]
+        assert sorted(
+            size for _, size in node.services.state.read(lambda txn: txn.unobserved_rows(OWN_BLOBS, *values))
+        ) == [2, 4]
 
         monkeypatch.setattr(api, "MAX_EXAMINED_BLOBS", 0)
         report = await node.get("/cluster/blobs")
@@ -91,7 +93,7 @@ async def test_changed_blobs_are_found_without_a_scan(tmp_path: Path) -> None:
             [(1, "team")],
             [(2, "team")],
         )
-        plan = read(lambda txn: txn.rows(f"EXPLAIN QUERY PLAN {queries._CHANGED}", cursor))
+        plan = read(lambda txn: txn.unobserved_rows(f"EXPLAIN QUERY PLAN {queries._CHANGED}", cursor))
         assert [step for *_, step in plan if step.startswith("SCAN")] == []
 
 

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import REGISTRY
 
 from consensus.model.names import Digest
-from consensus.state.commands import RecordBlobs
+from consensus.state.commands.blobs import RecordBlobs
 from consensus.system.tasks import in_background
 from node.features.placement.copies import copier
 from node.features.placement.copies.plan import Blob, CopyRule, Holder, Layout

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from consensus.model.names import Digest, RepositoryName, StoreId
-from consensus.state.commands import BlobDescriptor, RecordBlobs
+from consensus.state.commands.blobs import BlobDescriptor, RecordBlobs
 from node.features.placement.copies import unrecorded
 from node.features.placement.copies.counts import BlobCounts, GroupCount
 from node.features.placement.copies.plan import Holder, Layout

@@ -8,7 +8,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from consensus.state.commands import DeleteBlob, ResourceWrite, WriteResources
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from node.cluster.settings import SETTINGS_KIND, ClusterSettings
 from node.features.placement.gc.collector import GarbageCollector
 from tests.support.registries import APP

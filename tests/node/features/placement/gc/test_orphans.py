@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from consensus.model.names import StoreId
-from consensus.state.commands import DeleteBlob, DropBlobLocations
-from consensus.state.gc_queries import START, orphaned_blobs
+from consensus.state.commands.blobs import DeleteBlob, DropBlobLocations
+from consensus.state.read.gc_queries import START, orphaned_blobs
 from node.features.placement.gc.queries import unreferenced_links
 from tests.support.registries import APP
 from tests.support.storage.garbage import store_with_log

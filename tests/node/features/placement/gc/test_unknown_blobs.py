@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest
-from consensus.state.commands import DeleteBlob, PurgeImages
+from consensus.state.commands.blobs import DeleteBlob
+from consensus.state.commands.images import PurgeImages
 from consensus.system import clock
 from node.cluster.settings import SettingValues
 from node.cluster.store_listing import StoreListing

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, Json, build_index, digest_of
 from consensus.model.names import RepositoryName, Tag
 from consensus.model.policy import DurabilityRule, ReplicationPolicy, ReplicationRule
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.cluster.candidates import recipients
 from node.errors import TooLarge
 from node.features.placement.replication.cli.commands import replicate

@@ -22,8 +22,9 @@ from consensus.model.policy import (
     ReplicationRule,
     ResidencyRule,
 )
-from consensus.state.commands import Command, CommandResult, ResultStatus
-from consensus.state.view import ReadTxn, ResourceRows
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.read.rows import ResourceRows
+from consensus.state.read.view import ReadTxn
 from node.features.placement.replication import placement
 from node.features.placement.replication.policy import review_policy
 from node.resources.kinds import Review

@@ -14,7 +14,7 @@ import pytest
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy, build_policy
 from consensus.model.projects import split_name
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.config.schema import LimitsConfig
 from node.features.placement.residency.enforcer import _required_copies
 from node.http.errors import ClientLimitExceeded

@@ -14,7 +14,7 @@ import pytest
 from chaos.harness.images import IMAGE_INDEX, IMAGE_MANIFEST, build_index, build_manifest, descriptor_of
 from consensus.errors import LogUnavailable
 from consensus.model.names import RepositoryName, Tag
-from consensus.state.commands import RecordReplicated, TaggedImage
+from consensus.state.commands.images import RecordReplicated, TaggedImage
 from consensus.system import clock
 from node.cluster.inventory_db import Inventory
 from node.features.loaded import KIND_CATALOG

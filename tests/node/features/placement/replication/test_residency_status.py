@@ -12,7 +12,7 @@ import pytest
 from chaos.harness.images import IMAGE_MANIFEST
 from consensus.model.names import RepositoryName
 from consensus.model.policy import ReplicationPolicy, ResidencyRule
-from consensus.state.view import ReadTxn
+from consensus.state.read.view import ReadTxn
 from node.errors import StateUnconfirmed
 from node.features.placement.replication.status import ReplicationStatus
 from node.metadata.background_reads import BackgroundReader

@@ -12,8 +12,9 @@ import pytest
 from msgspec import structs
 
 from consensus.model.names import Digest, RepositoryName, Tag
-from consensus.state.commands import Command, CommandResult, PromoteImages, Promotion, ResultStatus
-from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
+from consensus.state.commands.base import Command, CommandResult, ResultStatus
+from consensus.state.commands.images import PromoteImages, Promotion
+from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.errors import ImageRefused
 from node.features.external.mirrors.kinds import Mirror
 from node.features.external.mirrors.plan import MirroredTag
@@ -63,7 +64,7 @@ async def test_advisory_that_overtakes_the_proposal_stops_a_promotion(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch, exceeded: str | None
 ) -> None:
     if exceeded:
-        monkeypatch.setattr(f"consensus.state.images.promotion.{exceeded}", 0)
+        monkeypatch.setattr(f"consensus.state.apply.promotion.{exceeded}", 0)
     proposer = node.api.services.proposer
     propose = proposer.propose
 

@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from consensus.state.commands import Command, CommandResult, PromoteImages
+from consensus.state.commands.base import Command, CommandResult
+from consensus.state.commands.images import PromoteImages
 from node.features.security.admission import gate
 from node.features.security.admission.expression import compile_expression
 from node.features.security.scanning import planner

@@ -10,7 +10,7 @@ import pytest
 
 from consensus.model.manifest import OCI_ARTIFACT
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import AssignJobs, FinishJob, Job, JobKind, JobPriority
+from consensus.state.commands.scans import AssignJobs, FinishJob, Job, JobKind, JobPriority
 from node.features.security.admission import gate
 from node.features.security.inspection.model import Claim, Evidence, Verification
 from node.features.security.scanning.signatures import cluster_trust

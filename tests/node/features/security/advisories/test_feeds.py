@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from consensus.model.names import Tag
-from consensus.state.commands import DeleteTag
-from consensus.state.scans.commands import FEED_KIND
+from consensus.state.commands.manifests import DeleteTag
+from consensus.state.commands.scans import FEED_KIND
 from node.features.lifecycle.retention import runs
 from node.features.loaded import KIND_CATALOG
 from node.features.operations.backup.state import detach

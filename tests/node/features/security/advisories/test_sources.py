@@ -13,8 +13,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from consensus.model.names import Tag
-from consensus.state.commands import DeleteTag
-from consensus.state.resources import list_resources
+from consensus.state.commands.manifests import DeleteTag
+from consensus.state.read.resources import list_resources
 from node.features.security.advisories import feeds, sources
 from tests.support.access import advance_wall_clock
 from tests.support.management import ManagedNode, document, problems

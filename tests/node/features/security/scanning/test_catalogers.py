@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import Job, JobKind
-from consensus.state.scans.queries import has_jobs
+from consensus.state.commands.scans import Job, JobKind
+from consensus.state.read.scans import has_jobs
 from node.features.operations.members.diagnosis import check_catalogers
 from node.features.security.advisories import matching
 from node.features.security.inspection import model

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from consensus.state.commands import ResourceWrite, WriteResources
+from consensus.state.commands.resources import ResourceWrite, WriteResources
 from consensus.system import clock
 from node.features.operations.members.diagnosis import check_advisories
 from node.features.security.advisories import feeds, sources

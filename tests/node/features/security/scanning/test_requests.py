@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.scans.commands import AssignJobs, Job, JobKind, JobPriority
+from consensus.state.commands.scans import AssignJobs, Job, JobKind, JobPriority
 from node.features.security.inspection.model import Evidence
 from node.features.security.scanning import worker
 from node.features.security.scanning.jobs import CYCLONEDX_TYPE, JobRun

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from chaos.harness.images import digest_of
-from consensus.state.scans.queries import has_jobs
+from consensus.state.read.scans import has_jobs
 from node.features.security.inspection.sandbox import InspectionFailed
 from node.features.security.scanning import jobs
 from node.features.security.scanning.results import ExternalReport

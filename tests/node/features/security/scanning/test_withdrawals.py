@@ -9,8 +9,9 @@ import pytest
 
 from consensus.model.manifest import parse_manifest
 from consensus.model.names import Digest, RepositoryName
-from consensus.state.commands import PutManifest, ResourceWrite, WriteResources
-from consensus.state.resources import list_resources
+from consensus.state.commands.manifests import PutManifest
+from consensus.state.commands.resources import ResourceWrite, WriteResources
+from consensus.state.read.resources import list_resources
 from node.features.security.inspection.model import VexStatement
 from node.features.security.scanning.suppression import withdrawals
 from node.features.security.scanning.suppression.withdrawals import WITHDRAWALS_KIND, Withdrawals

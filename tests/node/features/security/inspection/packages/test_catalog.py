@@ -12,7 +12,7 @@ import msgspec
 import pytest
 import zstandard
 
-from consensus.state.scans.commands import PackageUrl
+from consensus.state.commands.scans import PackageUrl
 from node.features.security.inspection.packages import archive, formats, package
 from node.features.security.inspection.packages.sbom import read_sbom
 from node.features.security.inspection.sandbox import InspectionFailed

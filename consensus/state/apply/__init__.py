@@ -1,0 +1,1 @@
+"""The handlers that apply commands to the state."""

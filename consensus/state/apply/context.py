@@ -1,0 +1,211 @@
+"""The context in which a log entry is applied, and the database helpers that command handlers share."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from consensus.db.compiled_resources import CompiledCache, Index
+from consensus.db.files import StateMeta
+from consensus.model.names import Digest, RepositoryName
+from consensus.model.project_limits import PROJECT_LIMIT_KINDS, ProjectLimits
+from consensus.model.projects import project_of, repositories_of
+from consensus.model.rules import RULE_KINDS, Rules
+from consensus.state.commands.base import SYSTEM, CommandResult, ResultReason, ResultStatus
+from consensus.state.read.rows import ResourceRows, in_chunks, repository_id_of, select_in
+from consensus.state.read.rules.limits import creator_of_new_project
+
+MAX_RESULT_DIGESTS = 100
+
+T = TypeVar("T")
+
+
+class LastEvent(NamedTuple):
+    """The cursor, the Unix time and the chain hash of the newest event."""
+
+    cursor: int
+    time_ms: int
+    hash: bytes
+
+
+class StoredRepository(NamedTuple):
+    """A repository, and the id by which other tables refer to it."""
+
+    id: int
+    name: RepositoryName
+
+
+class StoredContent(NamedTuple):
+    """The row of `contents` that holds the bytes of a manifest."""
+
+    id: int
+    size_bytes: int
+
+
+class ApplyContext:
+    """The database connection, log index and log time of the entry being applied.
+
+    `index` increases with each entry. `now_ms` is log time, which never goes back and can lag by days on a cluster with
+    few writes. `proposed_ms` is the time at which the entry was proposed, according to the proposer's clock.
+    `actor` and `region` are those of the entry's envelope.
+
+    A handler that behaves differently from a released one must check `cluster_version`, because members of the previous
+    release apply the same entry, and because old logs are replayed.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, meta: StateMeta, cache: CompiledCache | None = None) -> None:
+        self._cache = cache or CompiledCache()
+        self._mod_indexes: dict[tuple[str, ...], int] = {}  # By resource kinds. Every push needs several of them.
+        self.connection = connection
+        self.index = 0
+        self.now_ms = self.proposed_ms = meta.log_time_ms
+        self.catalog_mod_index = meta.catalog_mod_index
+        self.lease_holders_mod_index = meta.lease_holders_mod_index
+        self.cluster_version = meta.cluster_version
+        self.actor = SYSTEM
+        self.region = ""
+        self.checks_state = False  # Whether the transaction must end after this entry, so that the state is hashed.
+        self.last_event: LastEvent | None = None  # It is cached here once it has been read.
+        self.enforces_tag_rules = False  # Whether `tags.write_tag` enforces the rules for the current command.
+
+    def compiled(self, kinds: tuple[str, ...], build: Callable[[ResourceRows], T]) -> T:
+        """Return `build` applied to all resources of the given kinds. It is cached until one of them changes."""
+        rows = select_in(self.connection, "SELECT kind, name, spec FROM resources WHERE kind IN", (), kinds)
+        return self._cache.result((kinds, build), self._mod_index(kinds), lambda: build(list(rows)))
+
+    def indexed(self, empty: Index) -> Index:
+        """Return an index filled with the resources of its kind (see `ReadTxn.indexed`)."""
+        return self._cache.index(self.connection, empty, self._mod_index((empty.kind,)))
+
+    def rules(self) -> Rules:
+        """Return the immutability rules, the tag naming rules and the quotas."""
+        return self._cache.result(Rules, self._mod_index(RULE_KINDS), lambda: Rules(self.indexed))
+
+    def _mod_index(self, kinds: tuple[str, ...]) -> int:
+        self._cache.open_index = self.index
+        if kinds in self._mod_indexes:
+            return self._mod_indexes[kinds]
+
+        changes = select_in(self.connection, "SELECT mod_index FROM resource_kinds WHERE kind IN", (), kinds)
+        mod_index = max((index for (index,) in changes), default=0)
+        if mod_index != self.index:  # The current entry may still be rolled back.
+            self._mod_indexes[kinds] = mod_index
+        return mod_index
+
+    def record_kind_change(self, kind: str, time_ms: int) -> None:
+        """Record that the current entry changes resources of a kind, at a Unix time in milliseconds."""
+        self.write("INSERT OR REPLACE INTO resource_kinds VALUES (?, ?, ?)", kind, self.index, time_ms)
+        self._mod_indexes.clear()
+
+    def project_limits(self) -> ProjectLimits:
+        """Return the default quota and the other limits that apply to every project."""
+        return self.compiled(PROJECT_LIMIT_KINDS, ProjectLimits)
+
+    def row(self, query: str, *values: object) -> Any:
+        """Run a query and return its only row, or None."""
+        return self.connection.execute(query, values).fetchone()
+
+    def rows(self, query: str, *values: object) -> list[Any]:
+        """Run a query and return all rows."""
+        return self.connection.execute(query, values).fetchall()
+
+    def write(self, query: str, *values: object) -> int:
+        """Run a statement and return the number of rows that it changed."""
+        return self.connection.execute(query, values).rowcount
+
+    def insert(self, query: str, *values: object) -> int:
+        """Insert one row and return its id."""
+        row_id = self.connection.execute(query, values).lastrowid
+        assert row_id is not None
+        return row_id
+
+    def write_many(self, query: str, rows: Sequence[tuple[object, ...]]) -> int:
+        """Run a statement once for each row of parameters, and return the number of rows that it changed."""
+        return self.connection.executemany(query, rows).rowcount
+
+    def write_in(self, query: str, prefix: Sequence[Any], values: Sequence[Any]) -> int:
+        """Run a statement that ends in `IN` for any number of values (see `in_chunks`), and return the rows changed.
+
+        This is faster than `write_many`, which has to reacquire the GIL after each row. With triggers, SQLite also
+        saves every page that a statement changes in a journal, and does so again for the next statement.
+        """
+        chunks = in_chunks(query, prefix, values)
+        return sum(self.connection.execute(statement, parameters).rowcount for statement, parameters in chunks)
+
+    def done(self, mod_index: int, *, created: bool = False) -> CommandResult:
+        """Return a DONE result. Pass the current index as `mod_index` if the command changed anything."""
+        return CommandResult(ResultStatus.DONE, self.index, mod_index, created=created)
+
+    def conflict(self, mod_index: int, digests: tuple[Digest, ...]) -> CommandResult:
+        """Return a CONFLICT result for a tag that failed its precondition. `digests` holds its current digest."""
+        return CommandResult(ResultStatus.CONFLICT, self.index, mod_index, ResultReason.TAG_MOVED, digests)
+
+    def not_found(self, reason: ResultReason, digests: Sequence[Digest] = (), *, mod_index: int) -> CommandResult:
+        """Return a NOT_FOUND result. Pass the current index as `mod_index` if the record may have been deleted."""
+        return CommandResult(ResultStatus.NOT_FOUND, self.index, mod_index, reason, tuple(digests[:MAX_RESULT_DIGESTS]))
+
+    def rejected(self, reason: ResultReason, digests: Sequence[Digest] = (), *, mod_index: int) -> CommandResult:
+        """Return a REJECTED result for a command that cannot be applied as it is."""
+        return CommandResult(ResultStatus.REJECTED, self.index, mod_index, reason, tuple(digests[:MAX_RESULT_DIGESTS]))
+
+
+def find_repository(ctx: ApplyContext, name: RepositoryName) -> int | None:
+    """Return the id of a repository, or None if it does not exist."""
+    return repository_id_of(ctx.connection, name.value)
+
+
+def repository_by_id(ctx: ApplyContext, repository_id: int) -> StoredRepository:
+    """Return a repository that exists."""
+    (name,) = ctx.row("SELECT name FROM repositories WHERE id = ?", repository_id)
+    return StoredRepository(repository_id, RepositoryName(name))
+
+
+def get_or_create_repository(ctx: ApplyContext, name: RepositoryName) -> int:
+    """Return the id of a repository, creating the repository if it does not exist."""
+    repository_id = find_repository(ctx, name)
+    if repository_id is not None:
+        return repository_id
+
+    ctx.catalog_mod_index = ctx.index
+    query = (
+        "INSERT INTO repositories (name, mod_index, tags_mod_index, created_ms, updated_ms) VALUES (?1, ?2, ?2, ?3, ?3)"
+    )
+    repository_id = ctx.insert(query, name.value, ctx.index, ctx.proposed_ms)
+    for quota in ctx.rules().quotas.of(name.value):
+        add_to_quota(ctx, repository_id, quota)
+
+    project = project_of(name.value)
+    _start_counting(ctx, project)
+    add_to_quota(ctx, repository_id, repositories_of(project))
+    return repository_id
+
+
+def add_to_quota(ctx: ApplyContext, repository: int, quota: str) -> None:
+    """Make a repository part of a quota, and count it and its metadata. The caller counts any content and tags."""
+    ctx.write("INSERT INTO quota_repositories SELECT ?, id FROM quotas WHERE name = ?", repository, quota)
+    query = "SELECT manifests + pending_blobs > 0, metadata_bytes FROM repositories WHERE id = ?"
+    is_used, metadata_bytes = ctx.row(query, repository)
+
+    query = (
+        "UPDATE quotas SET used_repositories = used_repositories + ?, metadata_bytes = metadata_bytes + ?"
+        " WHERE name = ?"
+    )
+    ctx.write(query, is_used, metadata_bytes, quota)
+
+
+def _start_counting(ctx: ApplyContext, project: str) -> None:
+    """Create the row of `quotas` that counts a project, unless it exists."""
+    name = repositories_of(project)
+    if ctx.row("SELECT 1 FROM quotas WHERE name = ?", name):
+        return
+    creator = creator_of_new_project(ctx.connection, ctx.project_limits(), project, ctx.actor.name)
+    if creator:
+        ctx.write("INSERT OR IGNORE INTO quotas (name) VALUES (?)", creator)
+    ctx.write("INSERT INTO quotas (name, creator_quota) VALUES (?, ?)", name, creator)
+
+
+def find_content(ctx: ApplyContext, digest: Digest) -> StoredContent | None:
+    """Return the id and size of a stored manifest's content, or None if it is not stored."""
+    row = ctx.row("SELECT id, size_bytes FROM contents WHERE digest = ?", digest.packed)
+    return StoredContent(*row) if row else None

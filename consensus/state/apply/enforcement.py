@@ -1,0 +1,91 @@
+"""The check that a command breaks no rule. The log orders all commands, so the rules hold when regions race.
+
+A command that adds content or changes tags runs in a savepoint. `tags.write_tag` raises `TagRuleBroken` for a
+forbidden change, and the usage of quotas is compared when the command has finished. In both cases its writes are
+rolled back. A command is thus judged by its net effect, and one that lowers the usage is never refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from consensus.model.project_limits import ProjectLimits, QuotaLimits
+from consensus.model.projects import project_of
+from consensus.model.rules import Violation
+from consensus.state.apply import blobs
+from consensus.state.apply.context import ApplyContext
+from consensus.state.apply.intents import residency_violation
+from consensus.state.apply.tags import TagRuleBroken
+from consensus.state.commands.base import Command, CommandResult, Limit, ResultReason
+from consensus.state.commands.blobs import RecordBlobs
+from consensus.state.commands.intents import RecordPendingBlob
+from consensus.state.read.rules import quotas
+from consensus.state.read.rules.limits import LimitSource, project_exists
+
+
+def apply_within_rules(
+    ctx: ApplyContext, handler: Callable[[ApplyContext, Any], CommandResult], command: Command
+) -> CommandResult:
+    """Run a command's handler, and undo its changes if they break a rule."""
+    if not command.limits & (Limit.QUOTAS | Limit.TAG_RULES):
+        return handler(ctx, command)
+
+    rules = ctx.rules()
+    targets = sorted(map(str, command.charged_repositories())) if Limit.QUOTAS in command.limits else []
+    if not rules and not targets:
+        return handler(ctx, command)
+
+    source = LimitSource(ctx.connection, ctx.project_limits(), ctx.actor.name)
+    limits: list[tuple[str, QuotaLimits]] = []  # Two repositories of one project can have different limits.
+    for repository in targets:
+        limits += source.of(repository, rules.quotas.of(repository)).items()
+    limits = list(dict.fromkeys(limits))
+
+    before = {name: quotas.usage(ctx.connection, name) for name, _ in limits}
+    saved = ctx.last_event, ctx.catalog_mod_index
+    ctx.write("SAVEPOINT command")
+    ctx.enforces_tag_rules = True
+    try:
+        result = handler(ctx, command)
+        violation = _missing_project(ctx, source.projects, targets) or _first_excess(ctx, limits, before)
+        if isinstance(command, RecordPendingBlob):
+            violation = violation or residency_violation(ctx, command)
+    except TagRuleBroken as error:
+        violation = error.violation
+
+    ctx.enforces_tag_rules = False
+    if violation:
+        ctx.write("ROLLBACK TO command")
+        ctx.last_event, ctx.catalog_mod_index = saved
+        result = refusal(ctx, violation)
+        refused = command.ordinary_command() if isinstance(command, RecordPendingBlob) else command
+        if isinstance(refused, RecordBlobs):
+            blobs.record_refused_blobs(ctx, refused, list(before))
+    ctx.write("RELEASE command")
+    return result
+
+
+def refusal(ctx: ApplyContext, violation: Violation) -> CommandResult:
+    """Return the result of a command that breaks a rule."""
+    return replace(ctx.rejected(ResultReason.RULE_VIOLATED, mod_index=ctx.index), violation=violation)
+
+
+def _first_excess(
+    ctx: ApplyContext, limits: list[tuple[str, QuotaLimits]], before: dict[str, quotas.Usage]
+) -> Violation | None:
+    for name, quota in limits:
+        after = quotas.usage(ctx.connection, name)
+        if violation := quotas.excess(name, quota, before[name], after):
+            return violation
+    return None
+
+
+def _missing_project(ctx: ApplyContext, projects: ProjectLimits, targets: list[str]) -> Violation | None:
+    for repository in targets:
+        project = project_of(repository)
+        if projects.requires_project(repository) and not project_exists(ctx.connection, project):
+            return Violation("project", project, repository)
+    return None

@@ -1,0 +1,67 @@
+"""Appends events (see `consensus.state.read.events`), and counts them for each share."""
+
+from __future__ import annotations
+
+from consensus.model.names import Digest
+from consensus.state.apply.context import ApplyContext, LastEvent
+from consensus.state.commands.usage import DAY_MS
+from consensus.state.read.events import EVENT_COLUMNS, EventType, chain_hash
+
+_MAX_ADJUSTMENT_MS = 60_000  # See `event_time`. The state depends on this value, so it must never change.
+_INSERT = f"INSERT INTO events ({EVENT_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+_ADD_TO_COUNT = (
+    "INSERT INTO event_counts VALUES (?1, ?2, ?3, ?4)"
+    " ON CONFLICT DO UPDATE SET events = events + ?3, last_ms = max(last_ms, ?4)"
+)
+_FIRST_EVENT_TIME = "SELECT time_ms FROM events ORDER BY cursor LIMIT 1"
+
+
+def event_time(ctx: ApplyContext) -> int:
+    """Return the time of the changes that the current command makes, in Unix milliseconds.
+
+    This is the proposer's `clock.cluster_ms`, moved up to the previous event if that is slightly later. Times therefore
+    decrease only if the majority's clocks are set back, and the correction of a fast clock then takes effect at once.
+    """
+    previous_ms = last_event(ctx).time_ms
+    return previous_ms if 0 < previous_ms - ctx.proposed_ms <= _MAX_ADJUSTMENT_MS else ctx.proposed_ms
+
+
+def record(
+    ctx: ApplyContext,
+    event_type: EventType,
+    repository: object = "",
+    *,
+    tag: str = "",
+    digest: Digest | None = None,
+    previous: Digest | None = None,
+    resource: str = "",
+    detail: str = "",
+) -> None:
+    """Append an event for a change that the current command has made."""
+    last_cursor, _, last_hash = last_event(ctx)
+    cursor = last_cursor + 1
+    time_ms = event_time(ctx)
+    head = (cursor, ctx.index, time_ms, event_type.value, ctx.actor.name, ctx.actor.address, ctx.region)
+    head_fields = (*head, str(repository), tag)
+    event_hash = chain_hash(last_hash, (*head_fields, digest or "", previous or "", resource, detail))
+    packed = (digest.packed if digest else b"", previous.packed if previous else b"")
+    ctx.write(_INSERT, *head_fields, *packed, resource, detail, event_hash)
+    ctx.last_event = LastEvent(cursor, time_ms, event_hash)
+
+
+def last_event(ctx: ApplyContext) -> LastEvent:
+    """Return the cursor, the time and the hash of the newest event."""
+    if ctx.last_event is None:
+        ctx.last_event = LastEvent(*ctx.row("SELECT cursor, time_ms, hash FROM events ORDER BY cursor DESC LIMIT 1"))
+    return ctx.last_event
+
+
+def add_events(ctx: ApplyContext, count: int) -> None:
+    """Count events for the share of the current command."""
+    ctx.write(_ADD_TO_COUNT, ctx.proposed_ms // DAY_MS, ctx.actor.share, count, ctx.proposed_ms)
+
+
+def forget_trimmed(ctx: ApplyContext) -> None:
+    """Delete the counts of the days whose events have all been trimmed."""
+    (first_ms,) = ctx.row(_FIRST_EVENT_TIME)
+    ctx.write("DELETE FROM event_counts WHERE day < ?", first_ms // DAY_MS)

@@ -1,0 +1,434 @@
+"""The command handlers that roll tags back, and that limit how much history the state keeps.
+
+A deleted manifest is invisible, but its content and its references to blobs are kept until `ExpireManifests` removes
+them. Until then garbage collection keeps its blobs, and `MoveTags` can restore it.
+
+A restore brings back the descendants and attachments of a manifest too, which can be any number. If they exceed one
+batch, the command restores only a batch of them, and its proposer repeats it. The command's own tags change last.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import msgpack
+from msgspec.structs import replace
+
+from consensus.model.history import HISTORY_POLICY_KIND
+from consensus.model.manifest import MAX_INTEGER, ManifestFacts
+from consensus.model.names import Digest, RepositoryName, Tag
+from consensus.model.rules import attachment_subject
+from consensus.model.shares import is_limited
+from consensus.state.apply import events, gc, manifests, removal, resources, tags
+from consensus.state.apply.context import ApplyContext, StoredRepository, find_repository, repository_by_id
+from consensus.state.commands.base import CommandResult, ResultReason
+from consensus.state.commands.events import SaveCursor, TrimEvents
+from consensus.state.commands.images import RemovalStep, RestoreImages
+from consensus.state.commands.manifests import ExpireManifests, MoveTags
+from consensus.state.read import reachability
+from consensus.state.read.events import EventType
+from consensus.state.read.rows import IN_CHUNK_SIZE, select_in
+
+EXPIRE_BATCH_SIZE = 100
+MAX_EXPIRED_ROWS = 50_000  # A batch ends once it has deleted this many rows.
+MAX_TREE_MANIFESTS = 100_000  # A manifest with more descendants than this cannot be the target of a rollback.
+EXPIRE_TAGS_BATCH_SIZE = 2000
+
+# The unit of these costs is one reference to a blob or a manifest. The largest index has about 45,000 references.
+RESTORE_BATCH_COST = 5000
+MAX_READ_COST = 200_000
+_WRITE_COST = 20  # Of a manifest or an attachment.
+_LOOKUP_COST = 3
+
+_TAKE_REMOVED_TAG = "DELETE FROM removed_tags WHERE repository = ? AND name = ? AND digest = ? RETURNING time_ms"
+_RESTORE_TAG_ORDER = (
+    "UPDATE tags SET set_index = r.set_index, source_ms = r.source_ms FROM removed_tags r"
+    " WHERE r.repository = ?1 AND r.name = ?2 AND r.digest = ?3 AND tags.repository = ?1 AND tags.name = ?2"
+)
+_EXPIRE_REMOVED_TAGS = (
+    "DELETE FROM removed_tags WHERE (repository, name) IN (SELECT repository, name FROM removed_tags"
+    " WHERE removed_ms <= ? ORDER BY removed_ms, repository, name LIMIT ?)"
+)
+_EXPIRE_DELETIONS = (
+    "DELETE FROM repository_deletions WHERE id IN"
+    " (SELECT id FROM repository_deletions WHERE time_ms <= ? ORDER BY time_ms, id LIMIT ?)"
+)
+_ATTACHMENTS = "SELECT tag, digest FROM deleted_attachments WHERE content = ? AND repository = ? ORDER BY tag, digest"
+_FIRST_ATTACHMENTS = f"{_ATTACHMENTS} LIMIT ?"
+_FORGET_ATTACHMENT = "DELETE FROM deleted_attachments WHERE content = ? AND repository = ? AND tag = ? AND digest = ?"
+_LIVE_LEAVES = (
+    "SELECT c.digest FROM contents c CROSS JOIN manifests m ON m.content = c.id AND m.repository = ?1 WHERE NOT EXISTS"
+    " (SELECT 1 FROM manifest_children k WHERE k.content = c.id AND k.repository = ?1) AND c.digest IN"
+)
+_DELETED = (
+    "SELECT id, media_type, artifact_type, subject, annotations, children FROM contents"
+    " CROSS JOIN deleted_manifests ON content = id AND repository = ? WHERE digest = ?"
+)
+_DELETED_BLOBS = (
+    "SELECT d.blob, b.digest, EXISTS (SELECT 1 FROM links l WHERE l.repository = d.repository AND l.blob = d.blob)"
+    " FROM deleted_manifest_blobs d CROSS JOIN blobs b ON b.id = d.blob WHERE d.content = ? AND d.repository = ?"
+    " ORDER BY d.blob"
+)
+
+
+class RestorePlan(NamedTuple):
+    """The deleted manifests to restore for an image, children first, or the digest that makes this impossible.
+
+    `examined` is the number of references to manifests that were read.
+    """
+
+    restores: list[manifests.ManifestRows]
+    missing: Digest | None = None
+    examined: int = 0
+
+
+class _Attachment(NamedTuple):
+    """A row of `deleted_attachments`. `subject` is the id of the subject's content."""
+
+    repository: int
+    subject: int
+    step: RemovalStep
+
+
+class _Image(NamedTuple):
+    repository: int
+    digest: Digest
+
+
+@dataclass
+class RestoreBudget:
+    """The cost that all plans of a command may still spend on reads, and the cost of writes at which a plan ends."""
+
+    reads: int = MAX_INTEGER
+    writes: int = MAX_INTEGER
+
+
+def plan_restore(
+    connection: sqlite3.Connection,
+    repository: int,
+    digest: Digest,
+    visited: set[tuple[int, Digest]],
+    *,
+    sparse: bool,
+    budget: RestoreBudget | None = None,
+) -> RestorePlan:
+    """Find out what is needed to make a manifest and all of its descendants pullable. This changes nothing.
+
+    Manifests in `visited` are skipped, and the others are added to it if the plan succeeds. The plans of one rollback
+    share this set, so that each manifest is examined once. A plan fails if it exceeds the reads of `budget`, and has
+    only the first manifests if it reaches the writes.
+    """
+    budget = budget or RestoreBudget()
+    restores: list[manifests.ManifestRows] = []
+    seen: set[tuple[int, Digest]] = set()
+    stack: list[Digest | manifests.ManifestRows] = [digest]
+    examined = 0
+    cost = 0
+    while stack and cost < budget.writes:
+        manifest = stack.pop()
+        examined += 1
+        if not isinstance(manifest, Digest):  # Its children have been handled.
+            restores.append(manifest)
+            cost += _write_cost(manifest)
+            continue
+
+        key = (repository, manifest)
+        if key in visited or key in seen:
+            continue
+        seen.add(key)
+        budget.reads -= _LOOKUP_COST
+        if len(seen) > MAX_TREE_MANIFESTS or budget.reads < 0:
+            return RestorePlan([], manifest, examined + len(stack))
+
+        live_content = manifests.find_live_content(connection, repository, manifest)
+        if live_content is not None:
+            children = reachability.children_of(connection, repository, live_content)
+            budget.reads -= len(children)
+            stack += _without_live_leaves(connection, repository, children)
+            continue
+
+        deleted = _find_deleted(connection, repository, manifest, budget)
+        if isinstance(deleted, manifests.ManifestRows):
+            children = list(deleted.facts.manifests)
+            stack.append(deleted)
+            stack += _without_live_leaves(connection, repository, children)
+        elif manifest == digest or not sparse:
+            return RestorePlan([], deleted, examined + len(stack))
+        else:  # A sparse index can do without this child, but a tag that points at it cannot.
+            seen.remove(key)
+
+    visited |= seen
+    return RestorePlan(restores, examined=examined)
+
+
+def _without_live_leaves(connection: sqlite3.Connection, repository: int, children: list[Digest]) -> list[Digest]:
+    """Drop the children of a large index that need no work. This is much faster than a lookup for each of them."""
+    if len(children) < IN_CHUNK_SIZE:
+        return children
+    remaining = {child.packed: child for child in children}
+    for (packed,) in select_in(connection, _LIVE_LEAVES, (repository,), list(remaining)):
+        del remaining[packed]
+    return list(remaining.values())
+
+
+def _write_cost(write: manifests.ManifestRows | _Attachment) -> int:
+    if isinstance(write, _Attachment):
+        return _WRITE_COST
+    return _WRITE_COST + len(write.blobs) + len(write.facts.manifests)
+
+
+def _needed_writes(
+    ctx: ApplyContext, images: Sequence[_Image], budget: RestoreBudget, *, sparse: bool
+) -> Iterator[manifests.ManifestRows | _Attachment]:
+    """Yield the writes that restore some images. They are valid only until their cost reaches `budget.writes`.
+
+    A manifest follows its children. It also follows its attachments, because restoring it drops the list of them.
+    """
+    visited: set[tuple[int, Digest]] = set()
+    planned = set[_Image]()
+    expanded = set[tuple[int, int]]()
+    stack: list[_Image | manifests.ManifestRows | _Attachment] = [*reversed(images)]
+    while stack and budget.reads >= 0:
+        item = stack.pop()
+        if isinstance(item, _Image):
+            if item not in planned:
+                planned.add(item)
+                plan = plan_restore(ctx.connection, *item, visited, sparse=sparse, budget=budget)
+                stack += reversed(plan.restores)
+        elif isinstance(item, _Attachment) or (item.content, item.repository) in expanded:
+            yield item
+        else:
+            expanded.add((item.content, item.repository))
+            stack.append(item)
+            limit = budget.writes // _WRITE_COST + 1
+            for tag, packed in ctx.rows(_FIRST_ATTACHMENTS, item.content, item.repository, limit):
+                budget.reads -= _LOOKUP_COST
+                step = RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed))
+                stack += [_Attachment(item.repository, item.content, step), _Image(item.repository, step.digest)]
+
+
+def _restore_batch_if_large(
+    ctx: ApplyContext, command: MoveTags | RestoreImages, images: Sequence[_Image]
+) -> CommandResult | None:
+    """Return None if one command can restore the images. Otherwise restore one batch, and return the result.
+
+    Its reason is UNFINISHED, or TOO_MANY_REFERENCES if nothing to restore was found within MAX_READ_COST.
+    """
+    budget = RestoreBudget(MAX_READ_COST, RESTORE_BATCH_COST)
+    batch = []
+    cost = 0
+    for write in _needed_writes(ctx, images, budget, sparse=command.sparse):
+        batch.append(write)
+        cost += _write_cost(write)
+        if cost >= budget.writes:
+            break
+
+    if cost < budget.writes and budget.reads >= 0:
+        return None
+    if not batch:
+        return ctx.rejected(ResultReason.TOO_MANY_REFERENCES, mod_index=ctx.index)
+
+    _restore_manifests(ctx, [write for write in batch if isinstance(write, manifests.ManifestRows)], command.reason)
+    _finish_attachments(ctx, command, [write for write in batch if isinstance(write, _Attachment)])
+    return replace(ctx.done(ctx.index), reason=ResultReason.UNFINISHED)
+
+
+def _finish_attachments(ctx: ApplyContext, command: MoveTags | RestoreImages, attachments: list[_Attachment]) -> None:
+    """Remove attachments from their subjects' lists, and restore the tags of those that are pullable."""
+    # A change to one of its own tags would make the repeated command a conflict.
+    own_tags = {(move.repository, move.tag) for move in command.moves} if isinstance(command, MoveTags) else set()
+    budget = RestoreBudget(reads=MAX_READ_COST)
+    for repository, subject, step in attachments:
+        ctx.write(_FORGET_ATTACHMENT, subject, repository, step.tag.value if step.tag else "", step.digest.packed)
+        named = repository_by_id(ctx, repository)
+        if step.tag is None or (named.name, step.tag) in own_tags:
+            continue
+
+        plan = plan_restore(ctx.connection, repository, step.digest, set(), sparse=command.sparse, budget=budget)
+        if not plan.missing and not plan.restores:
+            (tag,) = tags.find_tags(ctx, repository, [step.tag])
+            _restore_tag(ctx, named, tag, tag.digest or step.digest, command.reason, is_exempt=True)
+
+
+def move_tags(ctx: ApplyContext, command: MoveTags) -> CommandResult:
+    """Move all of the tags or none of them. An administrator's rollback always takes one command."""
+    if len({(move.repository, move.tag) for move in command.moves}) < len(command.moves):
+        return ctx.rejected(ResultReason.MALFORMED, mod_index=0)
+
+    checked: list[tuple[int, tags.TagRow, Digest | None]] = []
+    visited: set[tuple[int, Digest]] = set()
+    restores: list[manifests.ManifestRows] = []
+    for move in command.moves:
+        repository = find_repository(ctx, move.repository)
+        if repository is None:
+            return ctx.not_found(ResultReason.REPOSITORY_UNKNOWN, mod_index=0)
+        (tag,) = tags.find_tags(ctx, repository, [move.tag])
+        if tag.digest != move.current:
+            return ctx.conflict(ctx.index, (tag.digest,) if tag.digest else ())
+        checked.append((repository, tag, move.target))
+
+    images = [_Image(repository, target) for repository, _, target in checked if target]
+    if is_limited(ctx.actor.share):
+        batch_result = _restore_batch_if_large(ctx, command, images)
+        if batch_result:
+            return batch_result
+
+    for image in images:
+        plan = plan_restore(ctx.connection, *image, visited, sparse=command.sparse)
+        if plan.missing:
+            return ctx.not_found(ResultReason.MANIFEST_UNKNOWN, [plan.missing], mod_index=ctx.index)
+        restores += plan.restores
+
+    attachments = _restore_manifests(ctx, restores, command.reason)
+    for move, (repository, tag, target) in zip(command.moves, checked, strict=True):
+        _restore_tag(ctx, StoredRepository(repository, move.repository), tag, target, command.reason)
+    _restore_steps(ctx, attachments, command.reason, sparse=command.sparse)
+    return ctx.done(ctx.index)
+
+
+def restore_images(ctx: ApplyContext, command: RestoreImages) -> CommandResult:
+    """Restore the listed manifests that have not expired, and the listed tags that do not exist."""
+    if repository := find_repository(ctx, command.repository):
+        steps = [step for step in command.steps if not _is_refused_attachment(ctx, command.repository, step)]
+        images = [_Image(repository, step.digest) for step in steps]
+        if result := _restore_batch_if_large(ctx, command, images):
+            return result
+        _restore_steps(ctx, [(repository, step) for step in steps], command.reason, sparse=command.sparse)
+    return ctx.done(ctx.index)
+
+
+def _is_refused_attachment(ctx: ApplyContext, repository: RepositoryName, step: RemovalStep) -> bool:
+    """Return whether a rule refuses the tag of an attachment. It then comes back only together with its subject."""
+    if step.tag is None or attachment_subject(step.tag.value) is None:
+        return False
+    return tags.check_tag(ctx, repository.value, step.tag.value, "create", step.digest) is not None
+
+
+def _restore_steps(ctx: ApplyContext, steps: list[tuple[int, RemovalStep]], reason: str, *, sparse: bool) -> None:
+    """Undo each removal that can be undone. `steps` is extended by the attachments of the restored manifests.
+
+    Steps that fail can all examine the same large tree, so the remaining steps are skipped once they reach a limit.
+    """
+    visited: set[tuple[int, Digest]] = set()
+    failed: set[tuple[int, Digest]] = set()
+    remaining = MAX_TREE_MANIFESTS
+    for repository, step in steps:
+        if remaining <= 0 or (repository, step.digest) in failed:
+            continue
+        existing = tags.find_tags(ctx, repository, [step.tag] if step.tag else [])
+        plan = plan_restore(ctx.connection, repository, step.digest, visited, sparse=sparse)
+        if plan.missing:
+            failed.add((repository, step.digest))
+            remaining -= plan.examined
+        else:
+            steps += _restore_manifests(ctx, plan.restores, reason)  # noqa: B909
+            for tag in existing:
+                # An image comes back with all of its attachments, even if a naming rule would refuse new ones.
+                is_attachment = attachment_subject(tag.name) is not None
+                named = repository_by_id(ctx, repository)
+                _restore_tag(ctx, named, tag, tag.digest or step.digest, reason, is_exempt=is_attachment)
+
+
+def _restore_tag(
+    ctx: ApplyContext,
+    repository: StoredRepository,
+    tag: tags.TagRow,
+    target: Digest | None,
+    reason: str,
+    *,
+    is_exempt: bool = False,
+) -> None:
+    """Write a tag. If it was deleted, it gets its age and order back, or it would displace newer tags."""
+    tags.write_tag(ctx, repository, tag, target, reason, is_exempt=is_exempt)
+    if target and not tag.digest:
+        ctx.write(_RESTORE_TAG_ORDER, repository.id, tag.name, target.packed)
+        for (time_ms,) in ctx.rows(_TAKE_REMOVED_TAG, repository.id, tag.name, target.packed):
+            # Among tags with the same time, the one that was written last would otherwise count as the newest.
+            query = "UPDATE tags SET time_ms = max(? - 1, 0) WHERE repository = ? AND name = ?"
+            ctx.write(query, time_ms, repository.id, tag.name)
+
+
+def _restore_manifests(
+    ctx: ApplyContext, restores: list[manifests.ManifestRows], reason: str
+) -> list[tuple[int, RemovalStep]]:
+    """Restore deleted manifests, and return the attachments that were removed with them, by repository id."""
+    attachments = []
+    for rows in restores:
+        attachments += [
+            (rows.repository, RemovalStep(Tag(tag) if tag else None, Digest.from_bytes(packed)))
+            for tag, packed in ctx.rows(_ATTACHMENTS, rows.content, rows.repository)
+        ]
+        manifests.restore_manifest(ctx, rows)
+        name = repository_by_id(ctx, rows.repository).name
+        events.record(ctx, EventType.MANIFEST_RESTORED, name, digest=rows.digest, detail=reason)
+    return attachments
+
+
+def expire_manifests(ctx: ApplyContext, command: ExpireManifests) -> CommandResult:
+    """Remove a batch of the oldest deleted manifests, which releases their blobs for garbage collection."""
+    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+        return resources.conflict(ctx)
+
+    query = (
+        "SELECT content, repository FROM deleted_manifests WHERE time_ms <= ? ORDER BY time_ms, content, repository"
+        " LIMIT ?"
+    )
+    ctx.write(_EXPIRE_REMOVED_TAGS, command.before_ms, EXPIRE_TAGS_BATCH_SIZE)
+    ctx.write(_EXPIRE_DELETIONS, command.before_ms, EXPIRE_BATCH_SIZE)
+    gc.forget_unlinked(ctx, command.before_ms)
+    changes_before = ctx.connection.total_changes
+    attachments = 0
+    for content, repository in ctx.rows(query, command.before_ms, EXPIRE_BATCH_SIZE):
+        if ctx.connection.total_changes - changes_before >= MAX_EXPIRED_ROWS:
+            break
+        attachments += removal.remove_attachments(ctx, repository, content)
+        manifests.expire_deleted(ctx, repository, content)
+        if attachments >= removal.MAX_EXPIRED_ATTACHMENTS:
+            break
+    return ctx.done(ctx.index)
+
+
+def trim_events(ctx: ApplyContext, command: TrimEvents) -> CommandResult:
+    """Remove the oldest events. The last of them stays in the table as the anchor of the hash chain."""
+    if resources.kind_mod_index(ctx, HISTORY_POLICY_KIND) != command.policy_version:
+        return resources.conflict(ctx)
+    ctx.write("DELETE FROM events WHERE cursor < min(?, (SELECT max(cursor) FROM events))", command.upto)
+    events.forget_trimmed(ctx)
+    return ctx.done(ctx.index)
+
+
+def save_cursor(ctx: ApplyContext, command: SaveCursor) -> CommandResult:
+    """Advance a controller's cursor."""
+    query = "INSERT INTO cursors VALUES (?, ?) ON CONFLICT DO UPDATE SET cursor = max(cursor, excluded.cursor)"
+    ctx.write(query, command.controller, command.cursor)
+    return ctx.done(0)
+
+
+def _find_deleted(
+    connection: sqlite3.Connection, repository: int, digest: Digest, budget: RestoreBudget
+) -> manifests.ManifestRows | Digest:
+    """Return what is needed to restore a deleted manifest, or else the digest of the manifest or blob that is gone."""
+    row = connection.execute(_DELETED, (repository, digest.packed)).fetchone()
+    if row is None:
+        return digest
+
+    content, media_type, artifact_type, subject, annotations, children = row
+    blobs = connection.execute(_DELETED_BLOBS, (content, repository)).fetchall()
+    packed_children = msgpack.unpackb(children)
+    budget.reads -= _WRITE_COST + len(blobs) + len(packed_children)
+    for _, packed, is_linked in blobs:
+        if not is_linked:
+            return Digest.from_bytes(packed)
+
+    facts = ManifestFacts(
+        media_type=media_type,
+        artifact_type=artifact_type,
+        subject=Digest.from_bytes(subject) if subject else None,
+        blobs=(),
+        manifests=tuple(map(Digest.from_bytes, packed_children)),
+        annotations=msgpack.unpackb(annotations, use_list=False) if annotations else (),
+    )
+    return manifests.ManifestRows(repository, content, digest, facts, [blob for blob, *_ in blobs])

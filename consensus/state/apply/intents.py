@@ -1,0 +1,76 @@
+"""The command handlers for write intents."""
+
+from __future__ import annotations
+
+import msgspec
+
+from consensus.model import globs
+from consensus.model.policy import RESIDENCY_KIND, ResidencyRule
+from consensus.model.residency import NONE_DENIED, DeniedRegions
+from consensus.model.rules import Violation
+from consensus.state.apply import blobs
+from consensus.state.apply.context import ApplyContext
+from consensus.state.commands.base import CommandResult, ResultReason
+from consensus.state.commands.blobs import MountBlob
+from consensus.state.commands.intents import EndIntents, OpenIntent, RecordPendingBlob
+from consensus.state.read import cluster
+from consensus.state.read.intents import is_superseded
+from consensus.state.read.rows import ResourceRows
+
+
+def open_intent(ctx: ApplyContext, command: OpenIntent) -> CommandResult:
+    """Open an intent, unless its member has been removed or is leaving."""
+    membership = cluster.stored_membership(ctx.connection)
+    member = membership.get(command.member) if membership else None
+    if member is None or member.leaving:
+        return ctx.done(ctx.index)
+
+    row = (command.intent, command.repository.value, command.member, command.store, ctx.index)
+    is_new = ctx.write("INSERT OR IGNORE INTO write_intents VALUES (?, ?, ?, ?, ?)", *row) > 0
+    return ctx.done(ctx.index, created=is_new)
+
+
+def end_intents(ctx: ApplyContext, command: EndIntents) -> CommandResult:
+    """End those of the intents that are open."""
+    ctx.write_in("DELETE FROM write_intents WHERE id IN", (), command.intents)
+    return ctx.done(ctx.index)
+
+
+def record_pending_blob(ctx: ApplyContext, command: RecordPendingBlob) -> CommandResult:
+    """Link the blob to its repository, unless the record has been superseded."""
+    if is_superseded(ctx.rows, command):
+        return ctx.rejected(ResultReason.SUPERSEDED, mod_index=ctx.index)
+
+    change = command.ordinary_command()
+    if isinstance(change, MountBlob):
+        return blobs.mount_blob(ctx, change)
+    return blobs.record_blobs(ctx, change)
+
+
+def residency_violation(ctx: ApplyContext, command: RecordPendingBlob) -> Violation | None:
+    """Return the residency rule that forbids a pending record. It can be newer than the member's own check.
+
+    An upload must not be in a region that is denied to its repository. A mount must not let a blob into a region that
+    is denied to its source.
+    """
+    rules = ctx.compiled((RESIDENCY_KIND,), _residency_rules)
+    target = command.repository.value
+    target_rules = _denied_by_rule(rules, target)
+    if command.source is None:
+        violated = [name for name, denied in target_rules.items() if ctx.region in denied]
+    else:
+        denied_to_target = NONE_DENIED
+        for denied in target_rules.values():
+            denied_to_target |= denied
+        source_rules = _denied_by_rule(rules, command.source.value)
+        violated = [name for name, denied in source_rules.items() if denied - denied_to_target]
+    return Violation("residency", violated[0], target) if violated else None
+
+
+def _denied_by_rule(rules: dict[str, ResidencyRule], repository: str) -> dict[str, DeniedRegions]:
+    """Return the regions that each matching rule denies to a repository."""
+    return {name: rule.denied for name, rule in rules.items() if globs.matches(rule.repositories, repository)}
+
+
+def _residency_rules(rows: ResourceRows) -> dict[str, ResidencyRule]:
+    return {name: msgspec.json.decode(spec, type=ResidencyRule) for _, name, spec in sorted(rows)}

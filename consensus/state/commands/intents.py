@@ -1,0 +1,63 @@
+"""The commands that open and end write intents, and that record the blobs which were acknowledged under one."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from consensus.model.names import RepositoryName
+from consensus.state.commands.base import CHEAP, COSTLY, Command, Index, Label, Limit, Store
+from consensus.state.commands.blobs import BlobDescriptor, MountBlob, RecordBlobs
+
+MAX_ENDED_INTENTS = 500  # Per command.
+
+IntentId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
+
+
+class OpenIntent(Command, frozen=True):
+    """A command that opens an intent of `member`, whose blobs are in `store`. The member chooses a random id.
+
+    It does nothing if the member does not belong to the cluster, or is leaving it.
+    """
+
+    cost = CHEAP
+    limits = Limit.NONE
+
+    intent: IntentId
+    repository: RepositoryName
+    member: Label
+    store: Store
+
+
+class EndIntents(Command, frozen=True):
+    """A command that ends intents. Their member has recorded every blob that it acknowledged under them."""
+
+    cost = COSTLY
+    limits = Limit.NONE
+
+    intents: Annotated[tuple[IntentId, ...], Meta(max_length=MAX_ENDED_INTENTS)]
+
+
+class RecordPendingBlob(Command, frozen=True):
+    """A command that records an upload to `store`, or a mount from `source`, that has already been acknowledged.
+
+    The member had applied the log up to `after_index` when it accepted the blob. The command is SUPERSEDED if the blob
+    has been deleted from the repository since then, or if the intent has ended. It is therefore safe to repeat.
+    """
+
+    cost = CHEAP
+    limits = Limit.QUOTAS
+
+    intent: IntentId
+    after_index: Index
+    repository: RepositoryName
+    store: Store
+    blob: BlobDescriptor
+    source: RepositoryName | None = None
+
+    def ordinary_command(self) -> RecordBlobs | MountBlob:
+        """Return the command that makes the same change without an intent."""
+        if self.source:
+            return MountBlob(self.repository, self.blob.digest, self.source)
+        return RecordBlobs(self.repository, self.store, (self.blob,))

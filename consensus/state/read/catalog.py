@@ -1,0 +1,153 @@
+"""Paginated listings of repositories, tags and manifests with their sizes and times. Digests are packed."""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import NamedTuple
+
+from consensus.state.read.view import ReadTxn
+
+MAX_LISTED_TAGS = 20
+
+_REPOSITORIES = (
+    "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories WHERE name > ?"
+    " AND manifests > 0 ORDER BY name LIMIT ?"
+)
+TAG_SET_INDEX = "coalesce(t.set_index, t.mod_index)"  # The log index at which the row `t` of `tags` was set.
+_TAGS = (
+    f"SELECT t.name, c.digest, m.media_type, m.image_bytes, t.time_ms, t.actor, {TAG_SET_INDEX}, t.source_ms"  # noqa: S608
+    " FROM tags t"
+    " CROSS JOIN manifests m ON m.content = t.content AND m.repository = t.repository"
+    " CROSS JOIN contents c ON c.id = t.content WHERE t.repository = ? AND t.name > ? ORDER BY t.name LIMIT ?"
+)
+# The scanner stores only SBOMs, and their images are listed.
+_SCANNER = "system:scanner"
+_ADDED_LIVE = (
+    "SELECT r.name, m.content, c.digest FROM repositories r CROSS JOIN manifests m ON m.repository = r.id"
+    " CROSS JOIN contents c ON c.id = m.content WHERE r.name >= ?1 AND r.name < ?3 AND m.actor <> ?6"
+    " AND m.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, m.mod_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
+)
+_ADDED_DELETED = (
+    "SELECT r.name, d.content, c.digest FROM repositories r CROSS JOIN deleted_manifests d ON d.repository = r.id"
+    " CROSS JOIN contents c ON c.id = d.content WHERE r.name >= ?1 AND r.name < ?3 AND d.actor <> ?6"
+    " AND d.content > iif(r.name = ?1, ?2, 0) AND max(r.mod_index, d.written_index) > ?4 ORDER BY 1, 2 LIMIT ?5"
+)
+_MANIFESTS = (
+    "SELECT m.content, c.digest, m.media_type, m.artifact_type, m.subject, m.image_bytes, m.time_ms, m.actor,"
+    " (SELECT group_concat(name, ' ') FROM (SELECT name FROM tags t INDEXED BY tags_by_content"
+    " WHERE t.repository = ?1 AND t.content = m.content LIMIT ?4))"
+    " FROM manifests m INDEXED BY manifests_by_repository CROSS JOIN contents c ON c.id = m.content"
+    " WHERE m.repository = ?1 AND m.content > ?2 ORDER BY m.content LIMIT ?3"
+)
+
+
+class ListedRepository(NamedTuple):
+    """A repository with its counts of tags and manifests, and the total size of its blobs."""
+
+    name: str
+    tags: int
+    manifests: int
+    size_bytes: int
+    created_ms: int
+    updated_ms: int
+
+
+class ListedTag(NamedTuple):
+    """A tag, the manifest that it points to, and the time and actor of its last change. See also `TagAge`."""
+
+    name: str
+    digest: bytes
+    media_type: str
+    image_bytes: int
+    time_ms: int
+    actor: str
+    set_index: int
+    source_ms: int | None
+
+
+class AddedManifest(NamedTuple):
+    """A manifest of a project, with its packed digest."""
+
+    repository: str
+    position: int
+    digest: bytes
+
+
+class ListedManifest(NamedTuple):
+    """A manifest. `content` is its position in the listing, and `tags` has some of its tags, separated by spaces."""
+
+    content: int
+    digest: bytes
+    media_type: str
+    artifact_type: str | None
+    subject: bytes | None
+    image_bytes: int
+    time_ms: int
+    actor: str
+    tags: str | None
+
+
+def repositories(txn: ReadTxn, after: str, limit: int) -> list[ListedRepository]:
+    """Return up to `limit` repositories that have manifests and whose names follow `after` in ASCII order."""
+    return [ListedRepository(*row) for row in txn.query(_REPOSITORIES, after, limit)]
+
+
+def repositories_with_manifests(txn: ReadTxn, prefix: str) -> list[ListedRepository]:
+    """Return the repositories that have manifests and whose names start with `prefix`, in ASCII order."""
+    query = (
+        "SELECT name, tags, manifests, size_bytes, created_ms, updated_ms FROM repositories"
+        " WHERE manifests > 0 AND name >= ? AND name < ? ORDER BY name"
+    )
+    return [ListedRepository(*row) for row in txn.query(query, prefix, f"{prefix}~")]
+
+
+def repositories_with_prefix(txn: ReadTxn, prefix: str) -> list[tuple[str, int]]:
+    """Return the name and the number of tags of every repository whose name starts with `prefix`."""
+    query = "SELECT name, tags FROM repositories WHERE name >= ? AND name < ? ORDER BY name"
+    return txn.query(query, prefix, f"{prefix}~")
+
+
+def tags(txn: ReadTxn, repository: int, after: str, limit: int) -> list[ListedTag]:
+    """Return up to `limit` tags of a repository whose names follow `after` in ASCII order."""
+    return [ListedTag(*row) for row in txn.query(_TAGS, repository, after, limit)]
+
+
+def has_manifests_from(txn: ReadTxn, project: str, index: int) -> bool:
+    """Return whether a project still has any of the manifests that it had at a log index."""
+    query = (
+        "SELECT 1 FROM repositories r CROSS JOIN manifests m ON m.repository = r.id"
+        " WHERE r.name > ?1 AND r.name < ?2 AND r.mod_index <= ?3 AND +m.mod_index <= ?3 LIMIT 1"
+    )
+    return bool(txn.query(query, f"{project}/", f"{project}0", index))
+
+
+def manifests_added_since(
+    txn: ReadTxn, project: str, index: int, after: tuple[str, int] = ("", 0), limit: int = 1
+) -> list[AddedManifest]:
+    """Return the manifests, including restorable ones, that got their repository name after a log index.
+
+    They are ordered by repository name and position, and follow `after`. The SBOMs of scans are left out.
+    """
+    name, position = max(after, (f"{project}/", 0))
+    values = (name, position, f"{project}0", index, limit, _SCANNER)  # "0" follows "/".
+    rows = txn.query(_ADDED_LIVE, *values) + txn.query(_ADDED_DELETED, *values)
+    return [AddedManifest(*row) for row in sorted(rows)[:limit]]
+
+
+def manifests(txn: ReadTxn, repository: int, after: int, limit: int) -> list[ListedManifest]:
+    """Return up to `limit` manifests of a repository that follow the position `after`."""
+    return [ListedManifest(*row) for row in txn.query(_MANIFESTS, repository, after, limit, MAX_LISTED_TAGS)]
+
+
+class RepositoryTexts(NamedTuple):
+    """A line of plain text and a Markdown document. Either can be empty."""
+
+    description: str = ""
+    readme: str = ""
+
+
+def read_texts(connection: sqlite3.Connection, repository: int) -> RepositoryTexts:
+    """Return the texts of a repository."""
+    query = "SELECT description, readme FROM repository_texts WHERE repository = ?"
+    row = connection.execute(query, (repository,)).fetchone()
+    return RepositoryTexts(*row) if row else RepositoryTexts()

@@ -1,0 +1,27 @@
+"""Reads of the membership, which is stored as an internal resource."""
+
+from __future__ import annotations
+
+import sqlite3
+from functools import lru_cache
+
+from consensus.model.members import Membership
+from consensus.state.read.view import ReadTxn
+
+MEMBERSHIP_KIND = "Membership"
+
+_SELECT = "SELECT spec FROM resources WHERE kind = ? AND name = 'cluster'"
+_decode = lru_cache(maxsize=4)(Membership.decode)
+
+
+def stored_membership(connection: sqlite3.Connection) -> Membership | None:
+    """Return the membership as of the last applied entry, or None if none has been recorded."""
+    row = connection.execute(_SELECT, (MEMBERSHIP_KIND,)).fetchone()
+    return _decode(row[0]) if row else None
+
+
+def get_membership(txn: ReadTxn) -> Membership | None:
+    """Return the membership, or None on a standalone node and on a node that has not joined yet."""
+    txn.kind_mod_index(MEMBERSHIP_KIND)
+    rows = txn.unobserved_rows(_SELECT, MEMBERSHIP_KIND)
+    return _decode(rows[0][0]) if rows else None

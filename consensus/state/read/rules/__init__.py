@@ -1,0 +1,1 @@
+"""The checks of tag rules, quotas and history limits, which the state machine and the gateways share."""

@@ -1,1 +1,0 @@
-"""The enforcement of immutable tags, tag naming rules and quotas while commands are applied."""

@@ -1,1 +1,0 @@
-"""The queue of scans and signature checks, and their results."""

@@ -1,1 +1,0 @@
-"""The daily usage of each project: pulls, stored bytes, and bytes moved between regions."""

@@ -18,7 +18,7 @@ def project_documents(project: str, regions: Sequence[str], *, has_webhook: bool
     specs: dict[str, dict[str, Any]] = {
         "Robot": {"description": "Pushes the builds."},
         "RoleBinding": {"subjects": [f"user:{project}-lead"], "role": "maintainer"},
-        "RetentionPolicy": {"keep_last": 20, "keep_younger_than_seconds": "30d", "interval_seconds": 0},
+        "RetentionPolicy": {"keep_last": 20, "keep_younger_than": "30d", "interval": "0s"},
         "ImmutabilityRule": {"tags": ["release-*"]},
         "ReplicationRule": {"regions": list(regions), "tags": ["release-*"]},
         "AdmissionPolicy": {"mode": "warn", "vulnerabilities": {"deny_severity": "high"}},

@@ -139,7 +139,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
     contents = [SyntheticBlob.create(f"unused {number}", BLOB_BYTES) for number in range(blobs)]
     with start(MERIDIAN, directory) as server:
         # Let garbage collection take the layers of deleted images, so that it competes with the clients' pushes.
-        _put_singleton(server.address, "HistoryPolicy", rollback_window_seconds=0)
+        _put_singleton(server.address, "HistoryPolicy", rollback_window="0s")
         load.run_concurrently(server.address, contents, _push, clients=FILL_CLIENTS)
         with BackgroundClients(server.address) as clients:
             deadline = clock.monotonic() + BASELINE_SECONDS
@@ -150,7 +150,7 @@ def measure(directory: Path, blobs: int) -> GcResult:
         baseline_p99 = clients.p99s()
 
     with start(MERIDIAN, directory) as server:
-        _put_singleton(server.address, "ClusterSettings", gc_grace_seconds=GRACE_SECONDS)
+        _put_singleton(server.address, "ClusterSettings", gc_grace=f"{GRACE_SECONDS}s")
         started = clock.monotonic()
         with BackgroundClients(server.address) as clients:
             while _deleted_blob_count(directory) < blobs:

@@ -23,7 +23,7 @@ from node.features.lifecycle.retention.api import MAX_ROWS
 HEADING = "Preview and run"
 ROUNDS = 3
 ROUND_SECONDS = 8
-POLICY = {"repositories": ["**"], "keep_last": 2, "keep_pulled_within_seconds": 1, "interval_seconds": 0}
+POLICY = {"repositories": ["**"], "keep_last": 2, "keep_pulled_within": "1s", "interval": "0s"}
 
 
 def _preview_seconds(node: NodeProcess) -> float:

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from consensus.model.policy import ReplicationPolicy
+from node.config.unit_fields import format_spec
 
 OWNER = "harness"
 
@@ -21,7 +22,8 @@ _KINDS = {
 
 def policy_documents(policy: ReplicationPolicy | Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return one resource document for each rule. Rules without a name are named after their position."""
-    fields = msgspec.json.decode(msgspec.json.encode(policy))
+    stored = msgspec.json.decode(msgspec.json.encode(policy))
+    fields = format_spec(stored, ReplicationPolicy)
     documents = []
     for key, kind in _KINDS.items():
         for position, spec in enumerate(fields.get(key, ())):

@@ -71,13 +71,13 @@ def changing_rule(rule: str, value: str, held_digest: str) -> Json:
 
 def lifecycle_rules(public_key: str, *, durable: bool) -> list[Json]:
     """Return the rules that stay the same. A durability rule delays garbage collection by more than a minute."""
-    every_repository = {"repositories": ["**"], "interval_seconds": 5, "max_removed_percent": 100}
-    builds = {"tags": [f"{BUILD_PREFIX}*"], "keep_last": KEEP_LAST, "remove_untagged_after_seconds": ROLLBACK_SECONDS}
+    every_repository = {"repositories": ["**"], "interval": "5s", "max_removed_percent": 100}
+    builds = {"tags": [f"{BUILD_PREFIX}*"], "keep_last": KEEP_LAST, "remove_untagged_after": f"{ROLLBACK_SECONDS}s"}
     rules = [
-        resource("ClusterSettings", "default", default_copies=2, gc_grace_seconds=GC_GRACE_SECONDS),
-        resource("HistoryPolicy", "default", rollback_window_seconds=ROLLBACK_SECONDS, event_retention_seconds=300),
+        resource("ClusterSettings", "default", default_copies=2, gc_grace=f"{GC_GRACE_SECONDS}s"),
+        resource("HistoryPolicy", "default", rollback_window=f"{ROLLBACK_SECONDS}s", event_retention="5m"),
         resource("RetentionPolicy", "builds", **builds, **every_repository),
-        resource("RetentionPolicy", "age", tags=[FIXED_TAG], keep_younger_than_seconds=7 * 86400, **every_repository),
+        resource("RetentionPolicy", "age", tags=[FIXED_TAG], keep_younger_than="7d", **every_repository),
         resource("ResidencyRule", "vault", repositories=["vault/**"], denied_regions=[DENIED_REGION]),
         resource("ReplicationRule", "base", repositories=[BASE], regions=["eu", "us", "ap"]),
         resource(
@@ -85,7 +85,7 @@ def lifecycle_rules(public_key: str, *, durable: bool) -> list[Json]:
         ),
     ]
     if durable:
-        rules.append(resource("DurabilityRule", "app", repositories=[APP], copies=2, deadline_seconds=5))
+        rules.append(resource("DurabilityRule", "app", repositories=[APP], copies=2, deadline="5s"))
     return rules
 
 
@@ -93,9 +93,9 @@ def integrations(url: str) -> list[Json]:
     """Return the resources that connect the cluster to the `ExternalSystems` at `url`."""
     mirrored = [APP, PRODUCTION, VAULT]
     return [
-        resource("Upstream", "cache", url=url, prefix="cache", tag_ttl_seconds=2, regions=["us"]),
+        resource("Upstream", "cache", url=url, prefix="cache", tag_ttl="2s", regions=["us"]),
         resource("Mirror", "copy", url=url, repositories=mirrored, delete_tags=True),
-        resource("Webhook", "all", url=f"{url}/hooks/all", events=["tag.*"], max_backoff_seconds=1),
+        resource("Webhook", "all", url=f"{url}/hooks/all", events=["tag.*"], max_backoff="1s"),
         resource("Webhook", "own", url=f"{url}/hooks/vault", events=["tag.*"]) | {"project": "vault"},
         resource("Webhook", "own", url=f"{url}/broken", events=["tag.*"]) | {"project": "batch"},
     ]
@@ -103,5 +103,5 @@ def integrations(url: str) -> list[Json]:
 
 def backup_schedule(destination: str, interval_seconds: int = 60) -> Json:
     """Return the backup schedule. Any change to it starts a backup."""
-    spec = {"destination": destination, "interval_seconds": interval_seconds, "keep": 2, "region": DENIED_REGION}
+    spec = {"destination": destination, "interval": f"{interval_seconds}s", "keep": 2, "region": DENIED_REGION}
     return resource("BackupSchedule", "regular", **spec)

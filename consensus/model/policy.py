@@ -56,7 +56,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
     index is always stored. An image that was pushed only by digest is stored once an index lists it.
 
     Rules with a higher `priority` are replicated first. Within one priority, images that can still meet their deadline,
-    `deadline_seconds` after the push, go first. `slo` is the fraction of images that must meet the deadline: 0.99 means
+    `deadline` after the push, go first. `slo` is the fraction of images that must meet the deadline: 0.99 means
     99%. These three fields have no effect in a project's rule, which never precedes a cluster-wide one.
     """
 
@@ -102,7 +102,7 @@ class ReplicationRuleSpec(ResourceSpec, frozen=True, kw_only=True):
         if self.copies and self.copies > len(self.regions):
             raise ValueError(f"copies is {self.copies}, but the rule lists only {len(self.regions)} regions")
         if self.slo and not self.deadline_seconds:
-            raise ValueError("slo requires deadline_seconds")
+            raise ValueError("slo requires deadline")
 
 
 class ReplicationRule(ReplicationRuleSpec, frozen=True, kw_only=True):
@@ -191,7 +191,7 @@ class BandwidthLimit(ResourceSpec, frozen=True, kw_only=True):
 class DurabilityRule(ResourceSpec, frozen=True, kw_only=True):
     """A rule that accepts a manifest only after all its blobs are stored in several regions.
 
-    The region that receives the push counts if it has the blobs. If the copies do not exist `deadline_seconds` after
+    The region that receives the push counts if it has the blobs. If the copies do not exist `deadline` after
     the manifest was received, the push is rejected and the manifest never becomes visible. If several rules match, the
     one with the most copies applies, and the longest deadline breaks a tie. A project's rule can require more
     copies than a cluster-wide one, whose deadline still applies.

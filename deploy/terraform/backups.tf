@@ -11,10 +11,10 @@ locals {
     aws_region = local.backup_aws_region
     bucket_arn = aws_s3_bucket.backups[0].arn
     spec = {
-      destination      = local.backup_destinations[0]
-      interval_seconds = 3600 * var.backups.interval_hours
-      keep             = var.backups.keep
-      region           = var.backups.region
+      destination = local.backup_destinations[0]
+      interval    = "${var.backups.interval_hours}h"
+      keep        = var.backups.keep
+      region      = var.backups.region
     }
   }
 }
@@ -174,7 +174,7 @@ resource "aws_cloudwatch_metric_alarm" "backup_overdue" {
   dimensions          = { Cluster = var.name }
   statistic           = "Minimum"
   comparison_operator = "GreaterThanThreshold"
-  threshold           = 2 * local.region_backups.spec.interval_seconds
+  threshold           = 2 * 3600 * var.backups.interval_hours
   period              = 300
   evaluation_periods  = 6
   treat_missing_data  = "breaching"

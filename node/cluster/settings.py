@@ -30,7 +30,7 @@ SETTINGS_KINDS = (SETTINGS_KIND, INITIAL_SETTINGS_KIND)
 class ClusterSettings(ResourceSpec, frozen=True, kw_only=True):
     """The settings of the whole cluster.
 
-    If `default_copies` or `gc_grace_seconds` is left out, it has its initial value, which the cluster took from the
+    If `default_copies` or `gc_grace` is left out, it has its initial value, which the cluster took from the
     members' configuration files when it was created. Unless those files said otherwise, that is two copies and one day.
     """
 

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
+from node.units import DURATION_FACTORS, SIZE_FACTORS, parse_duration
+
 JsonSchema = Mapping[str, Any]
 Control = Literal[
     "text", "long_text", "secret", "number", "quantity", "time", "choice", "switch", "json",
@@ -15,14 +17,12 @@ Control = Literal[
 
 MAX_LINE_CHARACTERS = 2048  # A text that can be longer gets a text area.
 
-_SIZES = {"B": 1, "KiB": 2**10, "MB": 10**6, "MiB": 2**20, "GB": 10**9, "GiB": 2**30, "TB": 10**12, "TiB": 2**40}
-_UNITS = {  # For each value of `x-unit`: the symbols that the API accepts with their factors, in ascending order.
-    "seconds": {"s": 1, "m": 60, "h": 3600, "d": 86_400},
-    "ms": {"ms": 1, "s": 1000},
-    "bytes": _SIZES,
-    "bytes_per_second": {f"{symbol}/s": factor for symbol, factor in _SIZES.items()},
+_UNITS = {  # The symbols to offer for each value of `x-unit`.
+    "seconds": list(DURATION_FACTORS),
+    "bytes": list(SIZE_FACTORS),
+    "bytes_per_second": [f"{symbol}/s" for symbol in SIZE_FACTORS],
 }
-_UNIT_NAMES = {"ms": "milliseconds", "s": "seconds", "m": "minutes", "h": "hours", "d": "days", "B": "bytes"}
+_UNIT_NAMES = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days", "B": "bytes"}
 _WORDS = {"max": "maximum"} | {word: word.upper() for word in ("ca", "dn", "ecr", "id", "jwks", "sbom", "url")}
 _CONTROLS: dict[str, Control] = {"boolean": "switch", "integer": "number", "number": "number"}
 
@@ -50,21 +50,17 @@ class FormField:
         return self.schema.get("default")
 
     @property
-    def units(self) -> dict[str, int]:
-        """The symbols and factors of a quantity's units."""
-        return _UNITS[self.schema["x-unit"]]
-
-    @property
     def unit_names(self) -> dict[str, str]:
         """The symbols and labels of a quantity's units."""
-        return {symbol: _UNIT_NAMES.get(symbol, symbol) for symbol in self.units}
+        return {symbol: _UNIT_NAMES.get(symbol, symbol) for symbol in _UNITS[self.schema["x-unit"]]}
 
     @property
     def usual_unit(self) -> str:
         """The unit of an empty quantity. It is days for a duration that can exceed a month."""
-        is_long = self.schema.get("maximum", float("inf")) > 31 * 86_400
-        usual = {"seconds": "d" if is_long else "m", "ms": "ms", "bytes": "GiB", "bytes_per_second": "MiB/s"}
-        return usual[self.schema["x-unit"]]
+        if self.schema["x-unit"] == "seconds":
+            is_short = "x-maximum" in self.schema and parse_duration(self.schema["x-maximum"]) <= 31 * 86_400
+            return "m" if is_short else "d"
+        return "GiB" if self.schema["x-unit"] == "bytes" else "MiB/s"
 
     def keyword(self, name: str) -> Any:
         """Return a keyword of the schema, or of its items if it is a list, or None."""

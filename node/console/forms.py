@@ -70,7 +70,7 @@ def inputs_of(field: FormField, key: str, value: Any) -> dict[str, str]:
         case "lines" | "checkboxes":
             form = {key: _as_submitted("\n".join(value)), f"{key}:empty": "" if value else "on"}
         case "quantity":
-            number, unit = _in_largest_unit(field, value)
+            number, unit = _split_quantity(field, value)
             form = {key: number, f"{key}:unit": unit}
         case _:
             form = {key: _format(field, value)}
@@ -97,7 +97,7 @@ def describe(field: FormField, value: Any) -> str:
         case _ if value is None:
             text = ""
         case "quantity":
-            number, unit = _in_largest_unit(field, value)
+            number, unit = _split_quantity(field, value)
             name = field.unit_names[unit]
             text = f"{number} {name.removesuffix('s') if number == '1' and name.isalpha() else name}"
         case "switch":
@@ -119,7 +119,7 @@ def summarize(fields: Sequence[FormField], spec: Mapping[str, Any]) -> list[str]
 
 
 def _summary(field: FormField, value: Any) -> str:
-    if value == 0 and "x-summary-of-zero" in field.schema:
+    if value == "0s" and "x-summary-of-zero" in field.schema:
         return str(field.schema["x-summary-of-zero"])
     if field.control == "object" and value:
         return f"{field.label} ({describe(field, value)})"
@@ -144,13 +144,11 @@ def _as_submitted(text: str) -> str:
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "\N{REPLACEMENT CHARACTER}")
 
 
-def _in_largest_unit(field: FormField, value: float) -> tuple[str, str]:
-    if not value:
-        return "0", field.usual_unit
-    for symbol, factor in reversed(field.units.items()):
-        if value % factor == 0:
-            return str(int(value // factor)), symbol
-    return str(value), next(iter(field.units))
+def _split_quantity(field: FormField, text: str) -> tuple[str, str]:
+    """Split a quantity that the API returned, such as "30d", into its number and its unit."""
+    unit = text.lstrip("0123456789.")
+    number = text.removesuffix(unit)
+    return number, field.usual_unit if number == "0" else unit
 
 
 def _format(field: FormField, value: Any) -> str:

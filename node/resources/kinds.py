@@ -18,8 +18,8 @@ from consensus.state.read.resources import get_resource
 from consensus.state.read.rows import ResourceRows
 from consensus.state.read.view import ReadTxn
 from consensus.version import INITIAL_CLUSTER_VERSION
-from node.config.unit_fields import allow_units
-from node.units import format_count
+from node.config.unit_fields import allow_units, format_spec, spec_field_name
+from node.units import format_duration
 
 if TYPE_CHECKING:
     from node.access import Caller
@@ -83,12 +83,12 @@ class Review:
     notes: list[str] = field(default_factory=list)
     is_delegated: bool = False
 
-    def warn_if_short(self, resource: str, field_name: str, seconds: int | None) -> None:
-        """Warn about a duration that is normally days long, if it is under an hour and so probably lacks its unit."""
+    def warn_if_short(self, resource: str, attribute: str, seconds: int | None) -> None:
+        """Warn about a duration that is normally days long, if it is under an hour. People mistake `6m` for months."""
         if seconds and seconds < 3600:
             self.warnings.append(
-                f"{field_name} of {resource} is only {format_count(seconds, 'second')}, which looks like a mistake; "
-                f"for days, write {seconds}d"
+                f"{spec_field_name(attribute)} of {resource} is only {format_duration(seconds)}, which looks like a "
+                "mistake; for days, write a value such as 30d"
             )
 
 
@@ -152,7 +152,7 @@ class ResourceKind(Generic[S]):
 
     @cached_property
     def schema(self) -> dict[str, Any]:
-        """The JSON Schema of the spec in a document, where durations and sizes may have units."""
+        """The JSON Schema of the spec in a document, where durations and sizes have units."""
         schema = schema_of(self.spec_type)
         for struct_schema in (schema, *schema.get("$defs", {}).values()):
             allow_units(struct_schema)
@@ -188,9 +188,14 @@ class ResourceKind(Generic[S]):
         omitted = (*self.secret_fields, HIDDEN_FIELD)
         return {name: value for name, value in msgspec.json.decode(spec).items() if name not in omitted}
 
+    def document_spec(self, spec: bytes) -> dict[str, Any]:
+        """Return a stored spec as a document shows it: without its secrets, and with units."""
+        return format_spec(self.without_secrets(spec), self.spec_type)
+
     def effective_spec(self, spec: dict[str, Any]) -> dict[str, Any]:
         """Return a valid spec with the default of every omitted field at any depth, and without its secret fields."""
-        fields = _with_defaults(msgspec.convert(spec, self.spec_type))
+        typed_spec = msgspec.convert(spec, self.spec_type)
+        fields = format_spec(_with_defaults(typed_spec), self.spec_type)
         return {name: value for name, value in fields.items() if name not in self.secret_fields}
 
 

@@ -22,6 +22,7 @@ from consensus.system import clock, entropy
 from node.access import ALL_REPOSITORIES, UNRESTRICTED, Action, Caller, Forbidden
 from node.cluster.client import ClusterClient
 from node.cluster.this_member import ThisMember
+from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, SecretUnavailable, TooLarge
 from node.metadata.background_reads import BackgroundReader
 from node.resources import glob_limits, origins, revocations
@@ -85,7 +86,7 @@ class ResourceService:
             kind=stored.kind,
             project=project,
             name=name,
-            spec=self.kinds[stored.kind].without_secrets(stored.spec),
+            spec=self.kinds[stored.kind].document_spec(stored.spec),
             version=stored.version,
             owner=stored.owner,
             updated=timestamp(stored.time_ms),
@@ -195,8 +196,10 @@ class ResourceService:
         """Return the result of a dry run, with the effective specs and the consequences for existing images."""
         async for position, change in paced(enumerate(plan.changes), current_actor.get().share):
             if change.after:
-                spec_with_secrets = change.after.spec | (wanted[Key.of(change.after)].spec or {})
-                effective_spec = self.kinds[change.kind].effective_spec(spec_with_secrets)
+                kind = self.kinds[change.kind]
+                stored_spec = parse_spec(change.after.spec, kind.spec_type)
+                spec_with_secrets = stored_spec | (wanted[Key.of(change.after)].spec or {})
+                effective_spec = kind.effective_spec(spec_with_secrets)
                 plan.changes[position] = msgspec.structs.replace(change, effective_spec=effective_spec)
 
         scope = set()
@@ -412,7 +415,7 @@ class ResourceService:
         after = None
         action: Literal["created", "updated", "deleted"] = "deleted"
         if spec is not None:
-            visible_spec = self.kinds[key.kind].without_secrets(spec)
+            visible_spec = self.kinds[key.kind].document_spec(spec)
             after = ResourceDocument(kind=key.kind, project=project, name=name, spec=visible_spec, owner=owner)
             action = "updated" if stored else "created"
         plan.writes[key] = ResourceWrite(key.kind, key.name, spec, stored.version if stored else 0, owner)

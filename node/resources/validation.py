@@ -11,7 +11,7 @@ import msgspec
 
 from consensus.model.project_limits import ADVISORY_REPOSITORY
 from consensus.model.projects import PROJECT_KIND, PROJECT_PATTERN, is_within, repositories_of
-from node.config.unit_fields import convert_with_units
+from node.config.unit_fields import parse_spec, spec_field_name
 from node.errors import InvalidRequest, Problem
 from node.resources.kinds import SINGLETON_NAME, ResourceKind
 from node.schemas.resources import ResourceDocument
@@ -27,7 +27,7 @@ def validate(
 ) -> dict[str, Any]:
     """Check a document against its kind, and return its spec in canonical form, without default values.
 
-    Durations and sizes become plain numbers.
+    Durations and sizes have their stored form (see `node.config.unit_fields`).
 
     Raises:
         InvalidRequest: the document is invalid. The problem's field is relative to the document.
@@ -52,7 +52,8 @@ def validate(
             given_spec = {**given_spec, "repositories": [repositories_of(document.project)]}
 
     try:
-        typed_spec = convert_with_units(given_spec, kind.spec_type)
+        given_spec = parse_spec(given_spec, kind.spec_type)
+        typed_spec = msgspec.convert(given_spec, kind.spec_type)
     except msgspec.ValidationError as error:
         message, path = explain(error, kind.schema)
         if kind.max_per_project and path == "project":
@@ -80,7 +81,7 @@ def validate(
 
 
 def _check_version(kind: ResourceKind[Any], fields: Iterable[str], cluster_version: int) -> None:
-    for name in fields:
+    for name in map(spec_field_name, fields):
         version = kind.schema["properties"][name].get("x-since", 0)
         if version > cluster_version:
             raise InvalidRequest(Problem(_needs_upgrade(name, version, cluster_version), f"spec.{name}"))

@@ -28,7 +28,7 @@ from tests.support.waiting import eventually
 
 MONITORING = ROOT / "deploy/monitoring"
 DASHBOARDS = [json.loads(file.read_text()) for file in MONITORING.glob("dashboards/*.json")]
-RULE = {"repositories": ["prod/**"], "regions": ["eu", "us", "ap"], "deadline_seconds": 600, "slo": 0.99}
+RULE = {"repositories": ["prod/**"], "regions": ["eu", "us", "ap"], "deadline": "10m", "slo": 0.99}
 
 
 class Prometheus:

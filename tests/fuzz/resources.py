@@ -12,7 +12,7 @@ import msgspec
 import yaml
 
 from consensus.version import MAX_CLUSTER_VERSION
-from node.config.unit_fields import convert_with_units
+from node.config.unit_fields import format_spec, parse_spec
 from node.console.client import Refusal
 from node.console.fields import FormField, fields_of
 from node.console.forms import form_from, spec_from, summarize
@@ -38,7 +38,12 @@ def example_specs() -> list[dict[str, Any]]:
             {"repositories": ["a/**"], "require_signature": {"public_keys": [SigningKey().public_pem]}},
         )
     )
-    return [{kind: _with_defaults(convert_with_units(spec, _KINDS[kind].spec_type))} for kind, spec in examples]
+    return [{kind: _full_spec(spec, _KINDS[kind].spec_type)} for kind, spec in examples]
+
+
+def _full_spec(spec: dict[str, Any], spec_type: type) -> dict[str, Any]:
+    typed_spec: object = msgspec.convert(parse_spec(spec, spec_type), spec_type)
+    return format_spec(_with_defaults(typed_spec), spec_type)
 
 
 def _with_defaults(value: Any) -> Any:
@@ -69,11 +74,12 @@ def _check_spec(kind: str, spec: dict[str, Any]) -> None:
     except InvalidRequest:
         return
     msgspec.json.decode(msgspec.json.encode(stored), type=_KINDS[kind].spec_type)
-    assert _validate(kind, stored) == stored
+    shown = format_spec(stored, _KINDS[kind].spec_type)
+    assert _validate(kind, shown) == stored
 
     fields = _fields(kind)
-    summarize(fields, stored)
-    submitted = spec_from(fields, form_from(fields, stored), stored)
+    summarize(fields, shown)
+    submitted = spec_from(fields, form_from(fields, shown), shown)
     assert _validate(kind, submitted) == stored
 
 

@@ -38,19 +38,21 @@ _SECURITY_SCHEMES = {
 
 def openapi_document(operations: Sequence[Operation[Any, Any]], kinds: Sequence[ResourceKind[Any]]) -> _Json:
     """Return the OpenAPI document."""
-    types = [ErrorResponse, ResourceDocument, *(kind.spec_type for kind in kinds)]
+    types = [ErrorResponse, ResourceDocument]
     for operation in operations:
         types += [operation.request_type, operation.response_type]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     references = dict(zip(types, schemas, strict=True))
+
+    # Specs have components of their own, because a response can contain the same type in its stored form.
+    spec_types = [kind.spec_type for kind in kinds]
+    specs, spec_components = msgspec.json.schema_components(spec_types, ref_template="#/components/schemas/spec.{name}")
+    for name, schema in spec_components.items():
+        allow_units(schema)
+        components[f"spec.{name}"] = schema
     components[ResourceDocument.__name__]["oneOf"] = [
-        {"properties": {"kind": {"const": kind.name}, "spec": references[kind.spec_type]}} for kind in kinds
+        {"properties": {"kind": {"const": kind.name}, "spec": spec}} for kind, spec in zip(kinds, specs, strict=True)
     ]
-    spec_names = {kind.spec_type.__name__ for kind in kinds}
-    for kind in kinds:
-        spec_names.update(kind.schema.get("$defs", ()))
-    for name in spec_names:
-        allow_units(components[name])
 
     paths: dict[str, _Json] = {}
     for operation in operations:

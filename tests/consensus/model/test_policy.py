@@ -104,7 +104,7 @@ def test_pattern_that_matches_a_valid_name_is_accepted(name: str, data: st.DataO
         ({"residency": [{"repositories": ["HR/*"], "denied_regions": ["ap"]}]}, "matching regex"),
         ({"rules": [RULE | {"copies": 3}]}, "copies is 3, but the rule lists only 2 regions"),
         ({"rules": [RULE | {"copies": 0}]}, ">= 1"),
-        ({"rules": [RULE | {"slo": 0.99}]}, "slo requires deadline_seconds"),
+        ({"rules": [RULE | {"slo": 0.99}]}, "slo requires deadline"),
         ({"rules": [RULE | {"slo": 1.0, "deadline_seconds": 60}]}, "< 1"),
         ({"prefetch": ["a b"]}, "matching regex"),
         ({"rules": [RULE | {"region": "eu"}]}, "unknown field `region`"),

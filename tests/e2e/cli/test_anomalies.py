@@ -21,7 +21,7 @@ def test_burst_of_denials_on_a_follower_becomes_an_event(tmp_path: Path) -> None
     with running_cluster(tmp_path, "eu", "us", gateways=1, relayed=(), settings={"eu": RBAC, "us": RBAC}) as cluster:
         asyncio.run(cluster.move_leader("eu"))
         eu, us = cluster["eu"], cluster["us"]
-        apply(eu, document("AnomalyPolicy", "default", {"learning_seconds": 0}))
+        apply(eu, document("AnomalyPolicy", "default", {"learning": "0s"}))
         credentials = create_robot(eu, "ci", "reader", ["team/**"])
 
         def probe_and_list() -> str:

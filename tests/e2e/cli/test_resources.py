@@ -52,7 +52,7 @@ SPECS = {
         "require_signature": {"public_keys": [PUBLIC_KEY]},
         "vulnerabilities": {"deny_severity": "high"},
     },
-    "AdvisorySource": {"url": "http://127.0.0.1:9/all.zip", "interval_seconds": 3600},
+    "AdvisorySource": {"url": "http://127.0.0.1:9/all.zip", "interval": "1h"},
     "Webhook": {"url": "https://ci.example.com/hook", "events": ["tag.*"], "paused": True},
     "Mirror": {"url": "https://registry.example.com", "repositories": ["team/**"], "paused": True},
     "Upstream": {"url": "https://registry.example.com", "prefix": "example"},

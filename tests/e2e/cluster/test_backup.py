@@ -89,7 +89,7 @@ def test_back_up_under_load_destroy_every_node_and_restore(tmp_path: Path) -> No
 
             # The restored schedule can decrypt its passphrase, and it prunes only the backups that it takes itself.
             first = eventually(lambda: _schedules(node)["nightly"]["backup"])
-            node.apply({"kind": "BackupSchedule", "name": "nightly", "spec": {**spec, "interval_seconds": 3600}})
+            node.apply({"kind": "BackupSchedule", "name": "nightly", "spec": {**spec, "interval": "1h"}})
             eventually(lambda: _schedules(node)["nightly"]["backup"] != first)
             listed = json.loads(_run(node, *book.arguments("backup list", paths), "--json").stdout)["backups"]
             assert [each["schedule"] for each in listed] == ["", "nightly"]

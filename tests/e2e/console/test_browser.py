@@ -272,14 +272,14 @@ def test_admission_policy_is_written_without_json(page: Page, site: Site) -> Non
     page.get_by_label("Grace period", exact=True).fill("2")
     page.get_by_label("Unit of Grace period").select_option(label="hours")
     submit(page, "Show YAML")
-    expect(page.locator("#yaml")).to_contain_text("grace_period_seconds: 7200")
+    expect(page.locator("#yaml")).to_contain_text("grace_period: 2h")
     assert not accessibility_problems(page, [NARROW])
 
     submit(page, "Apply")
     assert call(site.cluster["us"], "GET", "/resources/AdmissionPolicy/signed")["spec"] == {
         "repositories": ["signed/**"],
         "require_signature": {"keyless": [{"issuer": "https://id.example", "identity": "ci@example.com"}]},
-        "vulnerabilities": {"grace_period_seconds": 7200},
+        "vulnerabilities": {"grace_period": "2h"},
     }
 
 

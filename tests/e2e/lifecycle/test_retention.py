@@ -57,7 +57,7 @@ def test_last_pull_rule_sees_other_regions_and_waits_for_a_lost_one(cluster: Pro
     with ap.client() as client:
         for _ in range(3):  # The later requests take the fast path.
             client.get(f"/v2/{repository}/manifests/used").raise_for_status()
-    eu.apply(policy("pulls", repositories=[repository], keep_pulled_within_seconds=1))
+    eu.apply(policy("pulls", repositories=[repository], keep_pulled_within="1s"))
     rows = preview(eu, repository)
     assert (bool(rows["used"]["last_pulled"]), rows["idle"]["last_pulled"]) == (True, None)
     cluster.kill(["ap-1"])
@@ -77,7 +77,7 @@ def test_scheduled_run_holds_an_unusual_share_until_it_is_confirmed(cluster: Pro
         for repository, count in (("ci/large", 12), ("ci/small", 2)):
             for number in range(count):
                 push_image(client, f"b{number:02d}", repository)
-    node.apply(document("RetentionPolicy", "ci", {"repositories": ["ci/**"], "keep_last": 1, "interval_seconds": 1}))
+    node.apply(document("RetentionPolicy", "ci", {"repositories": ["ci/**"], "keep_last": 1, "interval": "1s"}))
     eventually(lambda: tags(node, "ci/small") == ["b01"])
     held = 'meridian_retention_held{policy="ci"} 1.0'
     eventually(lambda: any(held in each.admin("/metrics").text for each in cluster.nodes.values()))
@@ -155,7 +155,7 @@ def test_disk_use_falls_in_every_region_after_the_window_and_the_grace_period(tm
             for node in nodes:
                 copy(url(node, f"team/app:ci-{number}"), f"dir:{tmp_path / 'pulled'}")
         eventually(lambda: all(disk_bytes(node) >= 6 * LAYER_BYTES for node in nodes))
-        window = document("HistoryPolicy", "default", {"rollback_window_seconds": 2})
+        window = document("HistoryPolicy", "default", {"rollback_window": "2s"})
         nodes[0].apply(window, policy(tags=["ci-*"], keep_last=1))
         assert succeeds(tmp_path, "retention", "run", **environment(nodes[1])).startswith("removed 4 tags")
         eventually(lambda: all(len(blobs_at(node)) == 3 for node in nodes))

@@ -58,7 +58,7 @@ def test_slow_receiver_delays_neither_pushes_nor_other_webhooks(cluster: Process
     with running_receiver() as slow, running_receiver() as fast:
         slow.gate.clear()
         node.apply(
-            webhook(slow.url, "slow", repositories=["race"], timeout_seconds=60),
+            webhook(slow.url, "slow", repositories=["race"], timeout="1m"),
             webhook(fast.url, "swift", repositories=["race"]),
         )
         push(node, "race", tags[0])
@@ -112,7 +112,7 @@ def test_receiver_gets_every_event_in_order_across_leader_kills_and_its_own_down
     node = cluster["eu"]
     with ExitStack() as stack:
         with running_receiver() as first:
-            node.apply(webhook(first.url, "ordered", events=[], max_backoff_seconds=0.1))
+            node.apply(webhook(first.url, "ordered", events=[], max_backoff="0.1s"))
             start = status(node, "ordered")["cursor"]
             kill_leader_while_pushing("up")
             eventually(lambda: any(each.get("subject") == "ordered:up-after-3" for each in first.accepted()))

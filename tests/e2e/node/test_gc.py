@@ -54,7 +54,7 @@ TAGS = [f"t{number}" for number in range(12)]
 def node(tmp_path: Path) -> Iterator[NodeProcess]:
     """A node that collects the blobs of a deleted manifest without waiting for a rollback window."""
     with running_node(tmp_path, settings={"gc.grace_seconds": GRACE_SECONDS}) as node:
-        node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window_seconds": 0}})
+        node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window": "0s"}})
         yield node
 
 

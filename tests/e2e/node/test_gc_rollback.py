@@ -17,7 +17,7 @@ MANIFESTS = "/v2/team/app/manifests"
 
 
 def set_rollback_window(node: NodeProcess, seconds: int) -> None:
-    node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window_seconds": seconds}})
+    node.apply({"kind": "HistoryPolicy", "name": "default", "spec": {"rollback_window": f"{seconds}s"}})
 
 
 def push_index(client: httpx.Client, tag: str) -> list[bytes]:

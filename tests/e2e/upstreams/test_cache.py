@@ -74,7 +74,7 @@ def test_first_pull_stores_the_image_and_later_pulls_stay_local(
 
 
 def test_tag_is_revalidated_with_head_after_its_ttl(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
-    origin.apply(node, tag_ttl_seconds=0.3)
+    origin.apply(node, tag_ttl="0.3s")
     first = origin.publish("latest")
     eventually(lambda: pull(client, origin.cached, "latest") and origin.proxy.count("HEAD", "/manifests/latest"))
     assert origin.proxy.count("GET", "/manifests/") == 1
@@ -105,7 +105,7 @@ def test_tag_is_revalidated_with_head_after_its_ttl(node: NodeProcess, client: h
 def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
     node: NodeProcess, client: httpx.Client, origin: Origin, fault: Fault, status: int, reason: str
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=0.5 if fault == "hang" else 30)
+    origin.apply(node, tag_ttl="0s", timeout="0.5s" if fault == "hang" else "30s")
     cached, uncached = origin.cache(client, "cached"), origin.publish("uncached")
     origin.publish("cached")
     origin.proxy.fault = fault
@@ -127,7 +127,7 @@ def test_failing_upstream_leaves_cached_images_pullable(  # noqa: PLR0917
 def test_hanging_upstream_delays_a_cached_tag_only_briefly(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=60)
+    origin.apply(node, tag_ttl="0s", timeout="1m")
     image = origin.publish("v1")
     eventually(lambda: pull(client, origin.cached, "v1") and is_stored(client, origin.cached, "v1"))
     origin.proxy.fault, started_at = "hang", clock.monotonic()
@@ -149,7 +149,7 @@ def test_wrong_layer_is_neither_served_nor_stored(node: NodeProcess, client: htt
 @pytest.fixture
 def paused_layer(node: NodeProcess, client: httpx.Client, origin: Origin) -> Iterator[tuple[bytes, httpx.Response]]:
     """A layer of which the upstream has sent half, and a response that is streaming it."""
-    origin.apply(node, timeout_seconds=60)  # A pause that exceeded it would cause a second request.
+    origin.apply(node, timeout="1m")  # A pause that exceeded it would cause a second request.
     layer = origin.publish("v1", new_image(6 * MIB)).blobs[1]
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(layer)
     assert get_manifest(client, origin.cached, "v1").status_code == 200
@@ -211,7 +211,7 @@ def test_broken_download_is_resumed(node: NodeProcess, client: httpx.Client, ori
 def test_index_keeps_its_bytes_and_moves_with_its_cached_platforms(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0)
+    origin.apply(node, tag_ttl="0s")
     old = origin.publish("latest", multi_platform(amd64=new_image(), arm64=new_image()))
     assert get_manifest(client, origin.cached, "latest").content == old.manifest
     pull(client, origin.cached, old.children[1].digest)
@@ -240,14 +240,14 @@ def test_shared_layer_is_downloaded_once_but_a_digest_gives_no_access(
 def test_pushed_tag_wins_unless_the_upstream_may_overwrite(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0)
+    origin.apply(node, tag_ttl="0s")
     theirs, ours = origin.publish("v1"), new_image()
     origin.publish("v2")
     for tag in ("v1", "local"):
         push(client, origin.cached, ours, tag)
     assert pull(client, origin.cached, "v1") == ours.digest
     assert client.get(f"/v2/{origin.cached}/tags/list?n=2&last=local").json()["tags"] == ["v1", "v2"]
-    origin.apply(node, tag_ttl_seconds=0, overwrite_tags=True)
+    origin.apply(node, tag_ttl="0s", overwrite_tags=True)
     assert (pull(client, origin.cached, "v1"), pull(client, origin.cached, "local")) == (theirs.digest, ours.digest)
 
 
@@ -309,7 +309,7 @@ def test_private_addresses_are_refused_and_shown(node: NodeProcess, origin: Orig
 def test_moved_tag_keeps_its_image_if_the_new_layers_hang(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0, timeout_seconds=2)
+    origin.apply(node, tag_ttl="0s", timeout="2s")
     old = origin.cache(client, "v1")
     origin.publish("v1")
     origin.proxy.fault, origin.proxy.only = "hang", "/blobs/"
@@ -317,7 +317,7 @@ def test_moved_tag_keeps_its_image_if_the_new_layers_hang(
 
 
 def test_immutable_tag_does_not_follow_even_early(node: NodeProcess, client: httpx.Client, origin: Origin) -> None:
-    origin.apply(node, tag_ttl_seconds=0)
+    origin.apply(node, tag_ttl="0s")
     old = origin.cache(client, "v1")
     apply_resource(node, "ImmutabilityRule", origin.name, repositories=[origin.cached], tags=["*"])
     origin.publish("v1")
@@ -345,7 +345,7 @@ def test_edit_of_the_upstream_does_not_interrupt_a_download(
     node: NodeProcess, client: httpx.Client, origin: Origin, paused_layer: tuple[bytes, httpx.Response]
 ) -> None:
     layer, response = paused_layer
-    origin.apply(node, tag_ttl_seconds=1)
+    origin.apply(node, tag_ttl="1s")
     with client.stream("GET", f"/v2/{origin.cached}/blobs/{digest_of(layer)}") as second:
         origin.proxy.resume.set()
         assert response.read() == second.read() == layer
@@ -371,7 +371,7 @@ def test_namespace_may_have_the_name_of_the_prefix(node: NodeProcess, client: ht
 def test_tag_of_a_partly_cached_index_can_be_rolled_back(
     node: NodeProcess, client: httpx.Client, origin: Origin
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0)
+    origin.apply(node, tag_ttl="0s")
     old = origin.cache(client, "v1", multi_platform(amd64=new_image()))
     origin.cache(client, "v1", multi_platform(amd64=new_image()))
     node.api("/rollbacks", {"repositories": origin.cached, "tags": "v1"}).raise_for_status()

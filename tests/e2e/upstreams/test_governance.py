@@ -37,7 +37,7 @@ def sign(origin: Origin, image: Pushable, form: str) -> None:
 def test_signatures_come_along_and_decide_the_first_pull(
     node: NodeProcess, client: httpx.Client, origin: Origin, form: str
 ) -> None:
-    origin.apply(node, tag_ttl_seconds=0)
+    origin.apply(node, tag_ttl="0s")
     enforce(node, origin.name, require_signature={"public_keys": [KEY.public_pem]})
     signed, unsigned = origin.publish("signed", index_of(new_image())), origin.publish("unsigned")
     sign(origin, signed, form)

@@ -63,7 +63,7 @@ def workspace(regions: IsolatedRegions, tmp_path: Path) -> Workspace:
 
 
 def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, origin: Origin) -> None:
-    origin.apply(regions.nodes[EU], timeout_seconds=60)  # A pause that exceeded it would cause a second request.
+    origin.apply(regions.nodes[EU], timeout="1m")  # A pause that exceeded it would cause a second request.
     image = origin.publish("v1", new_image(1000, MIB, 12 * MIB))
     large, streaming = image.blobs[-1], Barrier(30, origin.proxy.resume.set)
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(large)
@@ -84,7 +84,7 @@ def test_thirty_clients_cause_one_download_per_layer(regions: IsolatedRegions, o
 
 
 def test_response_survives_a_late_reply_of_the_fetching_member(regions: IsolatedRegions, origin: Origin) -> None:
-    origin.apply(regions.nodes[EU], regions=["ap"], timeout_seconds=60)
+    origin.apply(regions.nodes[EU], regions=["ap"], timeout="1m")
     layer = origin.publish("v1", new_image(4 * MIB)).blobs[1]
     origin.proxy.fault = "pause"
     origin.proxy.only = digest_of(layer)
@@ -179,7 +179,7 @@ def test_member_without_a_quorum_gives_that_as_the_reason(regions: IsolatedRegio
 
 
 def test_another_member_takes_over_from_one_that_is_killed(regions: IsolatedRegions, origin: Origin) -> None:
-    origin.apply(regions.nodes[EU], regions=["ap", "us"], timeout_seconds=60)
+    origin.apply(regions.nodes[EU], regions=["ap", "us"], timeout="1m")
     image, client = origin.publish("v1", new_image(12 * MIB)), regions.clients[EU]
     origin.proxy.fault, origin.proxy.only = "pause", digest_of(image.blobs[1])
     with ExitStack() as stack:

@@ -42,7 +42,7 @@ PROJECT_SPECS: dict[str, Json] = {
     "DurabilityRule": {"copies": 2},
     "ImmutabilityRule": {"tags": ["release-*"]},
     "ReplicationRule": {"regions": ["eu"]},
-    "RetentionPolicy": {"keep_last": 1, "max_removed_percent": 100, "interval_seconds": 0},
+    "RetentionPolicy": {"keep_last": 1, "max_removed_percent": 100, "interval": "0s"},
     "Robot": {},
     "RoleBinding": {"subjects": ["user:colleague"], "role": "writer"},
     "TagNamingRule": {"deny": ["latest"]},
@@ -299,14 +299,14 @@ async def test_own_resources_do_not_weaken_cluster_wide_rules(world: World) -> N
     everything = {"repositories": ["**"]}
     await node.admin.apply(
         document("AdmissionPolicy", "target", everything | {"blocked_digests": [blocked]}),
-        document("RetentionPolicy", "target", everything | {"keep_last": 100, "interval_seconds": 0}),
+        document("RetentionPolicy", "target", everything | {"keep_last": 100, "interval": "0s"}),
     )
     tags = await node.admin.items(f"/repositories/{app}/tags")
 
     weakest = {
         "AdmissionPolicy": {"mode": "warn", "blocked_digests": [blocked]},
         "ImmutabilityRule": {"tags": ["fixed"], "allow_delete": True},
-        "RetentionPolicy": PROJECT_SPECS["RetentionPolicy"] | {"remove_untagged_after_seconds": 1},
+        "RetentionPolicy": PROJECT_SPECS["RetentionPolicy"] | {"remove_untagged_after": "1s"},
     }
     documents = [own | {"spec": weakest.get(own["kind"], own["spec"])} for own in resources_of(OWN, "target")]
     (await node.call(world.lead, "POST", "/apply", resources=documents)).raise_for_status()

@@ -14,15 +14,15 @@ from chaos.drills.spec import load_drill, with_overrides
 from chaos.lab.topology import parse_topology
 from consensus.version import MAX_CLUSTER_VERSION
 from node.api.management.openapi import openapi_document
-from node.config import unit_fields
 from node.config.loader import ConfigError, key_types, load, section_types
 from node.config.schema import Config
-from node.config.unit_fields import unit_of
+from node.config.unit_fields import format_spec, parse_spec, unit_of
 from node.errors import InvalidRequest
 from node.features.loaded import KINDS
 from node.resources.kinds import schema_of
 from node.resources.validation import validate
 from node.schemas.resources import ResourceDocument
+from node.units import exact_duration, exact_size, parse_duration, parse_size
 
 SYMBOLS = {"seconds": "s", "ms": "ms", "bytes": "B", "bytes_per_second": "B/s"}
 NAMES_A_UNIT = re.compile(r"\b(bytes|(milli)?seconds|minutes|hours|days|timeout|interval|ttl|age)\b")
@@ -33,7 +33,7 @@ FieldPath = tuple[str | int, ...]
 def numeric_fields(schema: Any, types: Any, path: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
     """Yield the path and the schema of every number in a JSON Schema, at any depth."""
     for variant in schema.get("anyOf", [schema]):
-        if variant.get("type") in ("integer", "number"):
+        if variant.get("type") in ("integer", "number") or "x-unit" in schema:
             yield path, schema
         if "$ref" in variant:
             yield from numeric_fields(types[variant["$ref"].rpartition("/")[2]], types, path)
@@ -45,7 +45,7 @@ def numeric_fields(schema: Any, types: Any, path: FieldPath = ()) -> Iterator[tu
             yield from numeric_fields(field, types, (*path, name))
 
 
-def document_with(path: FieldPath, value: object) -> object:
+def document_with(path: FieldPath, value: object) -> Any:
     for step in reversed(path):
         value = [value] if step == 0 else {step: value}
     return value
@@ -57,28 +57,39 @@ def stored_spec(kind_name: str, **spec: object) -> dict[str, Any]:
 
 
 def test_every_duration_and_size_has_a_name_that_gives_its_unit() -> None:
-    for schema in (schema_of(Config), *(kind.schema for kind in KINDS)):
+    for schema in (schema_of(Config), *(schema_of(kind.spec_type) for kind in KINDS)):
         for path, _ in numeric_fields(schema, schema.get("$defs")):
             name = str(path[-1])
             assert unit_of(name) or not NAMES_A_UNIT.search(name.replace("_", " ")), path
 
 
-def test_every_kind_takes_the_units_that_its_schemas_publish() -> None:
+def test_every_kind_takes_and_shows_the_units_that_its_schemas_publish() -> None:
     components = openapi_document([], KINDS)["components"]["schemas"]
     checked = 0
     for kind in KINDS:
-        published = dict(numeric_fields(components[kind.spec_type.__name__], components))
-        spec_info = msgspec.inspect.type_info(kind.spec_type)
+        published = dict(numeric_fields(components[f"spec.{kind.spec_type.__name__}"], components))
+        assert "_seconds" not in str(kind.schema)
         for path, field in numeric_fields(kind.schema, kind.schema.get("$defs")):
             assert published[path] == field
-            unit = unit_of(str(path[-1]))
-            if unit:
-                text = f"120{SYMBOLS[unit.suffix]}"
-                assert re.search(field["anyOf"][-1]["pattern"], text)
-                converted = unit_fields._replace_text(document_with(path, text), spec_info, "$", None)
-                assert converted == document_with(path, 120)
+            if "x-unit" in field:
+                text = field["anyOf"][0]["x-minimum"]
+                assert re.search(field["anyOf"][0]["pattern"], text)
+                spec = document_with(path, text)
+                stored = parse_spec(spec, kind.spec_type)
+                assert stored != spec
+                assert format_spec(stored, kind.spec_type) == spec
                 checked += 1
     assert checked > 20
+
+
+@pytest.mark.parametrize("text", ["0s", "0.00001s", "3600.5s", "100s", "90m", "36h", "14d"])
+def test_duration_is_shown_without_loss(text: str) -> None:
+    assert exact_duration(parse_duration(text)) == text
+
+
+@pytest.mark.parametrize("text", ["0B", "1500B", "1536MiB", "10GiB", "10GB", f"{2**62 - 1}B"])
+def test_size_is_shown_without_loss(text: str) -> None:
+    assert exact_size(parse_size(text)) == text
 
 
 def test_every_configuration_key_takes_units_in_the_file_and_the_environment(tmp_path: Path) -> None:
@@ -124,10 +135,16 @@ def test_stored_spec_has_only_numbers() -> None:
         ("Quota", "max_bytes", "99999999999PiB", "expected int <="),
         ("Quota", "max_bytes", "null", "got str"),
         ("Quota", "max_tags", "1kB", "got str"),
-        ("RetentionPolicy", "keep_younger_than_seconds", "500ms", "expected a whole number of seconds, got '500ms'"),
+        ("RetentionPolicy", "keep_younger_than", 30, "expected a duration with a unit, such as 90s"),
+        ("RetentionPolicy", "keep_younger_than", "30", "with a unit"),
+        ("RetentionPolicy", "interval", None, "with a unit"),
+        ("RetentionPolicy", "keep_younger_than", "0s", "at least 1s"),
+        ("RetentionPolicy", "keep_younger_than", f"{10**19}w", "at most 36"),
+        ("RetentionPolicy", "keep_younger_than_seconds", "30d", "the field keep_younger_than instead"),
+        ("RetentionPolicy", "keep_younger_than", "500ms", "expected a whole number of seconds, got '500ms'"),
     ],
 )
-def test_invalid_value_names_its_field(kind: str, field: str, text: str, message: str) -> None:
+def test_invalid_value_names_its_field(kind: str, field: str, text: object, message: str) -> None:
     with pytest.raises(InvalidRequest) as raised:
         stored_spec(kind, **{field: text})
     [(reason, path)] = raised.value.problems

@@ -37,7 +37,7 @@ VALUES: Json = {  # For the fields that accept less than their schemas say. The 
     "expires": "2099-01-01T10:20:30Z",
     "expression": "true",
     "copies": 2,
-    "gc_grace_seconds": 3600.5,
+    "gc_grace": "3600.5s",
     "hours": [22, 0],
     "jwks": json.dumps({"keys": [{"kty": "EC"}]}),
     "public_keys": [SigningKey().public_pem, SigningKey().public_pem],
@@ -77,6 +77,8 @@ def sample(schema: Json, types: Json) -> Any:
 
 def scalar_sample(schema: Json) -> Any:
     default = schema.get("default")
+    if "x-unit" in schema:
+        return schema.get("x-maximum", schema["examples"][0])
     if "enum" in schema:
         return next(choice for choice in schema["enum"] if choice != default)
     if schema["type"] == "boolean":

@@ -55,7 +55,7 @@ async def test_findings_verdicts_and_policies_are_shown(
     monkeypatch.setattr("node.features.reports.pages.security.PAGE_SIZE", 1)
     first, second = [await text_of(admin, f"{REPORT}:bad{query}") for query in ("", "?after=1")]
     assert [("CVE-2024-1" in each, "Next page" in each) for each in (first, second)] == [(False, True), (True, False)]
-    await secured.admin.apply(document("ScanPolicy", "default", {"max_advisory_age_seconds": 60}))
+    await secured.admin.apply(document("ScanPolicy", "default", {"max_advisory_age": "1m"}))
     for path in ("/ui/security", "/ui/security/advisories", f"{REPORT}:good", f"{REPORT}:good?summary=1"):
         assert "advisories for PyPI are stale" in await text_of(admin, path)
     outsider = await Browser(secured).log_in(await secured.user("bob", "reader", "other/**"))

@@ -204,23 +204,23 @@ async def test_recent_pull_keeps_an_image(repo: Repo, monkeypatch: pytest.Monkey
     advance_wall_clock(monkeypatch, 3 * 86_400)
     with closing(PullRecorder(repo.api.node.directory, repo.api.node.state_reader)) as recorder:
         recorder.record(repo.name, (await repo.tags())["v1"], "user:alice")
-    assert await preview(repo.api, policy(keep_pulled_within_seconds="1d")) == [("remove", 3)]
+    assert await preview(repo.api, policy(keep_pulled_within="1d")) == [("remove", 3)]
 
 
 async def test_scheduling_a_manual_policy_removes_images(repo: Repo) -> None:
-    await repo.api.apply(policy(keep_last=1, interval_seconds=0))
+    await repo.api.apply(policy(keep_last=1, interval="0s"))
     assert await preview(repo.api, policy(keep_last=1)) == [("remove", 3)]
 
 
 async def test_seconds_that_were_meant_as_days(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.delete(await repo.image())
     advance_wall_clock(monkeypatch, 60)
-    window = document("HistoryPolicy", "default", {"rollback_window_seconds": 30})
-    for resource, removed in ((policy(keep_younger_than_seconds=30), 4), (window, 1)):
+    window = document("HistoryPolicy", "default", {"rollback_window": "30s"})
+    for resource, removed in ((policy(keep_younger_than="30s"), 4), (window, 1)):
         result = await repo.api.apply(resource, dry_run=True)
         assert counts(result) == [("remove", removed)]
-        assert "for days, write 30d" in result["warnings"][-1]
-    assert (await repo.api.apply(policy(keep_younger_than_seconds="30d")))["warnings"] == []
+        assert "for days, write a value such as 30d" in result["warnings"][-1]
+    assert (await repo.api.apply(policy(keep_younger_than="30d")))["warnings"] == []
 
 
 async def test_accounts_groups_and_roles_change_access(repo: Repo) -> None:
@@ -269,7 +269,7 @@ async def test_cached_images_can_lose_the_names_of_their_upstream(repo: Repo) ->
     await repo.api.apply(document("Upstream", "hub", spec))
     assert await preview(repo.api, document("Upstream", "hub", spec | {"default": False})) == [("block", 4)]
     assert await preview(repo.api, document("Upstream", "hub", spec | {"hosts": []})) == [("block", 4)]
-    assert await preview(repo.api, document("Upstream", "hub", spec | {"tag_ttl_seconds": 1})) == []
+    assert await preview(repo.api, document("Upstream", "hub", spec | {"tag_ttl": "1s"})) == []
 
 
 async def test_effective_spec_has_no_secrets(repo: Repo) -> None:
@@ -356,7 +356,7 @@ async def test_admitted_platform_of_a_blocked_index_counts(repo: Repo) -> None:
 
 async def test_shorter_rollback_window_erases_deleted_tags(repo: Repo) -> None:
     await repo.delete("v1")
-    shorter = document("HistoryPolicy", "default", {"rollback_window_seconds": 0})
+    shorter = document("HistoryPolicy", "default", {"rollback_window": "0s"})
     assert await preview(repo.api, shorter) == [("remove", 1)]
 
 

@@ -97,7 +97,7 @@ variable "backups" {
   type = object({
     aws_region = string
     bucket_arn = string
-    spec       = object({ destination = string, interval_seconds = number, keep = number, region = string })
+    spec       = object({ destination = string, interval = string, keep = number, region = string })
   })
   default = null
 }

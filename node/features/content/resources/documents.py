@@ -22,7 +22,6 @@ from consensus.errors import DECODE_ERRORS
 from node.resources.kinds import schema_of
 from node.resources.validation import explain
 from node.schemas.resources import MAX_DOCUMENTS, ResourceDocument
-from node.units import format_duration, format_size
 
 MAX_FILE_BYTES = 4 * 1024 * 1024
 MAX_EXPANDED_BYTES = 2 * 1024 * 1024  # The size of all documents as JSON. The server accepts no larger request.
@@ -59,7 +58,7 @@ def to_mapping(document: msgspec.Struct) -> dict[str, Any]:
 
 
 def describe_spec(document: ResourceDocument) -> list[str]:
-    """Return one short text for each field of a spec, such as "keep_last: 10". Sizes and durations have units."""
+    """Return one short text for each field of a spec, such as "keep_last: 10"."""
     return _describe_fields(document.spec)
 
 
@@ -70,10 +69,6 @@ def _describe_fields(fields: dict[str, Any]) -> list[str]:
             text = ", ".join(value)
         elif isinstance(value, dict):
             text = "{" + ", ".join(_describe_fields(value)) + "}"
-        elif isinstance(value, int) and name.endswith("_bytes"):
-            text = format_size(value)
-        elif isinstance(value, int | float) and name.endswith("_seconds"):
-            text = format_duration(value)
         else:
             text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
         texts.append(f"{name}: {text}")

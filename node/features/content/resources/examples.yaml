@@ -1,16 +1,16 @@
 # One example of each kind, which `meridian explain` prints.
 AdmissionPolicy:
   name: production
-  spec: {repositories: [prod/**], mode: warn, vulnerabilities: {deny_severity: critical, grace_period_seconds: 7d}}
+  spec: {repositories: [prod/**], mode: warn, vulnerabilities: {deny_severity: critical, grace_period: 7d}}
 AdvisorySource:
   name: pypi
-  spec: {url: "https://osv-vulnerabilities.storage.googleapis.com/PyPI/all.zip", interval_seconds: 6h}
+  spec: {url: "https://osv-vulnerabilities.storage.googleapis.com/PyPI/all.zip", interval: 6h}
 AnomalyPolicy:
   name: default
   spec: {ignored_principals: ["robot:mirror"]}
 BackupSchedule:
   name: daily
-  spec: {destination: "s3://backups/meridian", interval_seconds: 1d, keep: 14, region: eu, passphrase: replace-this-passphrase}
+  spec: {destination: "s3://backups/meridian", interval: 1d, keep: 14, region: eu, passphrase: replace-this-passphrase}
 BandwidthLimit:
   name: us-daytime
   spec: {targets: [us], bytes_per_second: 25MB/s, hours: [6, 22], classes: [policy, repair]}
@@ -22,7 +22,7 @@ CopyRule:
   spec: {repositories: [prod/**], copies: 3}
 DurabilityRule:
   name: production
-  spec: {repositories: [prod/**], copies: 2, deadline_seconds: 2m}
+  spec: {repositories: [prod/**], copies: 2, deadline: 2m}
 ExternalScanner:
   name: trivy
   spec: {repositories: [prod/**], url: "https://trivy.example.com", registry_url: "https://registry.example.com"}
@@ -31,7 +31,7 @@ Group:
   spec: {members: ["user:alice", "user:bob"]}
 HistoryPolicy:
   name: default
-  spec: {rollback_window_seconds: 30d, event_retention_seconds: 365d}
+  spec: {rollback_window: 30d, event_retention: 365d}
 ImmutabilityRule:
   name: releases
   spec: {repositories: [team/**], tags: [v*]}
@@ -67,13 +67,13 @@ RateLimit:
   spec: {requests_per_second: 100, per: address}
 ReplicationRule:
   name: releases
-  spec: {repositories: [team/**], tags: [v*], regions: [eu, us], deadline_seconds: 5m}
+  spec: {repositories: [team/**], tags: [v*], regions: [eu, us], deadline: 5m}
 ResidencyRule:
   name: eu-only
   spec: {repositories: [payments/**], allowed_regions: [eu]}
 RetentionPolicy:
   name: ci-builds
-  spec: {repositories: [team/**], tags: [ci-*], keep_last: 10, keep_younger_than_seconds: 30d}
+  spec: {repositories: [team/**], tags: [ci-*], keep_last: 10, keep_younger_than: 30d}
 Robot:
   name: ci
   spec: {description: The build pipeline, repositories: [team/**]}
@@ -94,7 +94,7 @@ UpgradePolicy:
   spec: {hold: true}
 Upstream:
   name: docker-hub
-  spec: {url: "https://registry-1.docker.io", prefix: hub, tag_ttl_seconds: 5m}
+  spec: {url: "https://registry-1.docker.io", prefix: hub, tag_ttl: 5m}
 User:
   name: alice
   spec: {description: Alice of the payments team}

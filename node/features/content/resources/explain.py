@@ -139,8 +139,6 @@ def _show_fields(fields: Sequence[FieldHelp], indent: str) -> None:
 def _notes(field: FieldHelp) -> list[str]:
     default = "optional" if field.default is None else f"default: {json.dumps(field.default)}"
     notes = ["required" if field.required else default]
-    if field.unit:
-        notes.append(f"in {field.unit}")
     if field.secret:
         notes.append("secret")
     if field.since:

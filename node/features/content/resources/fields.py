@@ -10,6 +10,7 @@ import msgspec
 JsonSchema = Mapping[str, Any]
 
 _NOUNS = {"string": "a string", "integer": "an integer", "number": "a number", "boolean": "`true` or `false`"}
+_QUANTITIES = {"seconds": "duration", "bytes": "size", "bytes_per_second": "rate"}  # By `x-unit`.
 _BOUNDS = {"minimum": "at least", "exclusiveMinimum": "above", "maximum": "at most", "exclusiveMaximum": "below"}
 
 
@@ -18,7 +19,6 @@ class FieldHelp(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         accepts: The accepted values with their limits, as a noun phrase.
-        unit: The unit of a bare number, or "".
         since: The cluster version that added the field, or 0 if the kind has always had it.
         fields: The fields of an object, or of each object in a list.
     """
@@ -29,7 +29,6 @@ class FieldHelp(msgspec.Struct, frozen=True, kw_only=True):
     accepts: str
     required: bool
     default: Any
-    unit: str
     choices: list[Any]
     secret: bool
     since: int
@@ -59,12 +58,11 @@ def _fields_of(struct: JsonSchema) -> list[FieldHelp]:
         innermost = _item_of(value) if value.get("type") == "array" else value
         field = FieldHelp(
             name=name,
-            type=_type_name(value),
+            type=_QUANTITIES.get(schema.get("x-unit")) or _type_name(value),
             description=schema.get("description", ""),
             accepts=_accepted_values(schema),
             required=name in struct.get("required", ()),
             default=schema.get("default"),
-            unit=schema.get("x-unit", "").replace("_", " "),
             choices=innermost.get("enum", []),
             secret=schema.get("writeOnly", False),
             since=schema.get("x-since", 0),
@@ -90,6 +88,8 @@ def _type_name(schema: JsonSchema) -> str:
 
 
 def _accepted_values(schema: JsonSchema) -> str:
+    if "x-unit" in schema:
+        return _accepted_values(_variants(schema)[0]).replace("string", _QUANTITIES[schema["x-unit"]])
     if "anyOf" in schema:
         return ", or ".join(map(_accepted_values, _variants(schema)))
     if "enum" in schema:
@@ -105,6 +105,7 @@ def _accepted_values(schema: JsonSchema) -> str:
     if "examples" in schema:
         text += f" such as `{schema['examples'][-1]}`"
     bounds = [f"{words} {schema[keyword]:,}" for keyword, words in _BOUNDS.items() if keyword in schema]
+    bounds += [f"{words} {schema[f'x-{keyword}']}" for keyword, words in _BOUNDS.items() if f"x-{keyword}" in schema]
     return f"{text} that is {' and '.join(bounds)}" if bounds else text
 
 

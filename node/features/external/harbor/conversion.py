@@ -135,7 +135,7 @@ def _add_upstream(draft: Draft, export: ProjectExport, target: str, *, is_merged
 
     url = DOCKER_HUB_URL if endpoint.type == "docker-hub" else endpoint.url.rstrip("/")
     spec: dict[str, object] = {"url": url, "prefix": target, "ca_certificate": endpoint.ca_certificate}
-    spec["tag_ttl_seconds"] = 0  # Harbor asks the other registry on every pull.
+    spec["tag_ttl"] = "0s"  # Harbor asks the other registry on every pull.
 
     metadata = export.project.metadata
     if pattern := metadata.get("proxy_cache_filter_pattern"):

@@ -15,6 +15,7 @@ import msgspec
 from consensus.model.projects import qualified_name
 from consensus.version import MAX_CLUSTER_VERSION
 from node.auth.kinds import PROJECT, ROBOT, USER
+from node.config.unit_fields import format_spec
 from node.errors import InvalidRequest
 from node.features.external.harbor.schemas import KINDS
 from node.resources.kinds import ORIGIN_FIELD
@@ -179,13 +180,14 @@ class Draft:
         fields = {"kind": kind, "name": name, "project": project, "owner": owner, "imported_from": self._owner}
         try:
             document = msgspec.convert(fields | {"spec": msgspec.to_builtins(spec)}, ResourceDocument)
-            valid_spec = validate(document, KINDS, MAX_CLUSTER_VERSION)
+            stored_spec = validate(document, KINDS, MAX_CLUSTER_VERSION)
         except msgspec.ValidationError:
             raise Unconvertible(f"the name is not valid for a {kind} in Meridian") from None
         except InvalidRequest as error:
             problem = error.problems[0]
             raise Unconvertible(f"the {kind} would be invalid: {problem.field}: {problem.message}") from None
 
+        valid_spec = format_spec(stored_spec, KINDS[kind].spec_type)
         self.documents.append(
             msgspec.structs.replace(document, spec=valid_spec, expected_repositories=expected_repositories)
         )

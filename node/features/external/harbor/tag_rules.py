@@ -17,10 +17,12 @@ from consensus.model import globs
 from consensus.model.history import DAY_SECONDS, MAX_SECONDS
 from consensus.model.projects import repositories_of
 from consensus.model.rules import IMMUTABILITY_KIND, RETENTION_KIND
+from node.config.unit_fields import format_spec
 from node.features.external.harbor.draft import Draft, Unconvertible
 from node.features.external.harbor.model import HarborRule, RetentionTrigger, RuleSelector
 from node.features.external.harbor.patterns import MAX_GLOBS, InexactPattern, repository_globs, tag_globs
 from node.features.external.harbor.settings import ProjectExport
+from node.features.lifecycle.retention.kinds import RetentionPolicy
 
 Spec = dict[str, Any]
 
@@ -129,7 +131,8 @@ class TagRuleConverter:
         for name, scope, fields in policies:
             for start in range(0, len(scope), MAX_GLOBS):
                 repositories = self._qualified(scope[start : start + MAX_GLOBS])
-                specs.append((name, {"repositories": repositories, "interval_seconds": interval_seconds, **fields}))
+                spec = {"repositories": repositories, "interval_seconds": interval_seconds, **fields}
+                specs.append((name, format_spec(spec, RetentionPolicy)))
         return specs
 
     def _scopes(self, rules: dict[int, HarborRule]) -> dict[int, list[str]]:

@@ -258,7 +258,7 @@ class Decisions:
         if isinstance(item, str) and not policies[longest].selects(item):
             keep = "no policy selects this tag"
         elif not has_active_limit:
-            keep = f"{state}, and no policy sets remove_untagged_after_seconds"
+            keep = f"{state}, and no policy sets remove_untagged_after"
         elif keeping := self._cluster_policy_that_keeps(item):
             keep = f"{state}, and the cluster-wide policy {keeping} keeps it"
         elif self._is_within(used_ms, limits[longest]):

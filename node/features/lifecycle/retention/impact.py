@@ -45,7 +45,7 @@ def _compare(comparison: Comparison) -> None:
     for repository in comparison.until_deadline(affected):
         if repository.tags + repository.manifests > MAX_ITEMS:
             comparison.unchecked.add(
-                f"{repository.name} is too large for a dry run; apply policies with interval_seconds: 0, "
+                f"{repository.name} is too large for a dry run; apply policies with interval: 0s, "
                 "and use `meridian retention preview`"
             )
             continue

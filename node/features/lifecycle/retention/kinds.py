@@ -106,16 +106,14 @@ class RetentionPolicy(ScopedSpec, frozen=True):
         int,
         Meta(ge=0, le=MAX_SECONDS),
         Meta(
-            description="The time from a change or run of the policy to its next run. With 0 it runs only on request."
+            description="The time from a change or run of the policy to its next run. With 0s it runs only on request."
         ),
         Meta(title="Run every", extra_json_schema={"x-summary-of-zero": "Runs only on request"}),
     ] = DAY_SECONDS
 
     def __post_init__(self) -> None:
         if not (self.selects_tags or self.remove_untagged_after_seconds or self.keep_tags):
-            raise ValueError(
-                "keep_last or another keep rule for some tags, or remove_untagged_after_seconds, is required"
-            )
+            raise ValueError("keep_last or another keep rule for some tags, or remove_untagged_after, is required")
 
     def selects(self, tag: str) -> bool:
         """Return whether the keep rules apply to a tag."""

@@ -100,7 +100,7 @@ def _check_project_rules(review: Review, after: ReplicationPolicy) -> Iterator[s
             raise InvalidPolicy(f"{kind} {name} replicates to {min(pull_only_targets)}, which is pull-only")
         if rule.priority or rule.deadline_seconds:
             yield (
-                f"{kind} {name} belongs to a project, so priority, deadline_seconds and slo have no effect; "
+                f"{kind} {name} belongs to a project, so priority, deadline and slo have no effect; "
                 "an administrator can set them in a cluster-wide rule"
             )
 

@@ -17,7 +17,7 @@ from consensus.model.projects import project_of, qualified_name
 from consensus.state.read.view import ReadTxn
 from consensus.system import clock
 from node.access import Action
-from node.config.unit_fields import convert_with_units
+from node.config.unit_fields import parse_spec
 from node.errors import Conflict, InvalidRequest, NotFound, Problem, TooLarge
 from node.features.security.admission import queries
 from node.features.security.admission.kinds import (
@@ -183,7 +183,7 @@ async def preview_admission_draft(services: Services, request: AdmissionDraft) -
         spec = validate(document, {ADMISSION_POLICY.name: ADMISSION_POLICY}, cluster_version)
 
     try:
-        draft = convert_with_units(spec, AdmissionPolicy)
+        draft = msgspec.convert(spec if request.project else parse_spec(spec, AdmissionPolicy), AdmissionPolicy)
         check_expression(_draft_name(request), draft)
     except (msgspec.ValidationError, ValueError) as error:
         raise InvalidRequest(Problem(str(error), "spec")) from error

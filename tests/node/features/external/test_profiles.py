@@ -153,7 +153,7 @@ def test_crane_or_skopeo_pulls_and_pushes(start: Start, tmp_path: Path, name: st
 @every_profile
 async def test_cache_pulls_and_follows_a_tag(node: ManagedNode, start: Start, name: str) -> None:
     registry = start(PROFILES[name])
-    await add_upstream(node, registry, tag_ttl_seconds=0)
+    await add_upstream(node, registry, tag_ttl="0s")
     await pull(node, "up/team/app", "v1", INDEX)
     await pull(node, "up/team/app", AMD64.digest, AMD64)
     await pull(node, "up/team/web", "v1", WEB)

@@ -61,7 +61,7 @@ async def test_tag_list_follows_scans_policies_and_time(
     assert await column(node, "scan") == {"bad": "complete", "good": "complete", "new": "not_scanned"}
     assert "blocked 1 critical, 1 low attested" in " ".join((await terminal.run("tag list team/app")).split())
 
-    await node.api.apply(document("AdmissionPolicy", "safe", {"vulnerabilities": {"grace_period_seconds": 25}, **TEAM}))
+    await node.api.apply(document("AdmissionPolicy", "safe", {"vulnerabilities": {"grace_period": "25s"}, **TEAM}))
     async with node.controllers():
         await node.advise(osv_record("CVE-2024-9", "PyPI", "click", severity="critical"))
     assert (await column(node, "admitted_until"))["good"]

@@ -62,7 +62,7 @@ def add_events(state: Timeline, *days: int) -> None:
 
 def limit_events(state: Timeline, max_events: int) -> int:
     """Set a history policy without a rollback window, which creates one event, and return its version."""
-    policy = {"max_events": max_events, "rollback_window_seconds": 0}
+    policy = {"max_events": max_events, "rollback_window": "0s"}
     return state.put_resource(HISTORY_POLICY_KIND, json.dumps(policy).encode())
 
 

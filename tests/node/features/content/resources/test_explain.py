@@ -42,7 +42,7 @@ def test_nested_fields_have_defaults_units_and_choices() -> None:
     text = explain("AdmissionPolicy.spec.vulnerabilities")
     assert 'deny_severity <string> (default: "critical")' in text
     assert "Accepts `allow` or `deny`." in text
-    assert "grace_period_seconds <integer> (default: 0, in seconds)" in text
+    assert 'grace_period <duration> (default: "0s")' in text
     assert "issuer <string> (required)" in explain("AdmissionPolicy.require_signature.keyless.issuer")
 
 

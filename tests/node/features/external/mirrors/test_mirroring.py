@@ -235,7 +235,7 @@ async def test_member_without_a_quorum_writes_no_tag(site: Site) -> None:
 @pytest.mark.parametrize("fault", ["down", *(pytest.param(e, marks=pytest.mark.slow) for e in ("hang", "500", "401"))])
 async def test_outage_loses_no_image_and_delays_no_other_mirror(site: Site, address: str, fault: Fault) -> None:
     site.proxy.fault, tags = fault, [f"v{number}" for number in range(sender.CONCURRENT_IMAGES + 2)]
-    await site.mirror(timeout_seconds=0.5)
+    await site.mirror(timeout="0.5s")
     await site.mirror("direct", url=f"http://{address}", prefix=f"{site.prefix}/direct")
     async with site.running():
         for tag in tags:

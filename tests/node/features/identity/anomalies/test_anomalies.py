@@ -219,7 +219,7 @@ async def test_next_leader_continues_with_what_was_learned(api: ManagedNode, mon
 )
 async def test_policy_decides_what_is_reported(api: ManagedNode, spec: dict[str, Any], expected: set[str]) -> None:
     (api.services.config.data / controller.PROFILES_FILE).write_bytes(b"damaged")
-    await api.apply(document("AnomalyPolicy", "default", {"learning_seconds": 0, **spec}))
+    await api.apply(document("AnomalyPolicy", "default", {"learning": "0s", **spec}))
     pull(api, 50, "robot:earlier")
     async with detecting(api):
         pull(api, 50, "user:corp/émile")

@@ -167,7 +167,7 @@ async def test_outside_checkpoint_and_key_detect_an_attacker_who_signs_again(api
 
 async def test_trimming_is_not_tampering(api: ManagedNode, tmp_path: Path) -> None:
     (saved := tmp_path / "saved").write_text(await success(api, "checkpoint"))
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window_seconds": 0}))
+    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"}))
     for name in "de":
         await api.node.push_image(f"team/{name}", "v1")
     plan = api.services.state.read(lambda txn: plan_trim(txn, (), 0))
@@ -190,7 +190,7 @@ async def trim(api: ManagedNode, upto: int) -> None:
 
 async def test_faked_trimming_of_an_export_is_detected(api: ManagedNode, tmp_path: Path) -> None:
     await api.apply(
-        document("HistoryPolicy", "default", {"max_events": 2, "rollback_window_seconds": 0})
+        document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"})
     )  # Anyone could append this unsigned event.
     header, *lines = map(json.loads, (await success(api, "export")).splitlines())
     anchor, file = lines[0] | {"cursor": 3, "hash": lines[3]["hash"]}, tmp_path / "export"
@@ -222,7 +222,7 @@ async def test_trimming_by_age_is_judged_by_signed_times(api: ManagedNode, monke
 
 
 async def test_trimming_by_count_or_by_a_new_policy_is_accepted(api: ManagedNode, tmp_path: Path) -> None:
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 5, "rollback_window_seconds": 0}))
+    await api.apply(document("HistoryPolicy", "default", {"max_events": 5, "rollback_window": "0s"}))
     await trim(api, 5)
     await success(api, "verify", unsigned=1)
     await api.post("/audit/checkpoints")
@@ -306,7 +306,7 @@ async def test_lag_writes_and_trimming_during_the_check_are_accepted(
         await trim(api, 10)
         await other.catch_up()
 
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window_seconds": 0}))
+    await api.apply(document("HistoryPolicy", "default", {"max_events": 2, "rollback_window": "0s"}))
     with monkeypatch.context() as patch:
         patch.setattr(members, "CATCH_UP_SECONDS", 0)
         assert (await run_audit(api, "verify")).exit_code == 3

@@ -94,10 +94,10 @@ async def test_a_resumed_import_keeps_its_order_and_age_behind_newer_pushes(targ
         assert not (await copy(source, target.client, tags)).failures
 
     assert await target.kept_by(keep_last=3) == {"pushed", "ci-11", "ci-10"}
-    assert await target.kept_by(keep_younger_than_seconds=int(1.5 * DAY_SECONDS)) == {"pushed", "ci-11"}
+    assert await target.kept_by(keep_younger_than="36h") == {"pushed", "ci-11"}
     await target.repo.api.post("/retention/undo", run=(await target.repo.run())["id"])
     assert await target.kept_by(keep_last=4) == {"pushed", "ci-11", "ci-10", "ci-9"}
-    assert len(await target.kept_by(keep_pulled_within_seconds=3600)) == 5
+    assert len(await target.kept_by(keep_pulled_within="1h")) == 5
 
 
 async def test_tags_without_a_usable_time_stay_until_the_policy_says_otherwise(target: Meridian) -> None:
@@ -155,7 +155,7 @@ async def test_a_writer_dates_only_the_tags_that_it_creates(tmp_path: Path) -> N
         source = daily_builds()
         await target.repo.image("ci-8")
         assert not (await copy(source, target.client)).failures
-        assert await target.kept_by(keep_younger_than_seconds=3600) == {"ci-8"}
+        assert await target.kept_by(keep_younger_than="1h") == {"ci-8"}
 
         assert (await copy(source, target.client, "ci-8", reset_times=True)).failures
         manifest = source.manifests[source.tagged[APP][Tag("ci-8")]]

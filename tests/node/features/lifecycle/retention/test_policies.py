@@ -96,7 +96,7 @@ async def test_version_rules_rank_releases_and_spare_other_tags(repo: Repo, rule
 
 async def test_ages_count_from_the_last_change(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     replaced, _, by_digest = await repo.images("latest", "old", "")
-    await repo.api.apply(policy(keep_younger_than_seconds=1000, remove_untagged_after_seconds=1000))
+    await repo.api.apply(policy(keep_younger_than="1000s", remove_untagged_after="1000s"))
     advance_wall_clock(monkeypatch, 2000)
     current, young = await repo.images("latest", "")  # The second may be the child of an index that is on its way.
     assert (await repo.decisions())[by_digest].startswith("remove: policy policy: untagged for 33.")
@@ -108,7 +108,7 @@ async def test_untagged_images_stay_unless_a_policy_expires_them(repo: Repo, mon
     digest = await repo.image()
     await repo.api.apply(policy(keep_last=1))
     advance_wall_clock(monkeypatch, 10**8)
-    assert await repo.decisions() == {digest: "keep: untagged, and no policy sets remove_untagged_after_seconds"}
+    assert await repo.decisions() == {digest: "keep: untagged, and no policy sets remove_untagged_after"}
 
 
 async def test_children_and_signatures_go_and_come_back_with_their_image(repo: Repo) -> None:
@@ -131,7 +131,7 @@ async def test_signatures_without_their_subject(repo: Repo, monkeypatch: pytest.
     orphans = {await repo.image(subject=deleted), await repo.image(signature_tag(deleted))}
     foreign, early = await repo.images(signature_tag(elsewhere), signature_tag(f"sha256:{'0' * 64}"))
     await repo.delete(deleted)
-    await repo.api.apply(policy(remove_untagged_after_seconds=1000))
+    await repo.api.apply(policy(remove_untagged_after="1000s"))
     await repo.run()
     assert await repo.manifests() == {*repo.pushed} - {deleted, *orphans} == {foreign, early}
     advance_wall_clock(monkeypatch, 2000)
@@ -157,7 +157,7 @@ async def test_foreign_signatures_can_be_kept(
     repo: Repo, monkeypatch: pytest.MonkeyPatch, spec: dict[str, Any]
 ) -> None:
     await repo.image(signature_tag(f"sha256:{'0' * 64}"))
-    await repo.api.apply(policy(remove_untagged_after_seconds=1, **spec))
+    await repo.api.apply(policy(remove_untagged_after="1s", **spec))
     advance_wall_clock(monkeypatch, 10)
     assert (await repo.run())["id"] is None
 
@@ -213,7 +213,7 @@ async def test_unusual_share_needs_confirmation(repo: Repo, tags: int, keep_last
 
 async def test_removing_every_tag_needs_confirmation(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.image("only")
-    await repo.api.apply(policy(keep_younger_than_seconds=1, max_removed_percent=99))
+    await repo.api.apply(policy(keep_younger_than="1s", max_removed_percent=99))
     advance_wall_clock(monkeypatch, 10)
     assert "every tag would be removed" in problems(await repo.api.client.post("/retention/runs", json={}), 409)[""]
 

@@ -28,7 +28,7 @@ async def test_cluster_wide_policy_keeps_its_tags_and_untagged_images(
     repo: Repo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     *_, untagged = await repo.images("v1", "v2", "ci-1", "ci-2", "")
-    await repo.api.apply(*projects("team"), own_policy(keep_last=1, remove_untagged_after_seconds=1))
+    await repo.api.apply(*projects("team"), own_policy(keep_last=1, remove_untagged_after="1s"))
     advance_wall_clock(monkeypatch, 2000)
     assert (await repo.decisions())[untagged].startswith("remove")
 
@@ -38,14 +38,14 @@ async def test_cluster_wide_policy_keeps_its_tags_and_untagged_images(
     assert (await repo.decisions())[untagged] == "keep: untagged, and the cluster-wide policy policy keeps it"
 
     for seconds, action in ((3000, "keep"), (1000, "remove")):
-        await repo.api.apply(policy(tags=[], remove_untagged_after_seconds=seconds))
+        await repo.api.apply(policy(tags=[], remove_untagged_after=f"{seconds}s"))
         assert (await repo.decisions())[untagged].startswith(action)
 
 
 async def test_longer_limit_does_not_select_more_signatures(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.image(signature_tag(f"sha256:{'0' * 64}"))
-    cluster_wide = policy(tags=[], remove_untagged_after_seconds=1)
-    await repo.api.apply(*projects("team"), cluster_wide, own_policy(remove_untagged_after_seconds=2))
+    cluster_wide = policy(tags=[], remove_untagged_after="1s")
+    await repo.api.apply(*projects("team"), cluster_wide, own_policy(remove_untagged_after="2s"))
     advance_wall_clock(monkeypatch, 10)
     assert (await repo.run())["id"] is None
 
@@ -68,8 +68,8 @@ async def test_only_a_cluster_wide_policy_can_ignore_pulls(repo: Repo) -> None:
 
 async def test_scheduled_run_obeys_the_cluster_wide_share(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.images(*(f"ci-{number}" for number in range(11)))
-    cluster_wide = policy(keep_tags=["v*"], max_removed_percent=10, interval_seconds=0)
-    await repo.api.apply(*projects("team"), cluster_wide, own_policy(keep_last=1, interval_seconds=1000))
+    cluster_wide = policy(keep_tags=["v*"], max_removed_percent=10, interval="0s")
+    await repo.api.apply(*projects("team"), cluster_wide, own_policy(keep_last=1, interval="1000s"))
     advance_wall_clock(monkeypatch, 2000)
     async with in_background(schedule.run_policies(controller_context(repo.api, "retention"))):
         await until(lambda: repo.api.items("/retention/runs", project="team"))
@@ -80,7 +80,7 @@ async def test_scheduled_run_obeys_the_cluster_wide_share(repo: Repo, monkeypatc
 async def test_stuck_run_delays_no_other_project(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.images("a", "b")
     await Repo(repo.api, "slow/app").images("a", "b")
-    policies = [own_policy("slow", keep_last=1, interval_seconds=1), own_policy(keep_last=1, interval_seconds=1000)]
+    policies = [own_policy("slow", keep_last=1, interval="1s"), own_policy(keep_last=1, interval="1000s")]
     await repo.api.apply(*projects("slow", "team"), *policies)
     compute_plan = runs.compute_plan
 

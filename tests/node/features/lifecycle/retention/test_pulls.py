@@ -53,7 +53,7 @@ async def test_only_pulls_by_users_keep_an_image(repo: Repo, monkeypatch: pytest
     pulled, scanned, idle, child = await repo.images("pulled", "scanned", "idle", "")
     canary, signature = await repo.image("canary", artifactType=CANARY_TYPE), await repo.image(signature_tag(idle))
     await repo.index("index", child)
-    await repo.api.apply(policy(keep_pulled_within_seconds=1000, ignore_pulls_by=["robot:scanner"]))
+    await repo.api.apply(policy(keep_pulled_within="1000s", ignore_pulls_by=["robot:scanner"]))
     advance_wall_clock(monkeypatch, 2000)
     fresh = await repo.image("fresh")
     monkeypatch.setattr(pulls, "PAGE_SIZE", 2)
@@ -66,7 +66,7 @@ async def test_only_pulls_by_users_keep_an_image(repo: Repo, monkeypatch: pytest
 
 async def test_pull_that_is_not_in_the_log_counts_after_a_rename(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     pulled, _ = await repo.images("pulled", "idle")
-    await repo.api.apply(policy(keep_pulled_within_seconds=1000))
+    await repo.api.apply(policy(keep_pulled_within="1000s"))
     advance_wall_clock(monkeypatch, 2000)
     record(repo, pulled)
     renamed = Repo(repo.api, f"{repo.name}-renamed", repo.pushed)
@@ -79,7 +79,7 @@ async def test_pull_that_is_not_in_the_log_counts_after_a_rename(repo: Repo, mon
 
 async def test_untagged_images_can_expire_by_pulls_alone(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     tagged, pulled, _ = await repo.images("v1", "", "")
-    await repo.api.apply(policy(tags=[], remove_untagged_after_seconds=1, keep_pulled_within_seconds=1000))
+    await repo.api.apply(policy(tags=[], remove_untagged_after="1s", keep_pulled_within="1000s"))
     advance_wall_clock(monkeypatch, 2000)
     record(repo, pulled)
     await repo.run()
@@ -93,7 +93,7 @@ async def test_rules_wait_for_a_full_period_after_a_restore(tmp_path: Path, monk
         advance_wall_clock(monkeypatch, 5000)
         mark_as_restored(api.services.this_member.state_dir)
         new = await repo.image()
-        await api.apply(policy(keep_pulled_within_seconds=1000, remove_untagged_after_seconds=1))
+        await api.apply(policy(keep_pulled_within="1000s", remove_untagged_after="1s"))
         advance_wall_clock(monkeypatch, 10)
         decisions = await repo.decisions()
         assert decisions["old"].startswith("keep: pulls are unknown before a restore")
@@ -109,13 +109,13 @@ async def test_restored_image_keeps_its_last_pull(repo: Repo, monkeypatch: pytes
     await repo.api.node.proposer.propose(RecordPulls((pull,)))
     await repo.api.apply(policy(keep_last=1))
     await repo.api.post("/retention/undo", run=(await repo.run())["id"])
-    await repo.api.apply(policy(keep_last=1, keep_pulled_within_seconds=1000))
+    await repo.api.apply(policy(keep_last=1, keep_pulled_within="1000s"))
     assert (await repo.decisions())["v1"].startswith("keep: pulled")
 
 
 async def test_pulled_image_outlives_its_tag_under_a_rule_for_untagged_images(repo: Repo) -> None:
     pulled, _, newest = await repo.images("ci-1", "ci-2", "ci-3")
-    untagged = policy("untagged", tags=[], remove_untagged_after_seconds=1000, keep_pulled_within_seconds=1000)
+    untagged = policy("untagged", tags=[], remove_untagged_after="1000s", keep_pulled_within="1000s")
     await repo.api.apply(policy(keep_last=1), untagged)
     record(repo, pulled)
     await repo.run()
@@ -124,7 +124,7 @@ async def test_pulled_image_outlives_its_tag_under_a_rule_for_untagged_images(re
 
 async def test_pulls_move_to_the_log_after_an_hour(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second, _ = await repo.images("first", "second", "idle")
-    await repo.api.apply(policy(keep_pulled_within_seconds=10_000))
+    await repo.api.apply(policy(keep_pulled_within="10000s"))
     advance_wall_clock(monkeypatch, 20_000)
     record(repo, first)
     advance_wall_clock(monkeypatch, 3700)
@@ -136,9 +136,7 @@ async def test_pulls_move_to_the_log_after_an_hour(repo: Repo, monkeypatch: pyte
 
 async def test_unreadable_pulls_stop_only_last_pull_rules(repo: Repo, monkeypatch: pytest.MonkeyPatch) -> None:
     await repo.images("app", "ci-1", "ci-2")
-    await repo.api.apply(
-        policy("a", tags=["app"], keep_pulled_within_seconds=1), policy("b", tags=["ci-*"], keep_last=1)
-    )
+    await repo.api.apply(policy("a", tags=["app"], keep_pulled_within="1s"), policy("b", tags=["ci-*"], keep_last=1))
     advance_wall_clock(monkeypatch, 10)
     (repo.api.node.directory / PULLS_FILE).write_bytes(b"corrupt" * 1000)
     record(repo, repo.pushed[0])  # A gateway keeps serving.
@@ -151,7 +149,7 @@ async def test_pull_survives_many_renames_and_a_pull_of_the_old_name(
     repo: Repo, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pulled, idle = await repo.images("pulled", "idle")
-    await repo.api.apply(policy(keep_pulled_within_seconds=10_000))
+    await repo.api.apply(policy(keep_pulled_within="10000s"))
     advance_wall_clock(monkeypatch, 20_000)
     record(repo, pulled)
     name = repo.name

@@ -67,7 +67,7 @@ async def test_run_follows_its_preview_and_keeps_every_remaining_image_whole(
     for _ in range(45):
         await client.change(may_delete=True)
     keep_last, untagged = client.rng.randint(1, 3), client.rng.choice([None, 60, 60])
-    await api.apply(policy(tags=["ci-*"], keep_last=keep_last, remove_untagged_after_seconds=untagged))
+    await api.apply(policy(tags=["ci-*"], keep_last=keep_last, remove_untagged_after=untagged and f"{untagged}s"))
     await api.apply(
         document("ImmutabilityRule", "rule", {"repositories": ["**"], "tags": ["ci-0"], "allow_move": True})
     )

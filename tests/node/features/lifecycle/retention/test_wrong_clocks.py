@@ -54,7 +54,7 @@ async def test_a_wrong_age_counts_from_the_next_event(
     advance_wall_clock(monkeypatch, 5000)
     with clock_off_by(seconds):
         await repo.images("latest", "")
-    await repo.api.apply(policy(keep_younger_than_seconds=1000, remove_untagged_after_seconds=1000))
+    await repo.api.apply(policy(keep_younger_than="1000s", remove_untagged_after="1000s"))
     await repo.run()
     assert await repo.manifests() == set(repo.pushed)
 
@@ -68,7 +68,7 @@ async def test_a_pull_in_the_future_protects_for_one_period(repo: Repo, monkeypa
     advance_wall_clock(monkeypatch, 5000)
     pull = LastPull(RepositoryName(repo.name), Digest.parse(digest), clock.wall_ms() + 1000 * YEAR_SECONDS)
     await repo.api.node.proposer.propose(RecordPulls((pull,)))
-    await repo.api.apply(policy(keep_pulled_within_seconds=1000))
+    await repo.api.apply(policy(keep_pulled_within="1000s"))
     assert (await repo.run())["tags"] == 0
 
     advance_wall_clock(monkeypatch, 2000)

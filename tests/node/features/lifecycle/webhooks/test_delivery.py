@@ -87,7 +87,7 @@ async def test_next_leader_repeats_at_most_twenty_events(
 async def test_failed_event_is_repeated_before_the_next(api: ManagedNode, receiver: WebhookReceiver, code: int) -> None:
     with running_receiver() as target:
         receiver.status, receiver.location = code, target.url
-        await api.apply(webhook(receiver.url, max_backoff_seconds=0.05))
+        await api.apply(webhook(receiver.url, max_backoff="0.05s"))
         subjects = await set_tags(api, "a", "b")
         async with delivering(api):
             await until(lambda: len(receiver.requests) > 3)
@@ -105,7 +105,7 @@ async def test_changes_interrupt_a_backoff(
 ) -> None:
     monkeypatch.setattr(controller, "MIN_BACKOFF_SECONDS", 3600)
     receiver.status = 500
-    await api.apply(webhook(receiver.url, max_backoff_seconds=3600))
+    await api.apply(webhook(receiver.url, max_backoff="1h"))
     async with delivering(api):
         first = await set_tags(api, "a")
         await wait_for_status(api, state="failing")
@@ -128,7 +128,7 @@ async def test_paused_stuck_and_undecryptable_webhooks_delay_no_other(
 ) -> None:
     with running_receiver() as stuck, running_receiver() as held:
         stuck.gate.clear()
-        await api.apply(webhook(stuck.url, "a-stuck", timeout_seconds=60), webhook(held.url, "b-paused", paused=True))
+        await api.apply(webhook(stuck.url, "a-stuck", timeout="1m"), webhook(held.url, "b-paused", paused=True))
         spec = b'{"url":"%b","events":["tag.*"],"secret":"%b:AAAA"}' % (held.url.encode(), b"0" * 32)
         await api.services.proposer.propose(WriteResources((ResourceWrite("Webhook", "c-lost", spec),)))
         await api.apply(webhook(receiver.url))
@@ -197,7 +197,7 @@ async def test_replay_repeats_events_and_ignores_earlier_senders(api: ManagedNod
 async def test_trimming_waits_and_forced_trimming_is_logged(api: ManagedNode, receiver: WebhookReceiver) -> None:
     await api.apply(webhook(receiver.url))
     start = await latest(api)
-    await api.apply(document("HistoryPolicy", "default", {"max_events": 4, "rollback_window_seconds": 0}))
+    await api.apply(document("HistoryPolicy", "default", {"max_events": 4, "rollback_window": "0s"}))
     subjects = await set_tags(api, "a", "b", "c")
     trim = await api.services.read(lambda txn: plan_trim(txn, CONTROLLERS, 0))
     assert trim is not None
@@ -229,7 +229,7 @@ async def test_idle_cursor_is_saved_eventually(
 
 
 async def test_test_event_is_logged_but_changes_no_state(api: ManagedNode, receiver: WebhookReceiver) -> None:
-    await api.apply(webhook(receiver.url, paused=True, timeout_seconds=0.1))
+    await api.apply(webhook(receiver.url, paused=True, timeout="0.1s"))
     before = await status(api)
     receiver.gate.clear()
     failed = await api.post("/webhooks/deploy/test")

@@ -88,7 +88,7 @@ async def test_silent_name_server_delays_only_its_project(
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    slow = hook("team-b", "http://slow.example/", timeout_seconds=0.1)
+    slow = hook("team-b", "http://slow.example/", timeout="0.1s")
     await node.admin.apply(slow, hook("team", f"http://fast.example:{receiver.server_port}/"))
     try:
         await asyncio.gather(*(node.admin.post("/webhooks/deploy/test", project="team-b") for _ in range(4)))

@@ -102,7 +102,7 @@ async def test_review_for_a_maintainer_describes_only_the_project(node: SecuredN
     rule = in_project("team", "ReplicationRule", regions=["eu"], priority=100)
     result = (await node.call(lead, "POST", "/apply", resources=[rule], dry_run=True)).json()
     (warning,) = result["warnings"]
-    assert "priority, deadline_seconds and slo have no effect" in warning
+    assert "priority, deadline and slo have no effect" in warning
     assert not result["notes"]
 
     rules = [in_project("team", "ReplicationRule", name, regions=["eu"], tags=["t" * 255] * 32) for name in "ab"]

@@ -57,7 +57,7 @@ async def test_safest_values_are_recorded_once_all_members_respond(
         assert seen_by_another_leader(node) == SettingValues(3, expected_seconds)
 
 
-@pytest.mark.parametrize("spec", [{"gc_grace_seconds": WEEK}, {"gc_grace_seconds": 0}, {"default_copies": 3}])
+@pytest.mark.parametrize("spec", [{"gc_grace": f"{WEEK}s"}, {"gc_grace": "0s"}, {"default_copies": 3}])
 async def test_only_an_explicit_value_lowers_a_setting(tmp_path: Path, spec: dict[str, int]) -> None:
     unrelated = {"kind": "UpgradePolicy", "name": "default", "spec": {}}
     async with managed_node(tmp_path) as node:
@@ -72,7 +72,7 @@ async def test_only_an_explicit_value_lowers_a_setting(tmp_path: Path, spec: dic
             assert "keeps less data" in response.text
         assert (await node.get("/cluster/settings"))["effective"].items() >= spec.items()
 
-        await node.apply(document(default_copies=1, gc_grace_seconds=60))
+        await node.apply(document(default_copies=1, gc_grace="1m"))
         assert seen_by_another_leader(node) == SettingValues(1, 60)
         await node.apply(unrelated, prune=True)
         assert seen_by_another_leader(node) == SettingValues(2, 86400)
@@ -87,7 +87,7 @@ async def test_ignored_and_differing_keys_are_reported(
         monkeypatch.setattr(context.cluster, "call_others", AsyncMock(return_value=[other]))
         await record_initial_settings(context)
         async with in_background(log_ignored_keys(context)):
-            await node.apply(document(gc_grace_seconds=60))
+            await node.apply(document(gc_grace="1m"))
             await until(lambda: "setting_ignored" in caplog.messages)
 
         ignored, differing = check_cluster_settings(await get_cluster_settings.handler(node.services, ApiRequest()))
@@ -98,13 +98,13 @@ async def test_ignored_and_differing_keys_are_reported(
 async def test_too_many_copies_and_a_short_grace_period_get_warnings(tmp_path: Path) -> None:
     async with managed_node(tmp_path) as node:
         for dry_run in (True, False):
-            result = await node.apply(document(default_copies=2, gc_grace_seconds=5), dry_run=dry_run)
+            result = await node.apply(document(default_copies=2, gc_grace="5s"), dry_run=dry_run)
             copies_warning, grace_warning = result["warnings"]
             assert "default_copies is 2, but the cluster has only 1 known region," in copies_warning
             assert "gc_grace_seconds is only 5.0 s" in grace_warning
 
         for seconds in (0, 3600):
-            result = await node.apply(document(default_copies=1, gc_grace_seconds=seconds))
+            result = await node.apply(document(default_copies=1, gc_grace=f"{seconds}s"))
             assert result["warnings"] == []
 
 
@@ -114,12 +114,12 @@ async def test_a_preview_shows_what_a_shorter_grace_period_deletes(
     async with managed_node(tmp_path) as node:
 
         async def removed(seconds: int) -> dict[str, int]:
-            impact = (await node.apply(document(gc_grace_seconds=seconds), dry_run=True))["impact"]
+            impact = (await node.apply(document(gc_grace=f"{seconds}s"), dry_run=True))["impact"]
             assert impact["needs_confirmation"] == bool(impact["consequences"])
             return {consequence["unit"]: consequence["count"] for consequence in impact["consequences"]}
 
         image = python_image(flask="1.0")
-        await node.apply(document(gc_grace_seconds=WEEK))
+        await node.apply(document(gc_grace=f"{WEEK}s"))
         await ScanningNode(node).push("app", image, "v1")
         await node.node.client.delete(f"/v2/app/manifests/{image.digest}")
         assert await removed(3600) == {}
@@ -128,7 +128,7 @@ async def test_a_preview_shows_what_a_shorter_grace_period_deletes(
         assert await removed(3600) == {"blob": 1}
         assert await removed(2 * WEEK) == await removed(0) == {}
 
-        await node.apply(document(gc_grace_seconds=0))
+        await node.apply(document(gc_grace="0s"))
         wall_ms = clock.wall_ms
         monkeypatch.setattr(clock, "wall_ms", lambda: wall_ms() + 3 * WEEK * 1000)
         assert await removed(WEEK) == {"blob": 1, "deleted manifest": 1}

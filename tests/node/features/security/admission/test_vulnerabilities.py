@@ -91,7 +91,7 @@ async def test_new_advisory_blocks_an_admitted_image_unless_the_rule_ignores_it(
 async def test_grace_period_covers_only_images_that_were_pushed_before_the_finding(
     node: ScanningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await node.api.apply(limit(grace_period_seconds=3600))
+    await node.api.apply(limit(grace_period="1h"))
     await node.push("prod/app", CLEAN, "old")
     await node.report("prod/app", "old")
     await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
@@ -110,9 +110,9 @@ async def test_higher_severity_starts_a_grace_period_only_if_the_lower_one_was_a
     await node.report("prod/app", "v1")
     await node.advise(osv_record("PYSEC-2", "PyPI", "flask", severity="critical"))
 
-    await node.api.apply(limit(deny_severity="critical", grace_period_seconds=3600))
+    await node.api.apply(limit(deny_severity="critical", grace_period="1h"))
     assert not await node.refusal("prod/app", "v1")
-    await node.api.apply(limit(deny_severity="high", grace_period_seconds=3600))
+    await node.api.apply(limit(deny_severity="high", grace_period="1h"))
     assert "(critical" in await node.refusal("prod/app", "v1")
 
 
@@ -373,7 +373,7 @@ async def test_verdict_from_a_fast_clock_ends_with_its_correction(node: Scanning
 
 
 async def test_fast_clock_does_not_extend_a_grace_period(node: ScanningNode) -> None:
-    await node.api.apply(limit(grace_period_seconds=3600))
+    await node.api.apply(limit(grace_period="1h"))
     await node.push("prod/app", CLEAN, "old")
     await node.report("prod/app", "old")
     with pytest.MonkeyPatch.context() as patch:

@@ -96,7 +96,7 @@ async def test_setup_keeps_the_sources_of_an_administrator(admin: Terminal) -> N
 
     node = admin.node.admin
     await node.apply(document("AdvisorySource", "ours", {"url": "https://example.com/osv/Debian/all.zip?a=1"}))
-    await node.apply(document("AdvisorySource", "kev", {"url": "https://example.com/a", "interval_seconds": 60}))
+    await node.apply(document("AdvisorySource", "kev", {"url": "https://example.com/a", "interval": "1m"}))
     before = await node.items("/resources/AdvisorySource")
 
     expected = {"ours": "kept", "go": "created", "epss": "created", "kev": "kept"}
@@ -108,7 +108,7 @@ async def test_setup_keeps_the_sources_of_an_administrator(admin: Terminal) -> N
 
     assert set((await actions("--no-wait --replace --mirror https://example.org")).values()) == {"updated"}
     kev = await node.get("/resources/AdvisorySource/kev")
-    assert kev["spec"] == {"url": f"https://example.org/{KEV}", "interval_seconds": 60}
+    assert kev["spec"] == {"url": f"https://example.org/{KEV}", "interval": "1m"}
     assert "Choose from" in await admin.run("advisories setup --ecosystem gentoo", code=2)
 
 

@@ -123,7 +123,7 @@ class Scanner:
     async def install(self, cataloger: Cataloger) -> None:
         """Change the cataloger, and the policy too, so that the leader asks again at once."""
         self.installed = cataloger
-        await self.node.api.apply(document("ScanPolicy", "default", {"timeout_seconds": 100 + len(self.used_syft)}))
+        await self.node.api.apply(document("ScanPolicy", "default", {"timeout": f"{100 + len(self.used_syft)}s"}))
 
     async def enforce(self, **rule: Any) -> str:
         """Apply a rule on vulnerabilities, and return the reason for which it refuses the image, or ""."""
@@ -249,12 +249,12 @@ async def test_additions_of_a_rescan_get_the_grace_period(scanner: Scanner, adde
     for cataloger in (SYFT, NEWER_SYFT):
         await scanner.install(cataloger)
         await scanner.until_scanned_with(cataloger)
-        assert await scanner.enforce(grace_period_seconds=3600) == ""
+        assert await scanner.enforce(grace_period="1h") == ""
         assert (await scanner.node.api.get("/admissions/team/app", reference="v1"))["admitted_until"]
         assert reason in await scanner.enforce()
 
     await scanner.node.push("team/new", IMAGE, "v1")
-    await scanner.enforce(grace_period_seconds=3600)
+    await scanner.enforce(grace_period="1h")
     assert reason in await scanner.node.refusal("team/new", "v1")
 
 
@@ -263,14 +263,14 @@ async def test_a_finding_that_returns_gets_no_new_grace_period(scanner: Scanner)
         scanner.packages = (f"pkg:pypi/{package}",)
         await scanner.install(cataloger)
         await scanner.until_scanned_with(cataloger)
-    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period_seconds=3600)
+    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period="1h")
 
 
 async def test_other_qualifiers_give_a_known_finding_no_grace_period(scanner: Scanner) -> None:
     scanner.packages = ("pkg:pypi/flask@1.0?distro=debian-12&owner=deb%2Fpython3-flask",)
     await scanner.install(SYFT)
     await scanner.until_scanned_with(SYFT)
-    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period_seconds=3600)
+    assert "PYSEC-1" in await scanner.enforce(deny_severity="low", grace_period="1h")
 
 
 async def test_other_qualifiers_give_a_known_gap_no_grace_period(scanner: Scanner) -> None:
@@ -281,7 +281,7 @@ async def test_other_qualifiers_give_a_known_gap_no_grace_period(scanner: Scanne
     scanner.packages = ("pkg:golang/stdlib@1.22.1?distro=debian-12&owner=deb%2Frunc",)
     await scanner.install(SYFT)
     await scanner.until_scanned_with(SYFT)
-    assert "does not cover" in await scanner.enforce(grace_period_seconds=3600)
+    assert "does not cover" in await scanner.enforce(grace_period="1h")
 
 
 async def test_image_is_not_pending_until_additions_are_matched(
@@ -315,7 +315,7 @@ async def test_rescans_wait_until_the_leader_has_an_index(scanner: Scanner, monk
     await scanner.install(SYFT)
     await until(lambda: scanner.node.api.services.state.read(catalogers.cluster_cataloger) == SYFT)
     plan_jobs.reset_mock()
-    await scanner.node.api.apply(document("ScanPolicy", "default", {"timeout_seconds": 50}))
+    await scanner.node.api.apply(document("ScanPolicy", "default", {"timeout": "50s"}))
     await until(lambda: plan_jobs.called)
     assert plan_jobs.call_args.args[1] == []
 
